@@ -119,13 +119,13 @@ fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
     /// The members do not form a valid cluster, or the log has stopped.
-    #[error("the cluster cannot be founded")]
+    #[error("cannot initialise the cluster")]
     Members(#[from] MembershipError),
     /// The log has stopped.
     #[error(transparent)]
     Stopped(#[from] StoppedError),
     /// Its data directory cannot be written.
-    #[error("the data directory cannot be written")]
+    #[error("cannot write to the data directory")]
     Directory(#[from] std::io::Error),
 }
 

@@ -44,9 +44,10 @@ impl LogStatus {
 pub enum DirectoryError {
     /// The directory is empty.
     #[error(
-        "{dir} is empty, but this coordinator has its data in {last}. If a disk is not mounted there, mount it and \
-         start again. If that data is lost for good, start with --data-lost: the coordinator then copies what the \
-         others have, while all of them run; what none of them has is gone"
+        "{dir} is empty, but this coordinator has its data in {last}. If a disk is not mounted \
+         there, mount it and start again. If that data is lost for good, start with --data-lost: \
+         the coordinator then copies the others' data, which needs all of them running; data \
+         that none of them has is lost"
     )]
     Empty {
         dir: PathBuf,
@@ -55,8 +56,9 @@ pub enum DirectoryError {
     },
     /// The directory has data, but not the latest.
     #[error(
-        "{dir} has data of this coordinator that is out of date: it has used {last} since. Start it with that. If \
-         that is lost for good, move what is in {dir} away and start with --data-lost"
+        "{dir} has data of this coordinator that is out of date: it has used {last} since. Start \
+         it with that directory. If that is lost for good, move the contents of {dir} away and \
+         start with --data-lost"
     )]
     Outdated {
         dir: PathBuf,
@@ -64,7 +66,7 @@ pub enum DirectoryError {
         last: String,
     },
     /// The incarnation file or the mark cannot be read or written.
-    #[error("{path} cannot be used")]
+    #[error("cannot use {path}")]
     Io { path: PathBuf, source: io::Error },
 }
 

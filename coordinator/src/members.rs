@@ -56,18 +56,21 @@ enum Step {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
     #[error(
-        "coordinator {0} is being added: give that order again, or `allhands member remove {0}`"
+        "coordinator {0} is being added: repeat that command, or run `allhands member remove {0}`"
     )]
     OneAtATime(NodeId),
     #[error("coordinator {0} is the only one: replace it, or add another one first")]
     Last(NodeId),
     #[error("there is no coordinator {missing}: the coordinators are {}", list(.all))]
     Nobody { missing: NodeId, all: BTreeSet<NodeId> },
-    #[error("coordinator {id} is at {at}; one that has moved is named in --members of the others")]
+    #[error(
+        "coordinator {id} is at {at}; if it has moved, give its new address in --members of the \
+         others"
+    )]
     Elsewhere { id: NodeId, at: String },
     #[error(
-        "the cluster would stop: it would need {} of the coordinators {}, and does not hear {}. Start those, or remove \
-         them first", .all.len() / 2 + 1, list(.all), list(.silent)
+        "the cluster would stop: it would need {} of the coordinators {}, and cannot reach {}. \
+         Start those, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
     )]
     Majority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
@@ -210,7 +213,7 @@ impl MembershipChanger {
             }
             (Step::RemoveLearner(id), _) => {
                 self.node.remove_learner(id).await?;
-                underway(format!("coordinator {id} gets the log no more"))
+                underway(format!("coordinator {id} no longer receives the log"))
             }
             (Step::Done, _) => self.finish(operator, change, &membership).await,
         }
@@ -236,10 +239,10 @@ impl MembershipChanger {
     /// Checks that a newcomer is really new, and starts sending it the log.
     async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<Answer, MembershipError> {
         let refused = |why: String| Ok(Answer::Refused(why));
-        let Ok(place) = Place::new(at) else { return refused(format!("{at} is no HOST:PORT")) };
+        let Ok(place) = Place::new(at) else { return refused(format!("{at} is not HOST:PORT")) };
         if self.identity.is_revoked(&name_of(id)) {
             return refused(format!(
-                "there was a coordinator {id}, which was removed, and a number is never used again: give the new one another"
+                "coordinator {id} was removed, and numbers are never reused: give the new coordinator another number"
             ));
         }
         self.peers.learn_place(id.0, at);
@@ -251,7 +254,7 @@ impl MembershipChanger {
             )),
             Ok(_) => {
                 self.node.add_learner(id.0, Member::at(&place).await).await?;
-                Ok(Answer::Underway(format!("coordinator {id} gets the log")))
+                Ok(Answer::Underway(format!("coordinator {id} is receiving the log")))
             }
         }
     }
@@ -264,9 +267,7 @@ impl MembershipChanger {
         let last = self.node.progress().last_index.unwrap_or(0);
         let has = self.node.followers().get(&id.0).and_then(|one| one.last_index).unwrap_or(0);
         let lacks = last.saturating_sub(has);
-        Answer::Underway(format!(
-            "coordinator {id} copies what the others have: it lacks {lacks} entries"
-        ))
+        Answer::Underway(format!("coordinator {id} is catching up: it is {lacks} entries behind"))
     }
 
     /// Revokes a removed coordinator, so that it cannot return, and reports the new membership.
@@ -307,7 +308,8 @@ fn summary(all: &BTreeMap<NodeId, String>) -> String {
     let count = all.len();
     let advice = match count % 2 {
         0 => format!(
-            ". {count} survive the loss of {}, as {} would: add or remove another one",
+            ". {count} coordinators tolerate the loss of {}, the same as {} would: add or remove \
+             another one",
             (count - 1) / 2,
             count - 1
         ),
@@ -392,7 +394,7 @@ mod tests {
         let said = |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(
             said(&[1, 3]),
-            "the coordinators are 1=c1:1,3=c3:1. 2 survive the loss of 0, as 1 would: add or remove another one"
+            "the coordinators are 1=c1:1,3=c3:1. 2 coordinators tolerate the loss of 0, the same as 1 would: add or remove another one"
         );
         assert_eq!(said(&[1, 2, 4]), "the coordinators are 1=c1:1,2=c2:1,4=c4:1");
     }

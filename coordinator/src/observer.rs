@@ -76,7 +76,7 @@ impl Observer {
         match is_heard {
             false => Err(NO_LEADER),
             true if applied != leadership.leader => {
-                Err("it has not applied yet what was committed before its leader was elected")
+                Err("it has not yet applied the entries committed before its leader was elected")
             }
             true => Ok(()),
         }

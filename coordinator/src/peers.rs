@@ -420,14 +420,14 @@ impl QuicPeers {
             Err(_) => {
                 // Let the late answer free the link. With a distant peer, a heartbeat has no time to open a new one.
                 tokio::spawn(tokio::time::timeout(LATE_MAX, exchange));
-                Err(no_answer(format!("nothing within {} ms", ttl.as_millis())))
+                Err(no_answer(format!("no reply within {} ms", ttl.as_millis())))
             }
         }
     }
 }
 
 fn wrong_answer(node: NodeId) -> PeerError {
-    PeerError::NoAnswer { node, cause: "it answers another question".into() }
+    PeerError::NoAnswer { node, cause: "unexpected reply".into() }
 }
 
 impl PeerTransport for QuicPeers {

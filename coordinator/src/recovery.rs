@@ -39,7 +39,8 @@ pub enum RecoveryError {
     Empty { dir: PathBuf },
     /// The identity is not a coordinator's.
     #[error(
-        "the identity is of `{name}`: give the folder of the coordinator that had this directory"
+        "the identity belongs to `{name}`: give the folder of the coordinator that had this \
+         directory"
     )]
     Identity {
         /// The identity's name.
@@ -55,13 +56,13 @@ pub enum RecoveryError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// The directory cannot be locked, or its log cannot be opened.
-    #[error("the replicated log cannot be opened")]
+    #[error("cannot open the replicated log")]
     Open(#[from] StartError),
     /// The log cannot be read or written.
-    #[error("the replicated log cannot be used")]
+    #[error("cannot use the replicated log")]
     Io(#[from] io::Error),
     /// A name in the new entries is too long.
-    #[error("the new entries cannot be made")]
+    #[error("cannot create the new log entries")]
     Encode(#[from] EncodeError),
 }
 

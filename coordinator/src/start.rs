@@ -49,7 +49,9 @@ pub enum RunError {
     #[error("cannot listen")]
     Bind(#[from] BindError),
     /// The certificate is another coordinator's.
-    #[error("the identity is of `{name}`, this is {expected}: give it the folder of {expected}")]
+    #[error(
+        "the identity belongs to `{name}`, this is {expected}: give it the folder of {expected}"
+    )]
     Identity {
         /// The name in the certificate.
         name: String,
@@ -72,10 +74,10 @@ pub enum RunError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// It cannot be admitted to the cluster.
-    #[error("the coordinator cannot take part")]
+    #[error("the coordinator cannot join the cluster")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
-    #[error("the coordinator had to stop. What it acknowledged is in {dir}{}", advice(source))]
+    #[error("the coordinator had to stop. Its acknowledged data is in {dir}{}", advice(source))]
     Stopped {
         /// Its data directory.
         dir: PathBuf,

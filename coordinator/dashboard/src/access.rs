@@ -87,7 +87,8 @@ pub(crate) async fn log_in(
 ) -> Result<impl IntoResponse, Problem> {
     let secret =
         site.observer.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFE));
-    let secret = secret.ok_or_else(|| log_in_first("This link was used before, or is too old."))?;
+    let secret =
+        secret.ok_or_else(|| log_in_first("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie(&site));
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))

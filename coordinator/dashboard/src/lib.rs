@@ -54,7 +54,7 @@ pub struct Config {
 /// Why no pages are served.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("{path} cannot be read as PEM")]
+    #[error("cannot read {path} as PEM")]
     Pem { path: PathBuf, source: pem::Error },
     #[error(transparent)]
     Tls(#[from] TlsError),

@@ -103,7 +103,7 @@ impl Site {
         });
         made.await.map_err(|error| Problem {
             status: StatusCode::INTERNAL_SERVER_ERROR,
-            text: format!("This page cannot be made: {error}."),
+            text: format!("Cannot render this page: {error}."),
         })?
     }
 }

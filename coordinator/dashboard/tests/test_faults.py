@@ -34,7 +34,7 @@ def test_a_lost_worker_is_named(cluster, page):
     page.goto(f"{cluster.url()}/jobs/{cluster.start('even', 600)}")
     expect(page.locator(".timeline")).to_contain_text("worker-2")
     cluster.kill("worker-2")
-    expect(page.locator(".causes")).to_contain_text("A worker was lost. worker-2 was given up")
+    expect(page.locator(".causes")).to_contain_text("A worker was lost. worker-2 was declared lost")
 
 
 def test_a_job_is_the_same_after_a_restart_also_where_its_history_was_lost(tmp_path, page):

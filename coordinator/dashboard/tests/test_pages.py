@@ -49,7 +49,7 @@ def test_each_page_while_a_job_runs_and_until_it_is_cancelled(cluster, page):
     page.goto(f"{cluster.url()}/jobs/{job}/errors")
     expect(page.locator(".group h2")).to_have_text(["4 ×", "2 ×", "2 ×"])
     page.get_by_role("link", name='parse("")').first.click()
-    expect(main).to_contain_text(re.compile("a line is empty.*it was begun 2 times", re.DOTALL))
+    expect(main).to_contain_text(re.compile("a line is empty.*it was started 2 times", re.DOTALL))
     page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Cancel job").click()
     expect(page.locator("h1 .badge")).to_have_text("cancelled")

@@ -221,13 +221,14 @@ impl Cause {
         let text = match self {
             Self::Work => "This is the work itself.",
             Self::Failures => "The errors say why.",
-            Self::Cancelled => "Nobody wanted their results any more.",
+            Self::Cancelled => "Their results were no longer needed.",
             Self::Unread => "The program has to take results before more tasks start.",
             Self::Memory => {
                 "The workers' memory holds fewer of these tasks than their slots do. Ask for less, or add memory."
             }
             Self::Resource => {
-                "The workers have fewer of what these tasks ask for than they have slots."
+                "The workers have too little of the resource that these tasks need to fill their \
+                 slots."
             }
             Self::Cap => "The call allows fewer tasks at once than there are slots.",
             Self::OtherJobs => {
@@ -294,7 +295,8 @@ impl Cause {
                 let (at, worker) = run.losses().next().unwrap_or_default();
                 let (worker, at) = (run.worker_name(worker), duration(at));
                 return format!(
-                    "{worker} was given up {at} into the job. Its tasks ran again, and its slots were missing. Its log may say why."
+                    "{worker} was declared lost {at} into the job. Its tasks ran again, and its \
+                     slots were missing. Its log may say why."
                 );
             }
             Self::Tail => {

@@ -21,7 +21,7 @@ pub fn exit_text(job: &Summary) -> Option<String> {
             "The program is not connected. The job ends unless it is back within its lease.".into()
         }
         Exit::Lost => {
-            "The program went away without a word, as when it is killed or cut off.".into()
+            "The program disconnected without notice: it may have been killed or cut off.".into()
         }
     })
 }

@@ -236,8 +236,8 @@ impl Run {
             tries.iter().filter_map(|span| Some(span.stretch.attempt?.1)).collect();
         lines.extend(workers.last().map(|worker| {
             match (workers.len(), self.worker_name(*worker)) {
-                (1, worker) => format!("it was begun once, on worker {worker}"),
-                (times, worker) => format!("it was begun {times} times, last on worker {worker}"),
+                (1, worker) => format!("it was started once, on worker {worker}"),
+                (times, worker) => format!("it was started {times} times, last on worker {worker}"),
             }
         }));
         lines.extend(
@@ -320,7 +320,7 @@ mod tests {
         let said = run.explain(task(7)).unwrap();
         assert_eq!(
             said[..2],
-            ["it has ended, with a value", "it was begun 2 times, last on worker w2"]
+            ["it has ended, with a value", "it was started 2 times, last on worker w2"]
         );
     }
 

@@ -36,7 +36,7 @@ pub enum StartError {
     #[error("cannot open the folder of programs {dir}")]
     Programs { dir: PathBuf, source: std::io::Error },
     /// A segment of an entry was not stored.
-    #[error("the coordinator cannot go on")]
+    #[error("the coordinator failed")]
     Store(#[from] AppendError),
 }
 

@@ -12,16 +12,16 @@ use super::types::NodeId;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The directory belongs to another process or node.
-    #[error("the data directory cannot be used")]
+    #[error("cannot use the data directory")]
     Claim(#[from] ClaimError),
     /// The log is damaged or cannot be opened.
-    #[error("the log cannot be used")]
+    #[error("cannot use the log")]
     Log(#[from] OpenLogError),
     /// The snapshots cannot be read or made.
-    #[error("the snapshots cannot be opened")]
+    #[error("cannot open the snapshots")]
     Snapshots(#[source] io::Error),
     /// openraft refused: the settings, or a log and snapshots that do not connect.
-    #[error("raft does not start: {cause}")]
+    #[error("cannot start raft: {cause}")]
     Raft { cause: String },
 }
 
@@ -41,7 +41,7 @@ pub enum ProposeError {
         fence: Leader,
     },
     /// Longer than an entry may be. Trying again cannot help.
-    #[error("an entry of {bytes} bytes, the most is {max}")]
+    #[error("an entry of {bytes} bytes, the limit is {max}")]
     TooLarge { bytes: usize, max: usize },
     /// This node has stopped; the outcome of a proposal in flight is unknown.
     #[error("this node has stopped: {cause}")]

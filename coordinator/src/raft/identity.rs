@@ -34,10 +34,10 @@ pub enum ClaimError {
         expected: String,
     },
     /// The directory has files but no stamp, or an unrecognised stamp.
-    #[error("{dir} is neither empty nor stamped as a coordinator's directory: refusing to use it")]
+    #[error("{dir} is neither empty nor a coordinator's directory: refusing to use it")]
     Unknown { dir: PathBuf },
     /// An I/O error.
-    #[error("{dir} cannot be claimed")]
+    #[error("cannot claim the directory {dir}")]
     Io {
         dir: PathBuf,
         #[source]

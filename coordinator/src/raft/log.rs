@@ -49,7 +49,7 @@ const BATCH_WAIT: Duration = Duration::from_nanos(50);
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLogError {
     /// The files cannot be read or written.
-    #[error("the raft log in {dir} cannot be opened")]
+    #[error("cannot open the raft log in {dir}")]
     Io {
         /// Where the log is.
         dir: PathBuf,
@@ -58,8 +58,9 @@ pub enum OpenLogError {
     },
     /// Something other than a torn tail. Trying again cannot help.
     #[error(
-        "the raft log in {dir} is damaged and must not be used: move this coordinator's data directory away, and \
-         start it with --data-lost. It then copies what the other coordinators have"
+        "the raft log in {dir} is damaged and must not be used: move this coordinator's data \
+         directory away, and start it with --data-lost. It then copies the other coordinators' \
+         data"
     )]
     Damaged {
         /// Where the log is.

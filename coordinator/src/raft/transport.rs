@@ -24,7 +24,7 @@ pub enum Lane {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// No connection: openraft waits before it tries again.
-    #[error("coordinator {node} cannot be reached: {cause}")]
+    #[error("cannot reach coordinator {node}: {cause}")]
     Unreachable { node: NodeId, cause: String },
     /// Connected, but no answer in time, or the stream broke.
     #[error("no answer from coordinator {node}: {cause}")]

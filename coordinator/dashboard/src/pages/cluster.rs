@@ -42,7 +42,7 @@ pub(super) async fn workers(
                     td { @for (name, number) in &worker.resources.custom { (name) "=" (number) " " } }
                     td.wraps {
                         @if let Some(loss) = &worker.lost {
-                            @if loss.silent { "It fell silent " } @else { "Its connection ended " }
+                            @if loss.silent { "It stopped responding " } @else { "Its connection ended " }
                             (duration(loss.ago_ms * 1000)) " ago."
                         }
                         @if let Some(why) = &worker.refuses { "It cannot run a program: " (why) }
@@ -81,7 +81,7 @@ pub(super) async fn data(
             }
         }))
         h2 { "Cached results" }
-        @if let Answer::Cache(CacheAnswer::Failed { cause }) = &cache { p.notice { "The cache cannot be read: " (cause) } }
+        @if let Answer::Cache(CacheAnswer::Failed { cause }) = &cache { p.notice { "Cannot read the cache: " (cause) } }
         @if let Answer::Cache(CacheAnswer::Functions { functions, .. }) = &cache {
             (table(&["Function", "Owner", "#Results", "#Hits", "#Misses", "#Size", "#Time saved"], html! {
                 @for one in functions.iter().take(ROWS) {

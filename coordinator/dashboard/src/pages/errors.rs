@@ -29,7 +29,7 @@ pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
     html! {
         @match (groups.len(), run.summary.counts.failed) {
             (0, 0) => p.quiet { "No task has failed." },
-            (0, _) => p.quiet { "No try has failed that is recorded. The overview has the first error." },
+            (0, _) => p.quiet { "No failed try is recorded. The overview has the first error." },
             _ => p.quiet { "Each try counts, also if a later one gave a value." },
         }
         @for group in groups.chunks(ROWS).nth(page).unwrap_or_default() {

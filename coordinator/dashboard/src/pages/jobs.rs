@@ -69,7 +69,7 @@ pub(super) async fn page(
     let is_still = problem.is_none() && jobs.iter().all(is_settled);
     let body = html! {
         div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
-        @if let Some(problem) = problem { p.notice { "Jobs that run are missing here. " (problem) } }
+        @if let Some(problem) = problem { p.notice { "Running jobs are missing here. " (problem) } }
         @if jobs.is_empty() {
             p.quiet { @if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {

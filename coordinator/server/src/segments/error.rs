@@ -9,17 +9,17 @@ use allhands_common::id::SegmentId;
 #[derive(Debug, thiserror::Error)]
 pub enum AppendError {
     /// Larger than a segment may be: it should have been a blob. Trying again cannot help.
-    #[error("segment {id} has {bytes} bytes, the most is {max}")]
+    #[error("segment {id} has {bytes} bytes, the limit is {max}")]
     TooLarge { id: SegmentId, bytes: usize, max: usize },
     /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot help.
-    #[error("segment {id} is stored already with other bytes")]
+    #[error("segment {id} is already stored with different content")]
     Conflict { id: SegmentId },
     /// An earlier write or sync failed; the node must stop.
-    #[error("segments are not written any more after an earlier failure")]
+    #[error("cannot write segments after an earlier failure")]
     Latched,
     /// This write failed; the node must stop.
     #[error(
-        "segment {id} cannot be written to {path}: free space on that disk, or see its cause, and start again"
+        "cannot write segment {id} to {path}: free space on that disk or fix the cause, then restart"
     )]
     Io {
         id: SegmentId,
@@ -44,7 +44,7 @@ pub enum ReadError {
         offset: u64,
     },
     /// An I/O error.
-    #[error("segment {id} cannot be read from {path}")]
+    #[error("cannot read segment {id} from {path}")]
     Io {
         id: SegmentId,
         path: PathBuf,
@@ -69,7 +69,7 @@ impl ReadError {
 #[derive(Debug, thiserror::Error)]
 pub enum MaintainError {
     /// An earlier write or sync failed.
-    #[error("segments are not written any more after an earlier failure")]
+    #[error("cannot write segments after an earlier failure")]
     Latched,
     /// The state refers to a segment that is not here.
     #[error("segment {id} is referred to by the state but not stored here")]
@@ -84,9 +84,9 @@ pub enum MaintainError {
         source: io::Error,
     },
     /// A segment could not be moved.
-    #[error("a live segment cannot be moved")]
+    #[error("cannot move a live segment")]
     Read(#[from] ReadError),
     /// A segment could not be written again.
-    #[error("a live segment cannot be written again")]
+    #[error("cannot rewrite a live segment")]
     Append(#[from] AppendError),
 }

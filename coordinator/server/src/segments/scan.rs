@@ -30,7 +30,7 @@ pub(super) struct Scanned {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenSegmentsError {
     /// An I/O error. Trying again may help.
-    #[error("the segment files in {dir} cannot be opened")]
+    #[error("cannot open the segment files in {dir}")]
     Io {
         dir: PathBuf,
         #[source]
@@ -38,8 +38,8 @@ pub enum OpenSegmentsError {
     },
     /// Not a file of ours, or its first bytes are damaged. Trying again cannot help.
     #[error(
-        "{path} does not begin as a segment file: move this coordinator's data directory away, and start it \
-         with --data-lost. It then copies what the other coordinators have"
+        "{path} is not a segment file: move this coordinator's data directory away, and start it \
+         with --data-lost. It then copies the other coordinators' data"
     )]
     Header { path: PathBuf },
 }

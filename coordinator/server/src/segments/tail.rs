@@ -32,7 +32,9 @@ impl Tailed {
     }
 
     fn tail(&self) -> io::Result<MutexGuard<'_, Tail>> {
-        self.tail.lock().map_err(|_| io::Error::other("a write of this file was broken off"))
+        self.tail
+            .lock()
+            .map_err(|_| io::Error::other("an earlier write to this file was interrupted"))
     }
 }
 

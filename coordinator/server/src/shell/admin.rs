@@ -190,7 +190,9 @@ impl Shell {
             | Question::Identities
             | Question::Members
             | Question::ChangeMembers(_) => {
-                return Answer::Refused(format!("only an admin may ask this, and {owner} is none"));
+                return Answer::Refused(format!(
+                    "only an admin may ask this, and {owner} is not one"
+                ));
             }
         };
         if job.is_none_or(|job| job.owner != owner) {
@@ -260,7 +262,9 @@ fn time(ms: u64) -> String {
 }
 
 fn unknown_batch(id: BatchId) -> Answer {
-    Answer::Unknown(format!("batch {id} is not here: it is over and consumed, or was never opened"))
+    Answer::Unknown(format!(
+        "batch {id} is unknown: it has finished and its results were read, or it was never opened"
+    ))
 }
 
 /// How a task has ended, in sentences.
@@ -272,11 +276,11 @@ fn ended(fate: &Ending, attempts: u32, worker: Option<&str>) -> Vec<String> {
         Ending::Forwarded { to } => {
             format!("it has ended, and returned execution {to}: `allhands explain {to}`")
         }
-        Ending::Told => "it has ended; its client was told how".into(),
+        Ending::Told => "it has ended; its outcome was sent to its client".into(),
     };
     let ran = worker.map(|worker| match attempts {
-        1 => format!("it was begun once, on worker {worker}"),
-        _ => format!("it was begun {attempts} times, last on worker {worker}"),
+        1 => format!("it was started once, on worker {worker}"),
+        _ => format!("it was started {attempts} times, last on worker {worker}"),
     });
     [how].into_iter().chain(ran).collect()
 }
@@ -300,10 +304,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             vec![format!("{how} on worker {name}, attempt {attempt}, for {}", time(*since_ms))]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
-            "it has begun on worker {name} and waits, without a slot, until some of its many calls have ended"
+            "it has started on worker {name} and waits, without a slot, until some of its many \
+             calls have ended"
         )],
         Explanation::Blocked { name, on } => vec![format!(
-            "it has begun on worker {name} and waits, without a slot, for {}",
+            "it has started on worker {name} and waits, without a slot, for {}",
             list(on)
         )],
         Explanation::Waits { on } => vec![format!("it starts after {}", list(on))],
@@ -320,32 +325,35 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             "it was tried {tries} times and is to be tried again in {}",
             time(until.0.saturating_sub(now_ms))
         )],
-        Explanation::Deciding => vec!["something about it is on its way through the log".into()],
-        Explanation::LookedUp => vec!["the cache is asked for its result".into()],
+        Explanation::Deciding => vec!["a change of its state is being committed to the log".into()],
+        Explanation::LookedUp => vec!["its result is being looked up in the cache".into()],
         Explanation::Shares { with } => {
-            vec![format!("it ends as {with}, which computes the same: `allhands explain {with}`")]
+            vec![format!(
+                "it shares the result of {with}, which computes the same: `allhands explain \
+                 {with}`"
+            )]
         }
         Explanation::Resuming { workers } => {
-            vec![format!("the leader is new and waits for {workers} workers to say what they hold")]
+            vec![format!("the leader is new and waits for {workers} workers to report their tasks")]
         }
         Explanation::Unread { bytes } => vec![format!(
             "its client has {:.1} MiB of results to read first: read them, or read faster",
             *bytes as f64 / f64::from(1 << 20)
         )],
         Explanation::AtCap { cap } => {
-            vec![format!("its call runs as many tasks at once as it may: n_jobs is {cap}")]
+            vec![format!("its call already runs the maximum number of tasks: n_jobs is {cap}")]
         }
         Explanation::Unplaceable { workers } if workers.is_empty() => {
             vec!["there is no worker: start one with `allhands worker`".into()]
         }
         Explanation::Unplaceable { workers } => {
             let lines = workers.iter().map(|(worker, lacks)| format!("worker {worker}: {lacks}"));
-            std::iter::once("no worker can hold it".into()).chain(lines).collect()
+            std::iter::once("no worker can run it".into()).chain(lines).collect()
         }
         Explanation::Queued { before } => {
             vec![format!("it waits for a slot; {before} tasks of its batch are before it")]
         }
     };
-    lines.extend(group.map(|group| format!("it is of group {group}")));
+    lines.extend(group.map(|group| format!("it belongs to group {group}")));
     Answer::Explanation(lines)
 }

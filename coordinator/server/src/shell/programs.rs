@@ -174,7 +174,7 @@ impl Shell {
     /// Gives up receiving a program. Tells the client why, and tells waiting workers that it will not come.
     fn refuse_program(&mut self, link: LinkId, id: ProgramId, cause: &str) {
         self.programs.uploads.remove(&id);
-        let reason = format!("the program cannot be stored on coordinator {}: {cause}", self.id);
+        let reason = format!("cannot store the program on coordinator {}: {cause}", self.id);
         let message = ToClient::Refused { batch: None, request: None, reason };
         self.links.send_to_client(link, message);
         self.programs.subscribers.remove(&id);

@@ -36,13 +36,13 @@ const ENTRY_HEAD_BYTES: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
     /// The entry is shorter than it says.
-    #[error("an entry of {0} bytes is cut short")]
+    #[error("a log entry of {0} bytes is truncated")]
     Short(usize),
     /// Its head is of another version.
-    #[error("an entry cannot be read: it was written by a newer version, upgrade this coordinator")]
+    #[error("cannot read a log entry written by a newer version: upgrade this coordinator")]
     Head(#[from] DecodeError),
     /// Head and bulk do not fit.
-    #[error("an entry's bulk does not fit it")]
+    #[error("a log entry's payload does not match its header")]
     Bulk(#[from] bulk::BulkMismatch),
 }
 

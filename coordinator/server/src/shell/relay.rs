@@ -69,9 +69,9 @@ impl Drop for Threads {
 /// Why the relay cannot start.
 #[derive(Debug, thiserror::Error)]
 enum RelayError {
-    #[error("no thread can be started for it")]
+    #[error("cannot start the relay's thread")]
     Thread(#[from] std::io::Error),
-    #[error("it has no address")]
+    #[error("cannot get the relay's address")]
     Bind(#[from] BindError),
 }
 

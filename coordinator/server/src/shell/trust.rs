@@ -95,7 +95,7 @@ impl Shell {
         match change {
             Change::AddToken { token, .. } => {
                 let Some(credentials) = &self.credentials else {
-                    return Err("nobody can join here".into());
+                    return Err("this coordinator does not accept join requests".into());
                 };
                 if credentials.issuing.is_none() {
                     let coordinator = credentials.identity.own().name.clone();
@@ -103,7 +103,8 @@ impl Shell {
                 }
                 if !JOINING.contains(&token.role) {
                     return Err(format!(
-                        "a {} gets its identity from `allhands init DIR --add {}:NAME`, not for a token",
+                        "a {} gets its identity from `allhands init DIR --add {}:NAME`, not from \
+                         a token",
                         token.role, token.role
                     ));
                 }
@@ -119,11 +120,12 @@ impl Shell {
                 }
                 Ok("the token can be used".into())
             }
-            Change::RemoveToken { id } => Ok(format!("token {id} is good for nothing any more")),
+            Change::RemoveToken { id } => Ok(format!("token {id} is revoked")),
             // Operators cannot issue identities on behalf of others.
             Change::Issue { .. } => Err("identities are issued to those who ask themselves".into()),
             Change::Revoke { name } if name == operator => Err(format!(
-                "{name} is who asks: another admin can revoke it, and `allhands init DIR --add admin:NAME` makes one"
+                "cannot revoke your own identity {name}: another admin can revoke it, and \
+                 `allhands init DIR --add admin:NAME` creates one"
             )),
             Change::Revoke { name }
                 if named(name).is_some_and(|id| self.members.get(id).is_some()) =>
@@ -142,13 +144,13 @@ impl Shell {
                 });
                 if let (false, Some(link)) = (known, machine) {
                     return Err(format!(
-                        "{name} is what a machine is called, and {0} its identity: `allhands identity revoke {0}` keeps it out",
+                        "{name} is a machine's name, and its identity is {0}: use `allhands identity revoke {0}`",
                         link.node
                     ));
                 }
-                let unheard = "; nobody of that name is connected, or has joined with a token";
+                let unheard = "; no identity of that name is connected, or has joined with a token";
                 Ok(format!(
-                    "{name} is revoked: it is not let in any more{}",
+                    "{name} is revoked: it can no longer connect{}",
                     if known { "" } else { unheard }
                 ))
             }

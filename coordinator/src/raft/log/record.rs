@@ -158,12 +158,12 @@ impl Decode for Body {
         let mut head = BytesIn(&given);
         let (kind, length) = (head.u8()?, head.u32()?);
         if given != body_head(kind, length) {
-            return Err(invalid("the head of an entry does not match its check".to_owned()));
+            return Err(invalid("a log entry's header does not match its checksum".to_owned()));
         }
         let length = length as usize;
         if length > ENTRY_BYTES_MAX {
             return Err(invalid(format!(
-                "an entry of {length} bytes: the longest has {ENTRY_BYTES_MAX}"
+                "a log entry has {length} bytes, the limit is {ENTRY_BYTES_MAX}"
             )));
         }
         let mut bytes = Vec::with_capacity(length);
