@@ -43,18 +43,18 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
 fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
     let worker = args.next().and_then(|pid| Pid::from_raw(pid.to_str()?.parse().ok()?));
     let (Some(worker), Some(program), Some(name)) = (worker, args.next(), args.next()) else {
-        return format!("`{SUBCOMMAND}` is for the worker alone: PID PROGRAM NAME");
+        return format!("`{SUBCOMMAND}` is internal to the worker: PID PROGRAM NAME");
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return format!("the kernel does not end executors with their worker: {error}");
+        return format!("cannot set the executor's parent-death signal: {error}");
     }
     if getppid() != Some(worker) {
         return "the worker has died".to_owned();
     }
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     if let Err(error) = setrlimit(Resource::Core, none) {
-        return format!("core files cannot be switched off: {error}");
+        return format!("cannot disable core dumps: {error}");
     }
     let error = Command::new(&program).arg0(name).exec();
-    format!("{} cannot be executed: {error}", program.to_string_lossy())
+    format!("cannot execute {}: {error}", program.to_string_lossy())
 }

@@ -95,7 +95,7 @@ impl Programs {
             _ = steps.send(match download.run().await {
                 Ok(()) => Step::Ready(id),
                 Err(error) => {
-                    let message = format!("{name} cannot be had by this worker: {}", chain(&error));
+                    let message = format!("this worker cannot fetch {name}: {}", chain(&error));
                     Step::Failed(id, Cause::Program { message })
                 }
             });

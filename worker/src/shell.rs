@@ -67,7 +67,7 @@ pub struct Config {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The executor pool cannot be created.
-    #[error("executors cannot be started with {directory} for their scratch files")]
+    #[error("cannot start executors with {directory} as their scratch directory")]
     Pool {
         directory: PathBuf,
         #[source]
@@ -75,15 +75,15 @@ pub enum RunError {
     },
     /// The system is too old.
     #[error(
-        "the system does not tell when a process ends (pidfd_open): it needs Linux 5.3 or later, and in a container a \
-         runtime that allows the call"
+        "cannot watch processes (pidfd_open): the worker needs Linux 5.3 or later, and in a \
+         container a runtime that allows the call"
     )]
     System(#[source] io::Error),
     /// Its program store cannot be opened.
-    #[error("the program store cannot be opened")]
+    #[error("cannot open the program store")]
     Programs(#[source] io::Error),
     /// All coordinators refuse the worker for good, for example because its identity has expired or is of another cluster.
-    #[error("no coordinator takes this worker, and trying again cannot help{}", Lines(causes))]
+    #[error("no coordinator accepts this worker, and retrying will not help{}", Lines(causes))]
     Refused {
         /// Each coordinator's reason.
         causes: Vec<String>,

@@ -19,7 +19,7 @@ impl fmt::Display for Standing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let does = match self {
             Self { drains: true, .. } => "drains",
-            Self { has_leader: false, .. } => "looks for a coordinator that leads",
+            Self { has_leader: false, .. } => "looking for the leader",
             Self { .. } => "takes tasks",
         };
         write!(f, "{does}; executors: {}", self.executors)

@@ -16,7 +16,9 @@ pub(crate) fn runtime() -> &'static Handle {
             .spawn(move || runtime.block_on(std::future::pending::<()>()));
         match driver {
             Ok(_) => handle,
-            Err(error) => panic!("no thread for async tasks: {error}; raise `ulimit -u`"),
+            Err(error) => {
+                panic!("cannot start a thread for async tasks: {error}; raise `ulimit -u`")
+            }
         }
     })
 }
@@ -24,6 +26,8 @@ pub(crate) fn runtime() -> &'static Handle {
 pub(crate) fn new_runtime() -> Runtime {
     match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => panic!("no runtime for an async task: {error}; raise `ulimit -n`"),
+        Err(error) => {
+            panic!("cannot start a runtime for an async task: {error}; raise `ulimit -n`")
+        }
     }
 }

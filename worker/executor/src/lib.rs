@@ -69,7 +69,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     };
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
-        exit_with(BROKEN, &format!("an executor cannot bind its life to its worker: {error}"));
+        exit_with(BROKEN, &format!("cannot make the executor exit with its worker: {error}"));
     }
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };

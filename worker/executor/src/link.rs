@@ -43,17 +43,20 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let (first, files) = passing::receive(&stream, READ_BYTES)?;
     let mut reader = Reader { stream, ready: first.into(), buffer: Vec::new() };
     let Some(ToExecutor::Welcome { version, worker, lanes }) = reader.next()? else {
-        return Err(io::Error::other("it did not say welcome"));
+        return Err(io::Error::other("the worker sent no welcome message"));
     };
     if version < OLDEST_VERSION || !(1..=LANES_MAX).contains(&lanes) {
         let words = format!(
-            "it speaks version {version} with {lanes} lanes, and this program none before {OLDEST_VERSION}: upgrade the worker"
+            "the worker speaks version {version} with {lanes} lanes, and this program needs at \
+             least version {OLDEST_VERSION}: upgrade the worker"
         );
         return Err(io::Error::other(words));
     }
     let mut files = files.into_iter();
     let (Some(cell), Some(counter)) = (files.next(), files.next()) else {
-        return Err(io::Error::other("no cell and blob socket came with its welcome"));
+        return Err(io::Error::other(
+            "the worker's welcome message lacks the shared memory and the blob socket",
+        ));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
     blob_socket::open(counter);

@@ -21,7 +21,7 @@ use crate::END;
 pub(super) fn bind_to(worker: Pid) -> io::Result<()> {
     set_parent_process_death_signal(Some(END))?;
     if getppid() != Some(worker) {
-        return Err(io::Error::other("it has died already"));
+        return Err(io::Error::other("the worker has already exited"));
     }
     Ok(())
 }

@@ -234,7 +234,7 @@ impl Blobs {
 }
 
 fn full(error: &dyn std::error::Error) -> Cause {
-    Cause::Unlent { message: format!("its result cannot be kept: {}", chain(error)) }
+    Cause::Unlent { message: format!("cannot store its result: {}", chain(error)) }
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use allhands_common::blob::BlobId;
 pub enum FetchError {
     /// The leader knows no holder.
     #[error(
-        "nobody has blob {blob}: no worker holds it and no client offers it, and in {} s none came; the \
-         program that has put it must still run, or put it again",
+        "cannot find blob {blob}: no worker holds it and no client offers it after {} s; keep \
+         the program that put it running, or put it again",
         waited.as_secs()
     )]
     NobodyHasIt {
@@ -20,8 +20,8 @@ pub enum FetchError {
     },
     /// There was no leader to ask.
     #[error(
-        "nobody says who has blob {blob}: no leader has answered for {} s; see that a majority of the \
-         coordinators runs, then try again",
+        "cannot locate blob {blob}: no leader has answered for {} s; check that a majority of \
+         the coordinators is running, then try again",
         waited.as_secs()
     )]
     Leaderless { blob: BlobId, waited: Duration },
@@ -30,8 +30,8 @@ pub enum FetchError {
     Transfer(#[from] allhands_transfer::node::FetchError),
     /// The blob was a file of its program, and that file has changed.
     #[error(
-        "blob {blob} was {path}, which was changed after it was opened: open it again, and write files that are in \
-         use under another name"
+        "blob {blob} was {path}, which was changed after it was opened: open it again, and write \
+         changes to a new file while this one is in use"
     )]
     SourceChanged {
         blob: BlobId,
@@ -39,7 +39,7 @@ pub enum FetchError {
         path: String,
     },
     /// The worker is shutting down.
-    #[error("blob {blob} was not fetched: this worker is shutting down")]
+    #[error("cannot fetch blob {blob}: this worker is shutting down")]
     Stopped { blob: BlobId },
 }
 

@@ -99,7 +99,7 @@ pub(super) async fn serve(
         let request: BlobRequest = codec::decode(&message).map_err(io::Error::other)?;
         let mut files = files.into_iter();
         let Some(reply) = files.next() else {
-            return Err(io::Error::other("no socket for the answer came with an application"));
+            return Err(io::Error::other("a blob request came without a reply socket"));
         };
         let file = files.next();
         let others = match request {
@@ -218,7 +218,7 @@ async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static
 
 fn too_many_streams() -> Cause {
     let message = format!(
-        "its executor writes {STREAMS_MAX} arrays at the moment, more than it may: finish some first"
+        "its executor is already writing {STREAMS_MAX} arrays, which is the limit: finish some first"
     );
     Cause::BadResult { message }
 }

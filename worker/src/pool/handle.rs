@@ -98,7 +98,9 @@ impl ExecutorHandle {
 
     pub(super) fn send(&self, message: &mut ToExecutor) {
         if let Err(error) = self.outbox.push(message) {
-            self.kill(KillReason::Broken(format!("a message to it cannot be encoded: {error}")));
+            self.kill(KillReason::Broken(format!(
+                "cannot encode a message to the executor: {error}"
+            )));
         }
     }
 

@@ -54,9 +54,11 @@ pub(super) fn cause(
         }
         Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
         Some(KillReason::Broken(why)) => why,
-        None if was_ready || status.and_then(|status| status.code()) == Some(REFUSES) => String::new(),
-        None => "it did not come to allhands::init(): call that first in main, before arguments are read, or put \
-                 #[allhands::main] on main"
+        None if was_ready || status.and_then(|status| status.code()) == Some(REFUSES) => {
+            String::new()
+        }
+        None => "the program did not reach allhands::init(): call that first in main, before \
+                 arguments are read, or put #[allhands::main] on main"
             .to_owned(),
     };
     let signal = status.and_then(|status| status.signal());
@@ -69,8 +71,8 @@ pub(super) fn cause(
     let why = match signal == Some(Signal::KILL.as_raw()) {
         // The kernel's out-of-memory killer leaves no other trace.
         true => format!(
-            "{why} Memory may have run out, of which there are {:.1} GiB for all tasks of this machine: say with \
-             `resources` how much one takes",
+            "{why} Memory may have run out: this machine has {:.1} GiB for all its tasks. \
+             Declare with `resources` how much a task needs",
             machine::memory_bytes() as f64 / f64::from(1 << 30)
         ),
         false => why,

@@ -88,7 +88,9 @@ impl Supervisor {
         let scratch = temporary::make(format!("x{}", self.handle.executor), &self.config);
         let (status, was_ready, stderr_tail) = match (&scratch, &of_job) {
             (Err(error), _) | (_, Err(error)) => {
-                self.kill_as_broken(format!("its scratch directory cannot be made: {error}"));
+                self.kill_as_broken(format!(
+                    "cannot create the executor's scratch directory: {error}"
+                ));
                 (None, false, String::new())
             }
             (Ok(scratch), Ok(of_job)) => {
@@ -127,7 +129,7 @@ impl Supervisor {
             Ok(started) => started,
             Err(error) => {
                 let why = open_files::explain(&error);
-                self.kill_as_broken(format!("{} cannot be started: {why}", spawn.program.name));
+                self.kill_as_broken(format!("cannot start {}: {why}", spawn.program.name));
                 return (None, false, String::new());
             }
         };
@@ -277,10 +279,13 @@ impl Supervisor {
                     self.handle.outbox.connect(writing);
                     return Some(reading);
                 }
-                Err(error) => format!("it cannot be welcomed: {}", open_files::explain(&error)),
+                Err(error) => format!(
+                    "cannot send the welcome message to the executor: {}",
+                    open_files::explain(&error)
+                ),
             },
             Ok(Err(error)) => {
-                format!("its socket cannot be accepted: {}", open_files::explain(&error))
+                format!("cannot accept the executor's connection: {}", open_files::explain(&error))
             }
             Err(_) => format!(
                 "it did not enter the executor within {} s: call allhands::init() first in main, \
@@ -314,7 +319,7 @@ impl Supervisor {
         tokio::task::spawn_local(async move {
             if let Err(error) = blob_socket::serve(blob_socket, blobs, &handle, &events).await {
                 handle.kill(KillReason::Broken(format!(
-                    "what it asks to borrow is damaged: {error}"
+                    "the executor sent an invalid blob request: {error}"
                 )));
             }
         });
@@ -345,7 +350,7 @@ impl Supervisor {
                 message = inbox.next(stream), if !closed => match message {
                     Ok(Some(message)) => Woken::Message(message),
                     Ok(None) => Woken::SocketClosed,
-                    Err(error) => Woken::Damaged(format!("it sent damage: {error}")),
+                    Err(error) => Woken::Damaged(format!("the executor sent an invalid message: {error}")),
                 },
                 _ = exit.readable() => Woken::Exited,
                 () = self.handle.outbox.drain() => Woken::Time,

@@ -146,8 +146,7 @@ fn a_program_that_never_enters_is_refused_with_its_exit() {
         assert!(running.is_empty());
         let text = cause.to_string();
         assert!(
-            text.contains("exited with code 1")
-                && text.contains("did not come to allhands::init()"),
+            text.contains("exited with code 1") && text.contains("did not reach allhands::init()"),
             "{text}"
         );
         // The agent says so when it gives the program up.

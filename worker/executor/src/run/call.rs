@@ -148,7 +148,7 @@ pub(super) fn run(
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment
             .row(row, &mut strings)
-            .ok_or_else(|| damaged("its arguments were damaged on the way"))?;
+            .ok_or_else(|| damaged("its arguments were damaged in transit"))?;
         let codec = Codec::from_byte(segment.codec())
             .ok_or_else(|| damaged("its arguments are in a codec that this program lacks"))?;
         let (function, stand_ins) = split_argument_tag(tag);
@@ -287,7 +287,7 @@ fn write_arrays(
     let bad = |message| Cause::BadResult { message };
     if named.len() > NAMES_MAX {
         return Err(bad(format!(
-            "it holds handles on {} arrays, more than the {NAMES_MAX} that one result may: put them together",
+            "it holds handles on {} arrays, more than the {NAMES_MAX} allowed in one result: combine them",
             named.len()
         )));
     }
@@ -375,7 +375,7 @@ fn write_failure(answer: Result<CallStatus, Cause>, identity: Identity, out: &mu
             | CallStatus::Again,
         ) => Cause::BadResult {
             message: format!(
-                "it is an error of {} bytes, more than the {RESULT_BYTES_MAX} that one may be: shorten it",
+                "its error has {} bytes, the limit is {RESULT_BYTES_MAX}: shorten it",
                 out.len()
             ),
         },

@@ -114,7 +114,7 @@ impl Filled {
                 Some(StandIn::Blob(blob)) => Filler::Lent(mapping::lend(blob)?),
                 Some(StandIn::Outcomes(filling)) => fill(&filling, codec, outcomes, position)?,
                 None => {
-                    let message = "its arguments were damaged on the way".into();
+                    let message = "its arguments were damaged in transit".into();
                     return Err(Cause::Program { message });
                 }
             };

@@ -191,8 +191,8 @@ fn current() -> Option<Rc<Current>> {
 pub enum TaskCallError {
     /// The caller is not on the task's own thread.
     #[error(
-        "an execution is submitted and awaited on the thread of the task itself, and this is another: do it \
-         before the work is spread over threads, or after it"
+        "executions must be submitted and awaited on the task's own thread: do that before or \
+         after the work is spread over threads"
     )]
     AnotherThread,
     /// The task was cancelled.
@@ -207,8 +207,8 @@ pub enum TaskCallError {
     TooManyCalls,
     /// A thread that is needed for waiting cannot be started.
     #[error(
-        "no thread can be started to run others while this task waits: raise `ulimit -u`, or \
-             `pids.max` of its cgroup"
+        "cannot start a thread to run other tasks while this task waits: raise `ulimit -u`, or \
+         `pids.max` of its cgroup"
     )]
     NoThread,
 }

@@ -72,7 +72,7 @@ pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
     let ended = spawn(move || run(link, None))?.join();
-    ended.unwrap_or_else(|_| Err(io::Error::other("what runs its tasks has panicked")))
+    ended.unwrap_or_else(|_| Err(io::Error::other("the executor's task thread panicked")))
 }
 
 /// Like [`run_on_new_thread`], but on this thread, which starts all the tasks that it can.
@@ -298,7 +298,7 @@ impl Executor {
             ToExecutor::Opened { batches } => self.waiters.commit(batches),
             ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
-                return Err(io::Error::other("it said welcome twice"));
+                return Err(io::Error::other("the worker sent a second welcome message"));
             }
         }
         Ok(None)

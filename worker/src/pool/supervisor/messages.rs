@@ -172,7 +172,7 @@ impl Supervisor {
         if on.len() > BLOCKED_ON_MAX {
             return Err(format!("a task of it names {} outcomes for which it waits", on.len()));
         }
-        let why = || format!("it sent word of a task {} that it does not run", task.place);
+        let why = || format!("the executor reported on task {}, which it does not run", task.place);
         let known = self.handle.find(task).ok_or_else(why)?;
         let StartedTask { attempt, task: TaskId { index, .. }, .. } = known;
         let mut returned = TaskRange::default();
@@ -192,7 +192,9 @@ impl Supervisor {
     /// Looks up an unfinished task that has blocked before.
     fn begun(&self, task: Begun) -> Result<StartedTask, String> {
         let known = self.handle.begun.borrow().get(&task).copied();
-        known.ok_or_else(|| format!("it sent word of a task {} that did not wait", task.place))
+        known.ok_or_else(|| {
+            format!("the executor reported on task {}, which was not waiting", task.place)
+        })
     }
 
     /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if the load is finished, the
