@@ -28,7 +28,7 @@ fn with_causes(error: &dyn Error) -> String {
 }
 
 pub(crate) fn lost(cause: String) -> PyErr {
-    ResultLostError::new_err(format!("the result of a task cannot be had: {cause}"))
+    ResultLostError::new_err(format!("cannot get the result of a task: {cause}"))
 }
 
 pub(crate) fn refusal(text: impl Into<String>) -> PyErr {

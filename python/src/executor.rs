@@ -95,7 +95,7 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
         })
     });
     // The executor makes the task's failure of a panic.
-    outcome.unwrap_or_else(|error| panic!("its outcome cannot be sent: {error}"))
+    outcome.unwrap_or_else(|error| panic!("cannot send the task's outcome: {error}"))
 }
 
 /// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes.
@@ -136,7 +136,7 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
             Ran::Ended(ended) => outcome::write(ended, out),
         }
     });
-    status.unwrap_or_else(|error| panic!("its outcome cannot be sent: {error}"))
+    status.unwrap_or_else(|error| panic!("cannot send the task's outcome: {error}"))
 }
 
 /// What the runner gives for a call of a run.

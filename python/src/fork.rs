@@ -41,7 +41,10 @@ impl<T> Local<T> {
 
     pub(crate) fn get(&self) -> PyResult<&T> {
         self.value.as_ref().filter(|_| self.is_own()).ok_or_else(|| {
-            refusal("this was made before a fork, and belongs to the parent: make it again in the child")
+            refusal(
+                "this object was created before a fork, and belongs to the parent: create it \
+                 again in the child",
+            )
         })
     }
 }

@@ -184,5 +184,5 @@ pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> PyResult<[u8; N]> {
 
 #[cold]
 pub(crate) fn damaged() -> PyErr {
-    PyValueError::new_err("cannot decode a value: it was damaged on its way")
+    PyValueError::new_err("cannot decode a value: it was damaged in transit")
 }

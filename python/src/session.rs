@@ -36,7 +36,7 @@ pub(crate) fn start(
         Cluster::from_env()?.listen(move |note| match note.said {
             TaskMessage::Line(line) => _ = tell.send(line),
             TaskMessage::Dropped(lines) => {
-                let text = format!("{lines} lines that tasks have logged were left out");
+                let text = format!("{lines} log lines of tasks were dropped");
                 _ = tell.send(Line::new(Level::Warn, &text, &[]));
             }
             TaskMessage::Progress { .. } => {}
