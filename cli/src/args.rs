@@ -436,7 +436,7 @@ impl std::str::FromStr for User {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = "expected a user's name, or UID:GID, two numbers, as in 65534:65534";
+        let wrong = "expected a user name or a numeric UID:GID, as in 65534:65534";
         let number = |text: &str| text.parse().map_err(|_| wrong);
         match text.split_once(':') {
             Some((id, group)) => Ok(Self::Numbers(number(id)?, number(group)?)),
@@ -509,7 +509,7 @@ fn days() -> RangedU64ValueParser<u32> {
 
 /// Rejects an empty value, such as an empty environment variable.
 fn cluster(text: OsString) -> Result<OsString, &'static str> {
-    let wrong = "it names no cluster: expected HOST:PORT,HOST:PORT,…, or the directory that \
+    let wrong = "no cluster is given: expected HOST:PORT,HOST:PORT,…, or the directory that \
                  `allhands init` or `allhands dev` made, as --cluster or ALLHANDS_CLUSTER";
     if text.to_string_lossy().trim().is_empty() { Err(wrong) } else { Ok(text) }
 }

@@ -45,7 +45,7 @@ pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
 
 fn config(command: &Coordinator) -> anyhow::Result<Config> {
     check(&command.members)?;
-    let identity = Identity::load(&command.identity).context("the identity cannot be used")?;
+    let identity = Identity::load(&command.identity).context("cannot use the identity")?;
     let members = command
         .members
         .iter()
@@ -137,13 +137,13 @@ async fn serve(
     let ended = tokio::select! {
         () = shutdown => Ok(()),
         () = coordinator.removed() => output::line(format_args!(
-            "coordinator {} ends: the cluster goes on without it, since it was removed, or the cluster was recovered from \
-             another one. What is in {} counts no more",
+            "coordinator {} is exiting: it was removed, or the cluster was recovered from \
+             another coordinator. The data in {} is obsolete",
             config.id, config.dir.display()
         )),
         error = coordinator.stopped() => return Err(error.into()),
         failed = announced => failed,
-        ended = watched => ended.context("--http cannot go on"),
+        ended = watched => ended.context("--http: the server failed"),
     };
     coordinator.stop().await;
     ended
@@ -175,7 +175,7 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
                 place(config)
             ))?,
             Admission::Copies => output::line(format_args!(
-                "coordinator {own} is copying what the others have, and does not vote yet"
+                "coordinator {own} is catching up with the others, and does not vote yet"
             ))?,
             Admission::Whole => {}
         }
@@ -199,8 +199,8 @@ async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
         known == given || members.since.1 > FOUNDING,
-        "--members names coordinators {}, but the cluster of {} has {}: --members makes a cluster, once, and does \
-         not change it, which `allhands member` does",
+        "--members names coordinators {}, but the cluster of {} has {}: --members only creates a \
+         cluster; use `allhands member` to change it",
         Ids(&given),
         config.dir.display(),
         Ids(&known)
@@ -226,7 +226,7 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
         // A leader has heard from a majority. Any other state may be stale.
         if !am_leader && let Ok(changed) = timeout(SETTLED, leadership.changed()).await {
-            changed.context("the coordinator has ended")?;
+            changed.context("the coordinator has stopped")?;
             continue;
         }
         match leader.map(|leader| leader.id) {
@@ -243,7 +243,7 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
                     "coordinator {own} is waiting for a majority: {answer} of {of} answer"
                 ))?;
             }
-            Some(_) | None => leadership.changed().await.context("the coordinator has ended")?,
+            Some(_) | None => leadership.changed().await.context("the coordinator has stopped")?,
         }
     }
 }

@@ -76,8 +76,7 @@ async fn serve(
 }
 
 async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
-    let identity =
-        Identity::load(&dev_dir.dir().join(ADMIN)).context("the identity cannot be used")?;
+    let identity = Identity::load(&dev_dir.dir().join(ADMIN)).context("cannot use the identity")?;
     let coordinators = place::resolve(&dev_dir.addresses().join(","))?;
     let operator = Operator::new(identity, coordinators, READY_DEADLINE)?;
     let names: BTreeSet<String> = dev_dir.worker_names().collect();
@@ -104,7 +103,7 @@ async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<C
             }
             ensure!(
                 Instant::now() < deadline,
-                "coordinator {} leads, and after {} s it has not heard of {}",
+                "coordinator {} is the leader, but after {} s it has not heard from {}",
                 status.leader,
                 READY_DEADLINE.as_secs(),
                 missing.join(" and ")

@@ -20,7 +20,7 @@ pub(crate) fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
         .recursive(true)
         .mode(mode)
         .create(dir)
-        .with_context(|| format!("{} cannot be made", dir.display()))
+        .with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// Replaces a file in one step. Only its owner may read it.
@@ -35,12 +35,12 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 /// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the error message.
 pub(crate) fn lock(dir: &Path, name: &str, who: &str) -> anyhow::Result<File> {
     let path = dir.join(name);
-    let file = File::create(&path).with_context(|| format!("{} cannot be made", path.display()))?;
+    let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     match lock::exclusive(&file) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => bail!("{who} is running in {} already", dir.display()),
         Err(TryLockError::Error(error)) => {
-            Err(error).with_context(|| format!("{} cannot be locked", path.display()))
+            Err(error).with_context(|| format!("cannot lock {}", path.display()))
         }
     }
 }

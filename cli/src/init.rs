@@ -128,7 +128,7 @@ pub(crate) fn is_vacant(dir: &Path) -> anyhow::Result<bool> {
     match std::fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", dir.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", dir.display())),
     }
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn is_vacant(dir: &Path) -> anyhow::Result<bool> {
 pub(crate) fn write_addresses(dir: &Path, addresses: &[String]) -> anyhow::Result<()> {
     let file = dir.join(ADDRESSES_FILE);
     std::fs::write(&file, format!("{}\n", addresses.join(",")))
-        .with_context(|| format!("{} cannot be written", file.display()))
+        .with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// An authority and its directory.
@@ -148,7 +148,8 @@ pub(crate) struct Issuer<'a> {
 
 impl<'a> Issuer<'a> {
     pub(crate) fn create(dir: &'a Path, days: u32) -> anyhow::Result<Self> {
-        let cluster = ClusterId(random::bytes().context("the system gives no random bytes")?);
+        let cluster =
+            ClusterId(random::bytes().context("cannot get random bytes from the system")?);
         let authority = Authority::create(cluster)?;
         authority.save(dir)?;
         let issuer = Self { authority, dir, validity: validity(days) };
@@ -168,12 +169,12 @@ impl<'a> Issuer<'a> {
         let path = self.dir.join(&name);
         ensure!(
             !path.exists(),
-            "{} is there already, and nothing is ever overwritten: move it away, or choose another \
+            "{} already exists, and nothing is ever overwritten: move it away, or choose another \
              name",
             path.display()
         );
         let files = self.authority.issue(role, &name, self.validity, path.clone())?;
-        files.save().with_context(|| format!("{} cannot be written", path.display()))?;
+        files.save().with_context(|| format!("cannot write {}", path.display()))?;
         if role == Role::Coordinator {
             self.install_issuer(&path)?;
         }
@@ -198,7 +199,7 @@ impl<'a> Issuer<'a> {
         {
             let to = coordinator.join(file.file_name().unwrap_or_default());
             if !to.exists() {
-                let unwritten = || format!("{} cannot be written", to.display());
+                let unwritten = || format!("cannot write {}", to.display());
                 std::fs::copy(file, &to).with_context(unwritten)?;
             }
         }
@@ -289,19 +290,20 @@ impl Display for InitReport {
                 one.name
             )?;
         }
-        writeln!(f, "\nFor programs, and for `allhands status` and its like:")?;
+        writeln!(f, "\nFor programs, and for `allhands status` and other commands:")?;
         if self.addresses.is_empty() {
             writeln!(f, "  echo {all} > {dir}/{ADDRESSES_FILE}")?;
         }
         writeln!(f, "  export ALLHANDS_CLUSTER={dir}")?;
         writeln!(
             f,
-            "  (they need of it: {ADDRESSES_FILE} and {CLIENT}/ to run programs, {ADMIN}/ to ask and to cancel)"
+            "  (programs need {ADDRESSES_FILE} and {CLIENT}/ from it; queries and cancelling need {ADMIN}/)"
         )?;
         writeln!(
             f,
-            "\nWhen it runs, `allhands token create` prints the line with which another machine joins."
+            "\nOnce the cluster runs, `allhands token create` prints the command that joins \
+             another machine."
         )?;
-        writeln!(f, "\nKeep {dir}/ca.key off all machines: whoever holds it is the cluster.")
+        writeln!(f, "\nKeep {dir}/ca.key off all machines: anyone who has it controls the cluster.")
     }
 }

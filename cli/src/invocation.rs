@@ -24,7 +24,8 @@ impl Invocation {
         &self,
         arguments: &[OsString],
     ) -> anyhow::Result<(PathBuf, Vec<OsString>)> {
-        let executable = std::env::current_exe().context("this program has no path")?;
+        let executable =
+            std::env::current_exe().context("cannot find the path of this executable")?;
         Ok((executable, self.before.iter().chain(arguments).cloned().collect()))
     }
 }

@@ -38,8 +38,8 @@ pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Resul
     }
     let token = command.token.with_context(|| {
         format!(
-            "there is no identity in {}: give the folder of one as --identity, or as --token what `allhands token create` \
-             printed",
+            "there is no identity in {}: pass an identity's folder as --identity, or a token \
+             from `allhands token create` as --token",
             folder.display()
         )
     })?;

@@ -35,7 +35,7 @@ impl Query {
             let file = directory.join(ADDRESSES_FILE);
             std::fs::read_to_string(&file).with_context(|| {
                 format!(
-                    "{} cannot be read: write the coordinators' addresses there, \
+                    "cannot read {}: write the coordinators' addresses there, \
                      HOST:PORT,HOST:PORT,…, or give them as --cluster",
                     file.display()
                 )
@@ -54,12 +54,13 @@ impl Query {
             "no identity is given: use --identity DIR with the folder of one, or name the \
              cluster's directory as --cluster or ALLHANDS_CLUSTER",
         )?;
-        let identity = Identity::load(&folder).context("the identity cannot be used")?;
+        let identity = Identity::load(&folder).context("cannot use the identity")?;
         let own = identity.own();
         ensure!(
             [Role::Admin, role].contains(&own.role),
-            "{} is the identity of {own}, and only an admin may ask this: give the folder `admin` that \
-             `allhands init` made as --identity. A client may use `jobs`, `job`, `explain`, `cancel` and `dashboard`",
+            "{} is the identity of {own}, and only an admin may run this command: give the \
+             folder `admin` that `allhands init` made as --identity. A client may use `jobs`, \
+             `job`, `explain`, `cancel` and `dashboard`",
             folder.display()
         );
         // A gateway may know names that this machine does not.
@@ -78,8 +79,8 @@ impl QueryCache {
         };
         ensure!(
             has_results(&directory),
-            "no program without a cluster has left results in {}: name another directory as --dir, or a \
-             cluster as --cluster or ALLHANDS_CLUSTER",
+            "there is no local result cache in {}: name another directory as --dir, or a cluster \
+             as --cluster or ALLHANDS_CLUSTER",
             directory.display()
         );
         Ok(Some(directory))

@@ -45,7 +45,8 @@ fn parse(text: &str, usual: &str, mut warn: impl FnMut(String)) -> EnvFilter {
         let level = if level.eq_ignore_ascii_case("warning") { "warn" } else { level };
         if module.is_empty() && !is_level(level) && level.chars().all(char::is_alphabetic) {
             warn(format!(
-                "`{level}` is taken for a module: the levels are off, error, warn, info, debug and trace"
+                "`{level}` is read as a module name: the levels are off, error, warn, info, \
+                 debug and trace"
             ));
         }
         directives.push(format!("{module}{level}"));
@@ -57,7 +58,7 @@ fn parse(text: &str, usual: &str, mut warn: impl FnMut(String)) -> EnvFilter {
         directives.insert(0, UNNAMED.into());
     }
     EnvFilter::try_new(directives.join(",")).unwrap_or_else(|error| {
-        warn(format!("`{text}` is no filter, and is ignored: {error}"));
+        warn(format!("ignoring the invalid filter `{text}`: {error}"));
         EnvFilter::new(usual)
     })
 }
@@ -76,7 +77,7 @@ mod tests {
             ("allhands_wroker=debug", "allhands_wroker=debug,openraft=error,warn", ""),
             ("openraft=debug", "openraft=debug,warn", ""),
             ("allhands_worker", "allhands_worker=trace,openraft=error,warn", ""),
-            ("inof", "inof=trace,openraft=error,warn", "`inof` is taken for a module"),
+            ("inof", "inof=trace,openraft=error,warn", "`inof` is read as a module name"),
             ("quinn=inof", "info", "`quinn=inof` is no filter"),
         ] {
             let mut said = String::new();

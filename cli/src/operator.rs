@@ -54,7 +54,7 @@ pub(crate) enum AskError {
     Refused { why: String },
     #[error("not now: {why}")]
     NotSafe { why: String },
-    #[error("the leader gave an answer to another question; run the same release on both sides")]
+    #[error("unexpected reply from the leader; run the same release on both sides")]
     Unexpected,
 }
 
@@ -83,10 +83,11 @@ enum OneError {
     Down(#[from] Down),
     #[error("it did not answer in time")]
     Silent,
-    #[error("it does not lead{}", Leads(*leader))]
+    #[error("it is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
     #[error(
-        "its release knows neither short ids nor ranges: give one task with its whole id, as --json prints it"
+        "the coordinator's release does not support short ids or ranges: give one task with its \
+         full id, as --json prints it"
     )]
     Older,
 }
@@ -97,7 +98,10 @@ impl fmt::Display for Leads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(id) => {
-                write!(f, ": coordinator {id} does, as far as it knows; is its address given?")
+                write!(
+                    f,
+                    ": it reports coordinator {id} as the leader; is that address in the list?"
+                )
             }
             None => f.write_str(
                 " and knows no leader: is a majority of the coordinators running, with their data?",

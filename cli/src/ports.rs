@@ -32,7 +32,8 @@ impl Claim {
 pub(crate) fn free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
     let end = ephemeral().max(LOWEST + 1_000);
     let span = end - LOWEST;
-    let start = u16::from_le_bytes(random::bytes().context("the system gives no random bytes")?);
+    let start =
+        u16::from_le_bytes(random::bytes().context("cannot get random bytes from the system")?);
     let candidates = (0..span).map(|step| LOWEST + start.wrapping_add(step) % span);
     // All are held until the last is found.
     let held: Vec<(Claim, UdpSocket, TcpListener)> = candidates
@@ -42,10 +43,10 @@ pub(crate) fn free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Cl
         })
         .take(count as usize)
         .collect();
-    anyhow::ensure!(held.len() == count as usize, "no {count} ports are free on {ip}");
+    anyhow::ensure!(held.len() == count as usize, "cannot find {count} free ports on {ip}");
     held.into_iter()
         .map(|(claim, socket, _)| {
-            let address = socket.local_addr().context("a bound socket has no address")?;
+            let address = socket.local_addr().context("cannot get a socket's local address")?;
             Ok((address, claim))
         })
         .collect()

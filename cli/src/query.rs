@@ -178,7 +178,7 @@ async fn whole(operator: &Operator, batch: Batch) -> Result<BatchId, AskError> {
     let what = match found[..] {
         [batch] => return Ok(batch),
         [] => format!(
-            "no batch that begins with {short} is found: `allhands job ID --timeline` lists those of a job"
+            "no batch id begins with {short}: `allhands job ID --timeline` lists a job's batches"
         ),
         [one, other, ..] => format!(
             "several batches begin with {short}, such as {one} and {other}: give the whole id"
@@ -218,11 +218,11 @@ pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
         }
         (CacheAnswer::Gone(gone), _) => output::print(&GoneView { gone }, json),
         (CacheAnswer::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
-            "not all results have left the cache, and what is left is still used: {cause}. Look at its disk, and clear \
-             it again"
+            "cannot remove all results from the cache, and the remaining ones are still used: \
+             {cause}. Check its disk, and clear it again"
         ),
         (CacheAnswer::Failed { cause }, _) => {
-            anyhow::bail!("the result cache cannot be read: {cause}")
+            anyhow::bail!("cannot read the result cache: {cause}")
         }
         (CacheAnswer::Found(_), _) => Err(AskError::Unexpected.into()),
     }
@@ -248,7 +248,7 @@ impl Clear {
 
 pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result<()> {
     if let (Target::Tasks(_), Some(_)) = (target, group) {
-        anyhow::bail!("--group is of a job: give the number of one, which `allhands jobs` lists");
+        anyhow::bail!("--group needs a job: give a job number from `allhands jobs`");
     }
     with_user(query, async |operator| {
         let question = match (*target, group) {

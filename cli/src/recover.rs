@@ -18,7 +18,7 @@ use crate::{directory, operator, output};
 
 pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
     let (from, identity_dir) = (&command.from, &command.identity);
-    let identity = Identity::load(identity_dir).context("the identity cannot be used")?;
+    let identity = Identity::load(identity_dir).context("cannot use the identity")?;
     check_owner(from)?;
     let _lock = directory::lock(from, "lock", "a coordinator")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -34,45 +34,46 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         let there = operator::answering(&endpoint, places).await;
         ensure!(
             1 + there.len() < survivor.majority(),
-            "coordinator {} can be reached, and with coordinator {own} there is a majority: start that as always, and \
-             nothing is lost. If their data is, stop them first",
+            "coordinator {} can be reached, and with coordinator {own} there is a majority: \
+             start it normally, and nothing is lost. If the others' data is lost, stop them first",
             list(&there, " and ")
         );
 
         let all: BTreeSet<CoordinatorId> = others.into_keys().collect();
         let mut missing = format!(
-            "What {} has ends with entry {index} of term {term}: jobs, calls and results that the others have acknowledged \
-             after that are missing",
+            "The log in {} ends with entry {index} of term {term}: jobs, calls and results that \
+             the other coordinators acknowledged later are missing",
             from.display()
         );
         if !there.is_empty() {
             write!(
                 missing,
-                ". Coordinator {} can be reached as well: whoever has the later term, and in that the later entry, \
-                 has more",
+                ". Coordinator {} can be reached as well: the one with the later term, or else \
+                 the later entry, has more data",
                 list(&there, " and ")
             )?;
         }
         ensure!(
             command.without.iter().copied().collect::<BTreeSet<_>>() == all,
-            "{missing}. If no majority of the coordinators ever comes back, confirm with `--without {}` that the \
-             cluster goes on from here, without them",
+            "{missing}. If a majority of the coordinators is lost for good, confirm with \
+             `--without {}` that the cluster continues from here without them",
             list(&all, ",")
         );
         survivor.found_again().await?;
         output::line(format_args!(
-            "coordinator {own} is the whole cluster now. {missing}. Start it as always, and then others, with new numbers, \
-             for `allhands member add`"
+            "coordinator {own} is the whole cluster now. {missing}. Start it normally, then add \
+             others with new numbers using `allhands member add`"
         ))
     })
 }
 
 /// Requires running as the owner of `dir`, so that the coordinator can still write the files that recovery creates.
 fn check_owner(dir: &Path) -> anyhow::Result<()> {
-    let owner = dir.metadata().with_context(|| format!("{} cannot be read", dir.display()))?.uid();
+    let owner = dir.metadata().with_context(|| format!("cannot read {}", dir.display()))?.uid();
     ensure!(
         owner == rustix::process::geteuid().as_raw(),
-        "{} belongs to user {owner}: give this command as that user, as with `setpriv --reuid {owner} --clear-groups`",
+        "{} belongs to user {owner}: run this command as that user, for example with `setpriv \
+         --reuid {owner} --clear-groups`",
         dir.display()
     );
     Ok(())

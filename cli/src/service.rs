@@ -23,7 +23,7 @@ pub(crate) async fn report_coordinator(observer: Observer) {
             (Err(why), _) => format!("waits: {why}"),
             (Ok(()), _) if part.leads => "leads".to_owned(),
             (Ok(()), Some(leader)) => format!("follows coordinator {leader}"),
-            (Ok(()), None) => "waits for a leader".to_owned(),
+            (Ok(()), None) => "waiting for a leader".to_owned(),
         };
         observer.is_responsive().await.then_some((true, status))
     };

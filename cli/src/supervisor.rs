@@ -75,7 +75,7 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     /// Must be called inside a tokio runtime.
     pub(crate) fn new(invocation: Invocation) -> anyhow::Result<Self> {
-        let children = signal(SignalKind::child()).context("the ends of children are not told")?;
+        let children = signal(SignalKind::child()).context("cannot install the SIGCHLD handler")?;
         Ok(Self { invocation, processes: Vec::new(), children })
     }
 
@@ -85,7 +85,7 @@ impl Supervisor {
 
     pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
         let (executable, words) = self.invocation.command(&daemon.arguments)?;
-        let unusable = || format!("{} cannot be written", daemon.log.display());
+        let unusable = || format!("cannot write {}", daemon.log.display());
         let mut log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -103,7 +103,7 @@ impl Supervisor {
             .stderr(log)
             .process_group(0)
             .spawn()
-            .with_context(|| format!("{} cannot be started", daemon.name))?;
+            .with_context(|| format!("cannot start {}", daemon.name))?;
         self.processes.push(RunningDaemon { daemon, executable, words, child, log_from });
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Exited {
             log.read_to_end(&mut bytes)?;
             Ok::<_, std::io::Error>(String::from_utf8_lossy(&bytes).trim_end().to_owned())
         };
-        read().unwrap_or_else(|error| format!("(its log cannot be read: {error})"))
+        read().unwrap_or_else(|error| format!("(cannot read its log: {error})"))
     }
 }
 

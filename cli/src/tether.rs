@@ -18,9 +18,9 @@ impl Tether {
             return Ok(());
         };
         set_parent_process_death_signal(Some(Signal::KILL))
-            .context("the kernel does not end this process with its parent")?;
+            .context("cannot set the parent-death signal")?;
         let alive = i32::try_from(parent).ok().and_then(Pid::from_raw) == getppid();
-        ensure!(alive, "process {parent}, which started this one, has ended");
+        ensure!(alive, "parent process {parent} has exited");
         std::thread::Builder::new()
             .name("tether".into())
             .spawn(end_with_input)

@@ -52,7 +52,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     // An executor that runs as another user must reach its program and its socket.
     let mode = if command.user.is_some() { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;
-    let identity = Identity::load(&folder).context("the identity cannot be used")?;
+    let identity = Identity::load(&folder).context("cannot use the identity")?;
     let own = identity.own();
     ensure!(
         own.role == Role::Worker,
@@ -61,7 +61,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     );
     directory::make(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
-    let unmade = "no scratch directory can be made";
+    let unmade = "cannot create a scratch directory";
     let scratch = Directory::for_sockets().context(unmade)?;
     if command.user.is_some() {
         scratch.let_others_pass().context(unmade)?;
@@ -69,7 +69,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     let places = place::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
     let command = command.clone();
-    let chunks = node::runtime().context("the thread for chunks cannot start")?;
+    let chunks = node::runtime().context("cannot start the chunk transfer thread")?;
     let inside = chunks.handle().clone();
     // One loop, one thread: executors use the others.
     local::run(async move {
@@ -89,7 +89,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         let (blobs, plane) = {
             let _inside = inside.enter();
             let bulk = bulk::open(&command, &identity, local_ip, scratch.path())
-                .context("chunks cannot be served")?;
+                .context("cannot serve chunks")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)
@@ -119,7 +119,7 @@ fn config(
     plane: Plane,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
 ) -> anyhow::Result<Config> {
-    let boot = BootId(random::bytes().context("the system gives no random bytes")?);
+    let boot = BootId(random::bytes().context("cannot get random bytes from the system")?);
     let agent = AgentConfig {
         worker: worker_id(&command.dir.join("worker-id"))?,
         boot,
@@ -140,7 +140,7 @@ fn config(
     if command.user.is_none() && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }
-    let output = output::to_log().context("the thread that logs executors' output cannot start")?;
+    let output = output::to_log().context("cannot start the thread that logs executors' output")?;
     let (launch, scratch) = (Launch::Stored(stored), scratch.join("x"));
     Ok(Config {
         agent,
@@ -160,7 +160,7 @@ fn config(
 fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
     match as_another {
         false => Ok("/proc/self/exe".into()),
-        true => std::env::current_exe().context("this program has no path"),
+        true => std::env::current_exe().context("cannot find the path of this executable"),
     }
 }
 
@@ -198,15 +198,15 @@ fn worker_id(file: &Path) -> anyhow::Result<WorkerId> {
     match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let random = random::bytes().context("the system gives no random bytes")?;
+            let random = random::bytes().context("cannot get random bytes from the system")?;
             let id = WorkerId(u64::from_le_bytes(random) >> 1);
-            let failed = || format!("{} cannot be written", file.display());
+            let failed = || format!("cannot write {}", file.display());
             let new = file.with_extension("new");
             fs::write(&new, format!("{id}\n")).with_context(failed)?;
             fs::rename(&new, file).with_context(failed)?;
             Ok(id)
         }
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", file.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
     }
 }
 

@@ -66,7 +66,7 @@ fn orders_are_made_in_three_ways() {
     assert!(lines[3].starts_with("without a user: it did not run: execution"), "{text}");
     assert_eq!(lines.len(), 4, "{text}");
     assert!(errors.contains("told somebody of product 42 for user 7"), "{errors}");
-    assert!(!errors.contains("had not ended"), "{errors}");
+    assert!(!errors.contains("unfinished executions"), "{errors}");
 }
 
 #[test]

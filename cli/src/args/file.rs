@@ -89,8 +89,9 @@ fn given(daemon: Option<&Command>, typed: &ArgMatches) -> BTreeSet<String> {
 }
 
 fn read(path: &Path) -> Result<Vec<Flag>, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"))?;
-    let table: Table = text.parse().map_err(|error| format!("is no TOML: {error}"))?;
+    let text =
+        std::fs::read_to_string(path).map_err(|error| format!("cannot read the file: {error}"))?;
+    let table: Table = text.parse().map_err(|error| format!("invalid TOML: {error}"))?;
     let values = table.into_iter().flat_map(|(name, value)| {
         let values = match value {
             Value::Array(values) => values,
@@ -111,7 +112,7 @@ fn flag(name: String, value: &Value) -> Result<Flag, String> {
         Value::Float(number) => number.to_string(),
         Value::Datetime(_) | Value::Array(_) | Value::Table(_) => {
             return Err(format!(
-                "`{name}` must be a text, a number, true, false, or a list of texts"
+                "`{name}` must be a string, a number, true, false, or a list of strings"
             ));
         }
     };
@@ -176,7 +177,7 @@ mod tests {
             ("config = 'x'", "--config"),
             ("help = true", "--help"),
             ("[worker]\nslots = 4", "`worker` must be"),
-            ("slots 4", "no TOML"),
+            ("slots 4", "invalid TOML"),
         ] {
             let error = read(file, &[]).unwrap_err();
             assert!(error.starts_with("error: FILE: ") && error.contains(says), "{file}: {error}");

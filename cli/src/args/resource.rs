@@ -20,7 +20,7 @@ impl FromStr for Resource {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let wrong = "expected NAME=COUNT, as in gpu=1, or memory=BYTES, as in memory=8GiB";
         let (name, amount) = text.split_once('=').ok_or(wrong)?;
-        let none = "there is none of it: leave it away, or give a count from 1 on";
+        let none = "the count must be at least 1: omit the resource if there is none";
         let given = match name {
             "" => return Err(wrong),
             "cpus" | "slots" => return Err("cpus are slots: use --slots"),

@@ -119,14 +119,13 @@ pub(crate) struct Join {
 fn joining(text: &str) -> Result<Role, String> {
     let role: Role = text.parse().map_err(|_| "expected worker or client".to_owned())?;
     let elsewhere = || {
-        format!(
-            "the identity of a {role} comes from `allhands init DIR --add {role}:NAME`, not for a token"
-        )
+        format!("a token cannot grant the role {role}: use `allhands init DIR --add {role}:NAME`")
     };
     if JOINING.contains(&role) { Ok(role) } else { Err(elsewhere()) }
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
-    let wrong = "expected 1 to 63 lower-case letters, digits and hyphens, not a hyphen first";
+    let wrong =
+        "expected 1 to 63 lower-case letters, digits and hyphens, not starting with a hyphen";
     if is_name(text) { Ok(text.to_owned()) } else { Err(wrong) }
 }

@@ -62,7 +62,7 @@ impl DevDir {
             command.dir.display()
         );
         directory::make(&command.dir, directory::PRIVATE)?;
-        let dir = command.dir.canonicalize().context("the directory has no path")?;
+        let dir = command.dir.canonicalize().context("cannot resolve the directory's path")?;
         let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
         let (mut saved, claims) = if is_new {
             let ports = ports::free(
@@ -74,7 +74,7 @@ impl DevDir {
             (Saved { coordinators, workers: WORKERS }, claims)
         } else {
             let text =
-                fs::read(&file).with_context(|| format!("{} cannot be read", file.display()))?;
+                fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
             let saved: Saved = serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", file.display()))?;
             // If a port is taken, its coordinator reports that.
@@ -85,8 +85,8 @@ impl DevDir {
         let coordinators = u32::try_from(saved.coordinators.len())?;
         if let Some(asked) = command.coordinators.filter(|asked| *asked != coordinators) {
             bail!(
-                "{} has a cluster of {coordinators} coordinators, not {asked}: leave --coordinators \
-                 away, or give a new directory",
+                "{} has a cluster of {coordinators} coordinators, not {asked}: omit \
+                 --coordinators, or give a new directory",
                 dir.display()
             );
         }

@@ -164,7 +164,7 @@ pub(crate) struct GoneView {
 
 impl Display for GoneView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{} results have left the cache", self.gone)
+        writeln!(f, "removed {} results from the cache", self.gone)
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
         let view = LinksView { links: links.collect() };
         ensure!(
             !view.links.is_empty(),
-            "no coordinator that answers serves pages: start one with `--http 9100`"
+            "no reachable coordinator serves the dashboard: start one with `--http 9100`"
         );
         let way = way(operator, &view).await?;
         Ok((view, way))

@@ -94,9 +94,8 @@ pub(super) async fn write_trace(
 ) -> anyhow::Result<()> {
     let run = run(operator, job).await?;
     let path = file.display();
-    std::fs::write(file, trace::trace(&run))
-        .with_context(|| format!("{path} cannot be written"))?;
-    output::say(format_args!("{path} is written: open it at https://ui.perfetto.dev"));
+    std::fs::write(file, trace::trace(&run)).with_context(|| format!("cannot write {path}"))?;
+    output::say(format_args!("wrote {path}: open it at https://ui.perfetto.dev"));
     Ok(())
 }
 
@@ -154,7 +153,7 @@ impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(operator: &Operator) -> Self {
         let Ok(Answer::Summaries(all)) = operator.ask(&Question::Over).await else {
-            output::say("jobs that are over are missing: the history does not answer yet");
+            output::say("finished jobs are not listed: the history is not available yet");
             return Self { over: Vec::new(), more_over: 0 };
         };
         Self {

@@ -43,7 +43,8 @@ pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
     };
     ensure!(
         add.is_none_or(|(id, _)| Some(*id) != remove),
-        "a number is never used again: give the new coordinator another, and an identity of that name"
+        "coordinator numbers are never reused: give the new coordinator another number, and a \
+         matching identity"
     );
     change(MemberChange { add: add.cloned(), remove }, query)
 }
@@ -66,7 +67,7 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
                 since = Instant::now();
             }
             let patience = if awaits { query.patience } else { STALLED };
-            ensure!(since.elapsed() < patience, "{now}. The same order goes on from here");
+            ensure!(since.elapsed() < patience, "{now}. Repeat the command to continue");
             if now != last && said.is_none_or(|at| at.elapsed() > PROGRESS_EVERY) {
                 say(&now);
                 said = Some(Instant::now());
@@ -132,7 +133,8 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
             }
             None => {
                 let what = format!(
-                    "nobody is called {name}: `allhands status` lists the workers, and coordinators are called coordinator-1, …"
+                    "no node is named {name}: `allhands status` lists the workers, and \
+                     coordinators are named coordinator-1, …"
                 );
                 return Err(AskError::Unknown { what });
             }
@@ -154,8 +156,8 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
     if !coordinators.is_empty() && 2 * left <= all {
         let needed = all / 2 + 1;
         return not_safe(format!(
-            "{left} of {all} coordinators would be left, and {needed} are needed: wait until the others are there, which \
-             `allhands status` shows"
+            "{left} of {all} coordinators would be left, and {needed} are needed: wait until the \
+             others are back (see `allhands status`)"
         ));
     }
     let ready = status.workers.iter().filter(|worker| worker.state() == "ready");
@@ -164,7 +166,7 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
         return not_safe("no other worker would be left to run tasks: start one first".into());
     }
     let coordinators = format!("{left} of {all} coordinators");
-    Ok(format!("it can be stopped: {coordinators} and {} workers go on", stay.len()))
+    Ok(format!("it can be stopped: {coordinators} and {} workers keep running", stay.len()))
 }
 
 #[cfg(test)]
@@ -233,6 +235,6 @@ mod tests {
         assert!(judged(1, &[], &["a"], "a").unwrap_err().contains("no other worker"));
         assert!(judged(3, &[2, 3], &["a", "b"], "a coordinator-3").is_ok());
         assert!(judged(3, &[2], &["a", "b"], "a coordinator-2").is_err());
-        assert!(judged(1, &[], &["a"], "c").unwrap_err().contains("nobody is called c"));
+        assert!(judged(1, &[], &["a"], "c").unwrap_err().contains("no node is named c"));
     }
 }

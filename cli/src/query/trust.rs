@@ -70,7 +70,7 @@ pub(crate) async fn add_token(
     token: TokenRecord,
 ) -> anyhow::Result<JoinToken> {
     let drawn = JoinToken::draw(operator.identity());
-    let drawn = drawn.context("the system gives no random bytes")?;
+    let drawn = drawn.context("cannot get random bytes from the system")?;
     change_trust(operator, Change::AddToken { id: drawn.id(), token, at: now() }).await?;
     Ok(drawn)
 }

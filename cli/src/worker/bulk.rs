@@ -45,7 +45,7 @@ pub(super) fn open(
         None => half_of_what_is_free(&dir)?,
     };
     let store = Store::open(&dir, identity.own().cluster, quota_bytes)
-        .with_context(|| format!("the chunk store {} cannot be opened", dir.display()))?;
+        .with_context(|| format!("cannot open the chunk store {}", dir.display()))?;
     tracing::info!(listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
     let scratch = (!command.apart).then(|| scratch.to_owned());
     let programs = Some(command.dir.join("programs"));
@@ -102,7 +102,7 @@ fn announced(
     let mut addresses = Vec::new();
     for name in given {
         let found = name.to_socket_addrs();
-        addresses.extend(found.with_context(|| format!("--data-address {name} is not known"))?);
+        addresses.extend(found.with_context(|| format!("cannot resolve --data-address {name}"))?);
     }
     ensure!(
         addresses.len() <= ADDRESSES_MAX,
@@ -114,7 +114,7 @@ fn announced(
 
 /// Half of the free disk space, counting the store's own as free, so that the quota does not shrink with each restart.
 fn half_of_what_is_free(dir: &Path) -> anyhow::Result<u64> {
-    let unknown = || format!("how much is free in {} is not known", dir.display());
+    let unknown = || format!("cannot determine the free space in {}", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;
     let taken = taken(dir).with_context(unknown)?;
     Ok((disk.f_bavail.saturating_mul(disk.f_frsize)).saturating_add(taken) / 2)

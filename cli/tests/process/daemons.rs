@@ -95,7 +95,7 @@ fn a_coordinator_says_for_whom_it_waits_and_whom_it_follows() {
     assert_eq!(code, Some(1), "{error}");
     let names_both =
         error.contains("--members names coordinators 1,") && error.contains("has 1, 2, 3");
-    assert!(names_both && error.contains("does not change it"), "{error}");
+    assert!(names_both && error.contains("only creates a cluster"), "{error}");
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn systemd_is_told_how_daemons_stand() {
     worker.env("WATCHDOG_USEC", "60000000");
     let of_worker = Manager::of(&mut worker, &dir.join("worker.socket"));
     let mut worker = Again::start(&mut worker, &dir.join("worker.log"));
-    let heard = of_worker.hears("STATUS=looks for a coordinator that leads");
+    let heard = of_worker.hears("STATUS=looking for the leader");
     assert!(!heard.contains(&"READY=1".to_owned()), "{heard:?}");
 
     // It is ready alone: the others may be started after it.

@@ -54,7 +54,7 @@ fn it_adds_an_identity_once() {
     assert!(output(&mut add).contains("rack-7"));
     let (code, _, error) = run(&mut add);
     assert_eq!(code, Some(1));
-    assert!(error.contains("rack-7 is there already"), "{error}");
+    assert!(error.contains("rack-7 already exists"), "{error}");
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn who_cannot_be_revoked_or_get_a_token_is_told_why() {
         assert!(error.contains(says), "{words:?}: {error}");
     }
     let said = output(&mut dev.ask(["identity", "revoke", "nobody"]));
-    assert!(said.contains("nobody of that name is connected"), "{said}");
+    assert!(said.contains("no identity of that name is connected"), "{said}");
 }
 
 #[test]

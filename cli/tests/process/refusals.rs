@@ -71,7 +71,7 @@ fn a_worker_of_another_cluster_ends_and_says_why() {
     worker.arg("--identity").arg(other.path().join("worker-1"));
     let (code, _, error) = run(worker.arg("--dir").arg(other.path().join("worker")));
     assert_eq!(code, Some(1));
-    assert!(error.contains("trying again cannot help"), "{error}");
+    assert!(error.contains("retrying will not help"), "{error}");
     assert_eq!(error.matches("it belongs to another cluster").count(), 6, "{error}");
 }
 

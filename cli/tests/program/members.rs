@@ -121,7 +121,10 @@ pub(crate) fn all_first_coordinators_are_replaced_under_load() {
     load.goes_on();
 
     let (four, at) = newcomers.start(4);
-    assert!(member(&dev, ["add", &at]).contains("4 survive the loss of 1, as 3 would"));
+    assert!(
+        member(&dev, ["add", &at])
+            .contains("4 coordinators tolerate the loss of 1, the same as 3 would")
+    );
     load.goes_on();
 
     // Whoever leads ends while the next one is being added; the order goes on.
@@ -164,7 +167,7 @@ pub(crate) fn all_first_coordinators_are_replaced_under_load() {
 
     // Its number is not used again, whatever it has forgotten.
     let (code, _, error) = run(&mut dev.ask(["member", "add", &format!("{third}=127.0.0.1:1")]));
-    assert!(code == Some(1) && error.contains("a number is never used again"), "{error}");
+    assert!(code == Some(1) && error.contains("numbers are never reused"), "{error}");
 
     // One of three may still end.
     drop(four);
@@ -189,7 +192,7 @@ pub(crate) fn what_would_stop_the_cluster_is_refused() {
         (safe(&[&Newcomers::name(other)]).0 == Some(5)).then_some(())
     });
     let (code, _, error) = run(&mut dev.ask(["member", "remove", &other.to_string()]));
-    let says = format!("does not hear {dead}");
+    let says = format!("cannot reach {dead}");
     assert!(code == Some(1) && error.contains(&says), "{error}");
     let (code, _, error) = run(&mut dev.ask(["member", "add", "4=127.0.0.1:9", "--patience", "1"]));
     assert!(code == Some(1) && error.contains("does not answer at 127.0.0.1:9"), "{error}");

@@ -123,10 +123,10 @@ pub(crate) fn an_operator_cancels_a_group() {
     let id = late_one["batch"].as_str().unwrap();
     let explained = output(&mut dev.ask(["explain", &format!("{id}:0")]));
     assert!(explained.contains("its delay is not over"), "{explained}");
-    assert!(explained.contains("it is of group late"), "{explained}");
+    assert!(explained.contains("it belongs to group late"), "{explained}");
 
     let (code, _, error) = run(&mut dev.ask(["cancel", id, "--group", "late"]));
-    assert!(code != Some(0) && error.contains("--group is of a job"), "{error}");
+    assert!(code != Some(0) && error.contains("--group needs a job"), "{error}");
     let said = output(&mut dev.ask(["cancel", &job, "--group", "none"]));
     assert!(said.contains("nothing of group none is left"), "{said}");
     let said = output(&mut dev.ask(["cancel", &job, "--group", "late"]));

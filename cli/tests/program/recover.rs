@@ -60,7 +60,7 @@ pub(crate) fn a_cluster_goes_on_from_one_coordinator() {
     for (process, log) in &mut back {
         assert_eq!(process.0.wait().unwrap().code(), Some(0));
         let said = std::fs::read_to_string(log).unwrap();
-        assert!(said.contains("was recovered from another one"), "{said}");
+        assert!(said.contains("was recovered from another coordinator"), "{said}");
     }
     goes_on();
 

@@ -196,7 +196,8 @@ pub(crate) fn an_array_that_cannot_be_made_again_is_an_error() {
     let error = array.slice(WORDS / 2..WORDS).load().unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
-    for part in ["task 0 of batch", "has left blob", "with worker worker-", "has left other bytes"]
+    for part in
+        ["task 0 of batch", "has left blob", "with worker worker-", "returned different bytes"]
     {
         assert!(text.contains(part), "{text}");
     }
