@@ -263,7 +263,7 @@ fn time(ms: u64) -> String {
 
 fn unknown_batch(id: BatchId) -> Answer {
     Answer::Unknown(format!(
-        "batch {id} is unknown: it has finished and its results were read, or it was never opened"
+        "batch {id} is unknown: it is over and its results were read, or it was never opened"
     ))
 }
 

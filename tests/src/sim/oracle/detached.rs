@@ -184,7 +184,7 @@ impl Oracle {
         let Some(known) = self.jobs.of.get(job) else { return Ok(()) };
         let says = match () {
             () if !state.jobs.contains_key(job) => "is over and forgotten",
-            () if !self.may_attach(*job, owner) => "is of another identity",
+            () if !self.may_attach(*job, owner) => "belongs to another identity",
             () if known.attached.is_some_and(|attached| attached != session) => {
                 "is attached to another client"
             }
