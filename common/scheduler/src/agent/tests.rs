@@ -155,7 +155,7 @@ fn attempts(reports: &[Vec<Ended>]) -> Vec<u64> {
 }
 
 #[test]
-fn what_is_owed_beyond_a_message_is_said_in_several_and_again_to_the_next_leader() {
+fn large_backlog_of_reports_is_split_and_resent_to_next_leader() {
     // 40 MiB, of which one outcome is longer than a bundle.
     let outcomes: Vec<usize> = (0..60).map(|n| if n == 7 { 5 * MIB } else { 600 << 10 }).collect();
     let all: Vec<u64> = (0..60).collect();
@@ -187,7 +187,7 @@ fn what_is_owed_beyond_a_message_is_said_in_several_and_again_to_the_next_leader
 }
 
 #[test]
-fn the_last_words_of_many_executors_fit_as_well() {
+fn stderr_tails_of_many_executors_fit_in_messages() {
     let mut agent = agent(1);
     step(&mut agent, AgentEvent::Connected { term: TERM });
     step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
@@ -208,7 +208,7 @@ proptest! {
 
     /// Outcomes of any lengths: none is left out, none is said twice, and they keep their order.
     #[test]
-    fn reports_are_cut_and_whole(lengths in prop::collection::vec(0..6 * MIB, 1..12)) {
+    fn split_reports_keep_every_outcome_once_and_in_order(lengths in prop::collection::vec(0..6 * MIB, 1..12)) {
         let mut agent = agent(1);
         step(&mut agent, AgentEvent::Connected { term: TERM });
         step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
@@ -229,7 +229,7 @@ proptest! {
 }
 
 #[test]
-fn what_was_cancelled_while_its_order_was_made_is_no_fault_of_its_program() {
+fn task_cancelled_during_dispatch_is_returned_not_refused() {
     let (mut agent, _) = owing(&[1]);
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };

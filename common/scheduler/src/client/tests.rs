@@ -154,7 +154,7 @@ fn appended(batch: BatchId, tasks: u32, sealed: bool) -> ToClient {
 }
 
 #[test]
-fn what_is_offered_is_said_again_to_each_leader() {
+fn blob_offers_are_resent_to_each_leader() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
@@ -192,7 +192,7 @@ fn what_is_offered_is_said_again_to_each_leader() {
 }
 
 #[test]
-fn what_calls_need_of_what_is_offered_is_held_and_said_to_be_so() {
+fn offered_blobs_that_calls_need_are_held_and_reported() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
@@ -216,7 +216,7 @@ fn what_calls_need_of_what_is_offered_is_held_and_said_to_be_so() {
 }
 
 #[test]
-fn the_first_batch_opens_the_job_and_everything_follows_in_order() {
+fn first_batch_opens_the_job_and_messages_follow_in_order() {
     let mut bench = Bench::attached();
     let (batch, actions) = bench.open();
     assert!(matches!(said(&actions)[..], [FromClient::OpenJob { request: RequestId(0), .. }]));
@@ -236,7 +236,7 @@ fn the_first_batch_opens_the_job_and_everything_follows_in_order() {
 }
 
 #[test]
-fn outcomes_are_handed_on_once_and_in_order() {
+fn outcomes_are_delivered_once_and_in_order() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let range = |index| TaskRange::new(index, index + 1);
@@ -252,7 +252,7 @@ fn outcomes_are_handed_on_once_and_in_order() {
 }
 
 #[test]
-fn the_end_waits_for_what_comes_before_it() {
+fn batch_end_waits_for_earlier_outcomes() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let cause = Cause::DeadlinePassed { limit_ms: 1 };
@@ -263,7 +263,7 @@ fn the_end_waits_for_what_comes_before_it() {
 }
 
 #[test]
-fn a_new_leader_is_told_what_it_does_not_know() {
+fn new_leader_receives_the_state_it_lacks() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
@@ -302,7 +302,7 @@ fn a_new_leader_is_told_what_it_does_not_know() {
 }
 
 #[test]
-fn credit_bounds_what_is_said_and_not_committed() {
+fn credit_limits_uncommitted_submissions() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
@@ -324,7 +324,7 @@ fn credit_bounds_what_is_said_and_not_committed() {
 }
 
 #[test]
-fn a_context_and_the_first_segment_fit_an_entry_or_go_one_by_one() {
+fn context_and_first_segment_are_split_if_too_big_for_an_entry() {
     for (context, tasks_with_it) in [(SEGMENT_BYTES_MAX / 2, 1), (SEGMENT_BYTES_MAX / 2 + 1, 0)] {
         let mut bench = Bench::attached();
         let (batch, sequence) = bench.names.next_batch();
@@ -354,7 +354,7 @@ fn a_context_and_the_first_segment_fit_an_entry_or_go_one_by_one() {
 }
 
 #[test]
-fn a_leader_is_told_of_as_many_batches_as_an_attach_can_name() {
+fn batches_sent_to_a_leader_are_limited_to_one_attach_message() {
     let mut bench = Bench::attached();
     bench.one_task();
     let opened = |actions: &[Action]| -> Vec<u32> {
@@ -388,7 +388,7 @@ fn a_leader_is_told_of_as_many_batches_as_an_attach_can_name() {
 }
 
 #[test]
-fn without_a_leader_patience_ends_and_the_batch_is_cancelled_later() {
+fn batch_times_out_without_a_leader_and_is_cancelled_later() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.step(Event::LinkDown { peer: LEADER });
@@ -411,7 +411,7 @@ fn without_a_leader_patience_ends_and_the_batch_is_cancelled_later() {
 }
 
 #[test]
-fn without_a_leader_a_deadline_is_kept_here() {
+fn client_enforces_deadline_without_a_leader() {
     let mut bench = Bench::attached();
     let other = bench.one_task();
     let (batch, sequence) = bench.names.next_batch();
@@ -439,7 +439,7 @@ fn without_a_leader_a_deadline_is_kept_here() {
 }
 
 #[test]
-fn without_a_leader_nobody_is_woken_for_what_is_over() {
+fn finished_batch_sets_no_timer_without_a_leader() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
@@ -449,7 +449,7 @@ fn without_a_leader_nobody_is_woken_for_what_is_over() {
 }
 
 #[test]
-fn patience_ends_before_a_later_deadline() {
+fn leader_timeout_fires_before_a_later_deadline() {
     let mut bench = Bench::attached();
     let (batch, sequence) = bench.names.next_batch();
     let policy = Policy { deadline_ms: Some(40_000), ..Policy::default() };
@@ -462,7 +462,7 @@ fn patience_ends_before_a_later_deadline() {
 }
 
 #[test]
-fn silence_is_broken_by_a_heartbeat() {
+fn idle_client_sends_heartbeats() {
     let mut bench = Bench::attached();
     bench.one_task();
     assert_eq!(bench.pass(Duration::from_millis(HEARTBEAT_MS - 1)), []);
@@ -471,7 +471,7 @@ fn silence_is_broken_by_a_heartbeat() {
 }
 
 #[test]
-fn who_waits_for_a_first_worker_is_told_once() {
+fn waiting_for_the_first_worker_is_reported_once() {
     let mut bench = Bench::attached();
     bench.hear(ToClient::Slots { slots: 0 });
     let told = |bench: &mut Bench, time| bench.pass(time).contains(&Action::NoWorkers);
@@ -489,7 +489,7 @@ fn who_waits_for_a_first_worker_is_told_once() {
 }
 
 #[test]
-fn an_expired_session_ends_its_batches_and_begins_another_stay() {
+fn expired_session_ends_its_batches_and_starts_a_new_session() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let actions = bench.hear(ToClient::SessionExpired);
@@ -508,7 +508,7 @@ fn an_expired_session_ends_its_batches_and_begins_another_stay() {
 }
 
 #[test]
-fn a_refusal_ends_what_it_names() {
+fn refused_job_ends_its_batch_and_the_next_call_retries() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     let refused = ToClient::Refused {
@@ -529,7 +529,7 @@ fn refused(batch: Option<BatchId>) -> ToClient {
 }
 
 #[test]
-fn what_is_refused_in_part_is_cancelled_at_the_cluster() {
+fn partly_refused_batch_is_cancelled_on_the_cluster() {
     for named in [true, false] {
         let mut bench = Bench::attached();
         let (batch, _) = bench.open();
@@ -569,7 +569,7 @@ fn what_is_refused_in_part_is_cancelled_at_the_cluster() {
 }
 
 #[test]
-fn what_was_never_opened_need_not_be_cancelled() {
+fn unopened_batch_needs_no_cancel_message() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
@@ -580,7 +580,7 @@ fn what_was_never_opened_need_not_be_cancelled() {
 }
 
 #[test]
-fn a_batch_that_the_leader_does_not_know_when_asked_is_lost() {
+fn batch_unknown_to_the_leader_is_reported_lost() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     // This may answer an attach of before the batch: it is asked again.
@@ -605,7 +605,7 @@ proptest! {
     /// Links that fall, leaders that change, messages that come twice: every task's outcome is handed
     /// on once, every batch ends once, and in the end nobody owes anything.
     #[test]
-    fn every_outcome_once_whatever_happens(steps in prop::collection::vec(any::<Do>(), 1..250)) {
+    fn every_outcome_is_delivered_once_despite_faults(steps in prop::collection::vec(any::<Do>(), 1..250)) {
         let config = Config { batches_max: 3, ..config() };
         let mut model = Model::new(Client::new(config, Instant(0)));
         for step in steps {
@@ -619,7 +619,7 @@ proptest! {
 /// A coordinator that leads again reads what was said to it before. Had that opened a batch of executions without its
 /// first segment, the one with it would change nothing, and who names those tasks would name what nobody knows.
 #[test]
-fn an_older_word_hides_no_named_tasks() {
+fn replayed_old_message_does_not_hide_named_tasks() {
     let hear = |who| Do::Hear(who, false);
     let read = |who| Do::Read(who, false);
     let steps = [
@@ -634,7 +634,7 @@ fn an_older_word_hides_no_named_tasks() {
 }
 
 #[test]
-fn the_program_is_offered_before_the_first_call_to_whoever_needs_it() {
+fn executable_is_offered_before_the_first_call() {
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     let offers = |purpose| {
         let mut core = Client::new(Config { purpose, ..config() }, Instant(0));

@@ -10,7 +10,7 @@ use super::SortedMap;
 
 proptest! {
     #[test]
-    fn it_behaves_like_a_b_tree(steps in prop::collection::vec((0..32u8, 0..60u8, 0..60u8), 0..300)) {
+    fn sorted_collection_behaves_like_a_btree(steps in prop::collection::vec((0..32u8, 0..60u8, 0..60u8), 0..300)) {
         let (mut map, mut model) = (SortedMap::new(), BTreeMap::new());
         for (step, key, other) in steps {
             match step {

@@ -190,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_are_a_map(steps in prop::collection::vec((0u8..40, any::<bool>()), 0..200)) {
+        fn batch_table_behaves_like_a_map(steps in prop::collection::vec((0u8..40, any::<bool>()), 0..200)) {
             let (mut batches, mut map) = (Batches::default(), BTreeMap::new());
             for (sequence, (number, add)) in (0..).zip(steps) {
                 let id = id(number);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn room_goes_with_the_batches() {
+    fn removing_batches_frees_their_memory() {
         let mut batches = Batches::default();
         let id = |number: u32| {
             BatchId(blake3::hash(&number.to_le_bytes()).as_bytes()[..16].try_into().unwrap())

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_empty_again_takes_no_room() {
+    fn emptied_value_frees_its_allocation() {
         let mut rare = Rare::<BTreeMap<u32, u32>>::default();
         assert_eq!(rare.change(|map| map.remove(&1)), None);
         rare.insert(1, 2);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_made_room_for_nothing_is_as_one_that_did_not() {
+    fn empty_allocated_value_equals_the_default() {
         let mut room = Rare::<Vec<u32>>::default();
         room.reserve(3);
         assert!(room.0.is_some());

@@ -34,7 +34,7 @@ fn after_first_call() -> (Leader, u64) {
 }
 
 #[test]
-fn a_call_stays_with_its_busy_worker_beside_an_idle_one() {
+fn call_with_affinity_stays_on_its_busy_worker() {
     let (mut leader, own) = after_first_call();
     let (busy, attempt, range) = runs(&leader.submit(1, 1, Policy::default()))[0];
     assert_eq!(busy, own);
@@ -49,7 +49,7 @@ fn a_call_stays_with_its_busy_worker_beside_an_idle_one() {
 }
 
 #[test]
-fn a_call_moves_when_its_worker_is_lost() {
+fn call_with_affinity_moves_when_its_worker_is_lost() {
     let (mut leader, own) = after_first_call();
     let other = 3 - own;
     leader.live(&[other], 5_000);

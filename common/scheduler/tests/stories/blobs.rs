@@ -111,7 +111,7 @@ fn wanted_by(worker: u64) -> ToClient {
 }
 
 #[test]
-fn who_offers_is_named_and_told_to_dial() {
+fn offering_client_is_listed_as_holder_and_asked_to_connect() {
     let mut leader = with_workers(1);
     offer(&mut leader);
     let actions = want(&mut leader, 1);
@@ -121,7 +121,7 @@ fn who_offers_is_named_and_told_to_dial() {
 
 /// Others have a part of it, and may help. Who is not helped waits, and does not ask them until it gives up.
 #[test]
-fn what_only_a_program_has_that_is_away_is_waited_for() {
+fn fetch_waits_for_disconnected_holder() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     have(&mut leader, 2, false);
@@ -140,7 +140,7 @@ fn what_only_a_program_has_that_is_away_is_waited_for() {
 }
 
 #[test]
-fn who_looks_sees_how_long_it_is_and_who_has_a_handle() {
+fn blob_listing_shows_size_and_handle_count() {
     let mut leader = with_workers(2);
     let seen = |leader: &Leader| {
         let view = leader.dispatcher.blobs();
@@ -158,7 +158,7 @@ fn who_looks_sees_how_long_it_is_and_who_has_a_handle() {
 }
 
 #[test]
-fn nobody_has_it_until_somebody_has() {
+fn waiting_workers_are_notified_when_a_holder_appears() {
     let mut leader = with_workers(3);
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])]);
     assert_eq!(named(&want(&mut leader, 2)), [(2, vec![])], "who only wants it has nothing");
@@ -171,7 +171,7 @@ fn nobody_has_it_until_somebody_has() {
 }
 
 #[test]
-fn who_asks_later_is_sent_to_those_who_asked_before() {
+fn later_requesters_are_directed_to_earlier_ones() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     want(&mut leader, 1);
@@ -184,7 +184,7 @@ fn who_asks_later_is_sent_to_those_who_asked_before() {
 }
 
 #[test]
-fn clients_are_spared_where_workers_have_all_of_it() {
+fn client_is_not_asked_when_workers_have_the_whole_blob() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     have(&mut leader, 1, true);
@@ -198,7 +198,7 @@ fn clients_are_spared_where_workers_have_all_of_it() {
 }
 
 #[test]
-fn who_has_sent_wrong_bytes_is_asked_only_if_nobody_else_has_any() {
+fn holder_that_sent_corrupt_data_is_the_last_resort() {
     let mut leader = with_workers(4);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);
@@ -217,7 +217,7 @@ fn who_has_sent_wrong_bytes_is_asked_only_if_nobody_else_has_any() {
 }
 
 #[test]
-fn who_has_sent_wrong_bytes_to_several_is_distrusted_whatever_the_blob() {
+fn holder_that_corrupts_several_transfers_is_always_distrusted() {
     let mut leader = with_workers(4);
     for (by, blob) in [(3, 7), (4, 8)] {
         let (node, blob) = (holder(1).node, BlobId([blob; 32]));
@@ -230,7 +230,7 @@ fn who_has_sent_wrong_bytes_to_several_is_distrusted_whatever_the_blob() {
 }
 
 #[test]
-fn hundreds_who_ask_are_sent_to_many() {
+fn hundreds_of_requesters_are_spread_over_many_holders() {
     let mut leader = with_workers(300);
     for worker in 1..=10 {
         have(&mut leader, worker, true);
@@ -251,7 +251,7 @@ fn hundreds_who_ask_are_sent_to_many() {
 }
 
 #[test]
-fn one_who_has_all_of_it_is_always_named() {
+fn holder_list_always_includes_a_complete_copy() {
     let mut leader = with_workers(40);
     offer(&mut leader);
     for worker in 2..=40 {
@@ -262,7 +262,7 @@ fn one_who_has_all_of_it_is_always_named() {
 }
 
 #[test]
-fn what_is_withdrawn_gone_or_lost_is_nobodys() {
+fn withdrawn_or_lost_copies_have_no_holder() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     leader.client(FromClient::Withdraw { blobs: vec![BLOB] });
@@ -288,7 +288,7 @@ fn what_is_withdrawn_gone_or_lost_is_nobodys() {
 }
 
 #[test]
-fn a_worker_that_starts_anew_has_what_it_says() {
+fn restarted_worker_replaces_its_list_of_blobs() {
     let mut leader = with_workers(2);
     have(&mut leader, 2, true);
     let mut new = registration(2, Resources::cpus(1), Vec::new());
@@ -298,7 +298,7 @@ fn a_worker_that_starts_anew_has_what_it_says() {
 }
 
 #[test]
-fn offers_end_with_the_session_and_are_said_again_after_an_attach() {
+fn offers_end_with_the_session_and_are_resent_on_attach() {
     let mut leader = with_workers(1);
     offer(&mut leader);
     leader.step(Event::ClientGone { session: SESSION });
@@ -312,7 +312,7 @@ fn offers_end_with_the_session_and_are_said_again_after_an_attach() {
 }
 
 #[test]
-fn whose_want_is_over_is_not_told() {
+fn lost_requester_is_not_notified_of_holders() {
     let mut leader = with_workers(2);
     want(&mut leader, 1);
     lose(&mut leader, 1);
@@ -321,7 +321,7 @@ fn whose_want_is_over_is_not_told() {
 }
 
 #[test]
-fn who_cannot_be_dialled_is_no_holder_and_clients_cannot_reach_it() {
+fn worker_without_an_address_is_not_listed_as_holder() {
     let mut leader = with_workers(1);
     let mut alone = registration(2, Resources::cpus(1), Vec::new());
     *alone.store_info = StoreInfo { addresses: Vec::new(), ..store_info(2, &[(BLOB, true)]) };
@@ -333,7 +333,7 @@ fn who_cannot_be_dialled_is_no_holder_and_clients_cannot_reach_it() {
 }
 
 #[test]
-fn a_new_leader_learns_it_from_registrations_and_attaches() {
+fn new_leader_learns_holders_from_workers_and_clients() {
     let mut leader = with_workers(2);
     offer(&mut leader);
     have(&mut leader, 2, true);
@@ -349,7 +349,7 @@ fn a_new_leader_learns_it_from_registrations_and_attaches() {
 }
 
 #[test]
-fn another_sessions_offers_stay_when_one_ends() {
+fn ending_a_session_keeps_the_offers_of_other_sessions() {
     let mut leader = with_workers(1);
     offer(&mut leader);
     let other = SessionId([8; 16]);
@@ -368,7 +368,7 @@ fn another_sessions_offers_stay_when_one_ends() {
 }
 
 #[test]
-fn nobody_has_more_than_its_share_of_the_directory() {
+fn blob_directory_limits_entries_per_holder() {
     let config = Config::new(CoordinatorId(1), Term(1));
     let state = allhands_scheduler::State::default();
     let mut leader = Leader::configured(config, state, allhands_common::time::Instant(0));

@@ -67,7 +67,7 @@ impl Leader {
 }
 
 #[test]
-fn what_the_cache_has_is_not_run() {
+fn cache_hit_is_not_executed() {
     let mut leader = Leader::with_workers(1, 4);
     let asked = leader.submit(0, 4, cached());
     assert_eq!((looked_for(&asked), runs(&asked)), (vec![(task(0, 0), range(0, 4))], vec![]));
@@ -81,7 +81,7 @@ fn what_the_cache_has_is_not_run() {
 }
 
 #[test]
-fn the_cache_answers_part_by_part() {
+fn cache_lookup_is_answered_in_parts() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 4, cached());
     // The first two are there; nothing is asked again for the others.
@@ -95,7 +95,7 @@ fn the_cache_answers_part_by_part() {
 }
 
 #[test]
-fn one_of_a_key_is_computed_and_the_others_end_as_that() {
+fn equal_cached_calls_share_one_computation() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 3, cached());
     let given = leader.answer(0, vec![key(7), key(7), key(8)], None);
@@ -113,7 +113,7 @@ fn one_of_a_key_is_computed_and_the_others_end_as_that() {
 }
 
 #[test]
-fn whoever_waits_goes_when_the_other_is_cancelled() {
+fn waiting_duplicate_runs_when_the_original_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
     (0..3).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
     leader.answer(0, vec![key(7)], None);
@@ -127,7 +127,7 @@ fn whoever_waits_goes_when_the_other_is_cancelled() {
 }
 
 #[test]
-fn who_has_waited_for_an_equal_call_waits_for_a_slot_only_since_then() {
+fn slot_wait_starts_after_the_wait_for_an_equal_call() {
     let mut leader = Leader::with_workers(1, 8);
     leader.submit(0, 1, cached());
     leader.answer(0, vec![key(7)], None);
@@ -159,7 +159,7 @@ fn who_has_waited_for_an_equal_call_waits_for_a_slot_only_since_then() {
 }
 
 #[test]
-fn what_cannot_be_shared_is_looked_for_again() {
+fn unshareable_outcome_triggers_a_new_cache_lookup() {
     let mut leader = Leader::with_workers(1, 4);
     (0..2).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
     leader.answer(0, vec![key(7)], None);
@@ -190,7 +190,7 @@ fn a_new_leader_computes_nothing_that_a_worker_holds() {
 }
 
 #[test]
-fn a_refresh_asks_nobody() {
+fn refresh_skips_the_cache_lookup() {
     let mut leader = Leader::with_workers(1, 4);
     let mut policy = cached();
     policy.caching.as_mut().unwrap().refresh = true;
@@ -243,7 +243,7 @@ fn the_first_outcome_of_a_task_is_published_once() {
 }
 
 #[test]
-fn only_who_holds_an_attempt_publishes_what_came_of_it() {
+fn only_the_owner_of_an_attempt_publishes_its_result() {
     let mut told = Vec::new();
     for (is_holder, number) in [(true, 0), (false, 0), (true, 9)] {
         let mut leader = Leader::with_workers(2, 4);
@@ -273,7 +273,7 @@ fn a_result_that_holds_executions_is_not_published() {
 }
 
 #[test]
-fn what_was_begun_before_a_clear_is_not_published_after_it() {
+fn call_started_before_a_clear_is_not_published() {
     for (which, is_theirs) in [
         (CacheSelection::All, true),
         (CacheSelection::Function { namespace: String::new(), function: "f".into() }, true),
@@ -298,7 +298,7 @@ fn what_was_begun_before_a_clear_is_not_published_after_it() {
 }
 
 #[test]
-fn who_comes_after_a_clear_waits_for_nothing_that_it_was_for() {
+fn call_after_a_clear_does_not_join_a_cleared_computation() {
     let one = |number| {
         let (namespace, function) = (String::new(), "f".to_owned());
         CacheSelection::Call { namespace, function, key: key(number).unwrap() }
@@ -322,7 +322,7 @@ fn who_comes_after_a_clear_waits_for_nothing_that_it_was_for() {
 }
 
 #[test]
-fn nothing_of_a_batch_that_was_stopped_is_published() {
+fn stopped_batch_publishes_nothing() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 2, cached());
     leader.cancel(0);
@@ -334,7 +334,7 @@ fn nothing_of_a_batch_that_was_stopped_is_published() {
 }
 
 #[test]
-fn a_batch_that_is_stopped_in_the_entry_that_opens_it_is_not_looked_up() {
+fn batch_stopped_on_opening_skips_the_cache_lookup() {
     let mut leader = Leader::with_workers(1, 2);
     leader.slow = true;
     leader.submit(0, 2, Policy { n_jobs: 1, ..cached() });
@@ -344,7 +344,7 @@ fn a_batch_that_is_stopped_in_the_entry_that_opens_it_is_not_looked_up() {
 }
 
 #[test]
-fn who_is_first_does_not_wait_for_an_equal_call_that_is_last() {
+fn urgent_call_does_not_wait_for_a_low_priority_duplicate() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     let later = Policy { priority: -1, ..cached() };
@@ -362,7 +362,7 @@ fn who_is_first_does_not_wait_for_an_equal_call_that_is_last() {
 }
 
 #[test]
-fn who_is_alone_does_not_wait_for_an_equal_call_at_the_end_of_a_long_batch() {
+fn single_call_does_not_wait_for_a_duplicate_in_a_long_batch() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     leader.submit(1, 5, cached());
@@ -378,7 +378,7 @@ fn who_is_alone_does_not_wait_for_an_equal_call_at_the_end_of_a_long_batch() {
 }
 
 #[test]
-fn who_waits_for_a_call_that_may_not_go_on_computes_it_itself() {
+fn call_runs_itself_when_its_duplicate_is_held_back_by_n_jobs() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 2, Policy { n_jobs: 1, ..cached() });
     let given = runs(&leader.answer(0, vec![key(1), key(2)], None));
@@ -390,7 +390,7 @@ fn who_waits_for_a_call_that_may_not_go_on_computes_it_itself() {
 
 /// Each computes what the other's call waits for.
 #[test]
-fn calls_that_would_wait_for_each_other_are_computed() {
+fn cached_calls_that_would_deadlock_are_computed_separately() {
     let mut leader = Leader::with_workers(1, 8);
     for (sequence, number) in [(0, 1), (1, 2)] {
         leader.submit(sequence, 1, cached());

@@ -32,7 +32,7 @@ fn a_waiting_task_is_cancelled_and_its_neighbours_run() {
 }
 
 #[test]
-fn of_an_attempt_the_rest_comes_back_and_runs_again() {
+fn cancelling_one_task_requeues_the_rest_of_its_attempt() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
     let actions = cancel_tasks(&mut leader, 0, 1);
@@ -53,7 +53,7 @@ fn of_an_attempt_the_rest_comes_back_and_runs_again() {
 }
 
 #[test]
-fn an_attempt_of_which_nothing_else_is_left_is_stopped() {
+fn attempt_stops_when_all_its_tasks_are_cancelled() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     let actions = cancel_tasks(&mut leader, 0, 1);
@@ -65,7 +65,7 @@ fn an_attempt_of_which_nothing_else_is_left_is_stopped() {
 }
 
 #[test]
-fn what_has_ended_stays_as_it_is() {
+fn cancel_does_not_change_a_finished_task() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -78,7 +78,7 @@ fn what_has_ended_stays_as_it_is() {
 }
 
 #[test]
-fn what_comes_to_a_cancelled_job_ends_with_it() {
+fn batch_submitted_to_a_cancelled_job_is_cancelled() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -105,7 +105,7 @@ fn what_comes_to_a_cancelled_job_ends_with_it() {
 }
 
 #[test]
-fn one_that_must_not_run_twice_is_not_sent_once_it_is_cancelled() {
+fn cancelled_non_idempotent_task_is_not_dispatched() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
@@ -122,7 +122,7 @@ fn one_that_must_not_run_twice_is_not_sent_once_it_is_cancelled() {
 }
 
 #[test]
-fn of_a_range_that_must_not_run_twice_the_rest_is_cut_anew() {
+fn cancel_splits_the_rest_of_a_non_idempotent_range() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     let policy = Policy { idempotent: false, batch_size: Some(2), ..Policy::default() };
@@ -157,7 +157,7 @@ fn was_cancelled(leader: &Leader, task: TaskId) -> bool {
 }
 
 #[test]
-fn who_cancels_a_task_that_has_returned_another_cancels_that() {
+fn cancel_follows_a_returned_execution() {
     let mut leader = Leader::with_workers(1, 8);
     let (outer, called) = returns_its_call(&mut leader, 0, Policy::default());
     // That returns what it has called, too.
@@ -170,7 +170,7 @@ fn who_cancels_a_task_that_has_returned_another_cancels_that() {
 }
 
 #[test]
-fn what_a_cancelled_caller_s_calls_have_returned_ends_with_them() {
+fn cancel_reaches_executions_returned_by_child_calls() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     let (top, between) = (task(0, 0), child(task(0, 0), 0));
@@ -183,7 +183,7 @@ fn what_a_cancelled_caller_s_calls_have_returned_ends_with_them() {
 }
 
 #[test]
-fn what_a_task_was_given_and_has_returned_is_not_its_own() {
+fn cancel_spares_a_returned_execution_that_was_an_argument() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);
@@ -195,7 +195,7 @@ fn what_a_task_was_given_and_has_returned_is_not_its_own() {
 }
 
 #[test]
-fn what_a_shared_call_has_returned_ends_when_nobody_wants_that() {
+fn execution_returned_by_a_shared_call_ends_when_unwanted() {
     let memo = || Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() };
     for order in [[0, 1], [1, 0]] {
         let mut leader = Leader::with_workers(1, 8);
@@ -212,7 +212,7 @@ fn what_a_shared_call_has_returned_ends_when_nobody_wants_that() {
 }
 
 #[test]
-fn a_returned_call_that_is_another_s_too_goes_on_for_that() {
+fn returned_call_continues_for_its_other_caller() {
     let memo = || spec(Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() });
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 2, &[]);

@@ -20,7 +20,7 @@ fn single() -> Policy {
 }
 
 #[test]
-fn a_lost_workers_ranges_go_to_another() {
+fn ranges_of_a_lost_worker_are_reassigned() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 2, single());
     leader.wait(1500);
@@ -59,7 +59,7 @@ fn a_value_of_a_lost_worker_counts_once() {
 }
 
 #[test]
-fn a_failure_of_an_attempt_that_was_given_up_does_not_count() {
+fn failure_of_an_abandoned_attempt_is_ignored() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 1, single());
     leader.wait(1500);
@@ -72,7 +72,7 @@ fn a_failure_of_an_attempt_that_was_given_up_does_not_count() {
 }
 
 #[test]
-fn a_worker_that_was_given_up_is_taken_back_when_it_is_heard() {
+fn worker_declared_lost_rejoins_on_its_next_message() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     assert_eq!(runs(&leader.wait(2001)), []);
@@ -84,7 +84,7 @@ fn a_worker_that_was_given_up_is_taken_back_when_it_is_heard() {
 }
 
 #[test]
-fn nothing_is_awaited_of_a_worker_taken_back_that_it_has_reported() {
+fn rejoined_worker_owes_no_outcome_it_already_reported() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..single() });
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
@@ -96,7 +96,7 @@ fn nothing_is_awaited_of_a_worker_taken_back_that_it_has_reported() {
 }
 
 #[test]
-fn only_what_was_processed_and_is_in_no_list_is_lost() {
+fn attempt_is_lost_only_if_received_and_absent_from_heartbeat() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, single());
     assert_eq!(runs(&leader.heartbeat(1, 1, 0, Vec::new())), [], "it has processed nothing yet");
@@ -120,7 +120,7 @@ fn a_lost_last_message_is_noticed() {
 }
 
 #[test]
-fn a_new_leader_waits_for_the_roster_and_adopts_what_it_brings() {
+fn new_leader_waits_for_known_workers_and_adopts_their_attempts() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 3, single());
     let mut leader = leader.succeed();
@@ -136,7 +136,7 @@ fn a_new_leader_waits_for_the_roster_and_adopts_what_it_brings() {
 }
 
 #[test]
-fn a_new_leader_gives_the_roster_two_seconds() {
+fn new_leader_waits_two_seconds_for_known_workers() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 4, single());
     let mut leader = leader.succeed();
@@ -161,7 +161,7 @@ fn a_client_gets_each_outcome_once_per_cursor() {
 }
 
 #[test]
-fn a_batch_is_forgotten_when_its_client_has_its_end() {
+fn batch_is_removed_once_its_client_acknowledges_the_end() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -174,7 +174,7 @@ fn a_batch_is_forgotten_when_its_client_has_its_end() {
 }
 
 #[test]
-fn submitting_again_changes_nothing() {
+fn resubmitting_a_batch_is_idempotent() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
     let before = leader.state.batches.clone();
@@ -187,7 +187,7 @@ fn submitting_again_changes_nothing() {
 }
 
 #[test]
-fn nobody_opens_a_batch_under_the_id_of_another() {
+fn batch_id_of_another_client_is_rejected() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     let before = leader.state.batches.clone();
@@ -219,7 +219,7 @@ fn nobody_opens_a_batch_under_the_id_of_another() {
 }
 
 #[test]
-fn a_term_gives_more_attempts_than_32_bits_can_count() {
+fn attempt_numbers_in_a_term_exceed_32_bits() {
     let state = Leader::with_workers(0, 0).state;
     let config =
         Config { first_attempt: u32::MAX.into(), ..Config::new(CoordinatorId(1), Term(1)) };
@@ -232,7 +232,7 @@ fn a_term_gives_more_attempts_than_32_bits_can_count() {
 }
 
 #[test]
-fn a_greeting_that_comes_late_takes_nothing_away() {
+fn late_hello_message_discards_nothing() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
     leader.attach(&[]);
@@ -240,7 +240,7 @@ fn a_greeting_that_comes_late_takes_nothing_away() {
 }
 
 #[test]
-fn a_batch_that_was_never_given_out_leaves_the_queue_with_its_entry() {
+fn removing_an_undispatched_batch_clears_its_queue_entry() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 1, single());
     leader.slow = true;
@@ -252,7 +252,7 @@ fn a_batch_that_was_never_given_out_leaves_the_queue_with_its_entry() {
 }
 
 #[test]
-fn what_a_worker_owes_and_nobody_wants_is_settled() {
+fn unwanted_outcomes_of_a_worker_are_acknowledged() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     // The log has decided otherwise about attempt 9 of an earlier leader; the word of it was lost.
@@ -262,7 +262,7 @@ fn what_a_worker_owes_and_nobody_wants_is_settled() {
 }
 
 #[test]
-fn a_cap_counts_from_the_slots_there_are() {
+fn n_jobs_cap_holds_when_more_slots_join() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { n_jobs: 1, ..single() };
     assert_eq!(runs(&leader.submit(0, 9, policy)).len(), 2, "one slot: one runs, one is the next");
@@ -270,7 +270,7 @@ fn a_cap_counts_from_the_slots_there_are() {
 }
 
 #[test]
-fn a_silent_clients_waiting_batches_are_gone_after_its_lease() {
+fn queued_batches_of_a_silent_client_expire_with_its_lease() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     let actions = leader.wait(15_001);
@@ -286,7 +286,7 @@ fn a_silent_clients_waiting_batches_are_gone_after_its_lease() {
 }
 
 #[test]
-fn a_client_may_say_for_how_long_it_may_be_away() {
+fn client_can_choose_its_lease_duration() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     leader.client(FromClient::Lease(600_000));
@@ -313,7 +313,7 @@ fn a_snapshot_of_the_first_release_is_read() {
 }
 
 #[test]
-fn a_lost_worker_is_shown_until_it_is_back() {
+fn lost_worker_is_listed_until_it_returns() {
     let mut leader = Leader::with_workers(2, 1);
     let lost = |leader: &Leader| -> Vec<(String, bool)> {
         let status = leader.dispatcher.status(leader.now, &leader.state);
@@ -330,7 +330,7 @@ fn a_lost_worker_is_shown_until_it_is_back() {
 
 /// It was asleep, and not they: what they said meanwhile it has still to read.
 #[test]
-fn a_leader_that_was_away_gives_up_nobody_at_once() {
+fn paused_leader_does_not_declare_workers_lost_on_waking() {
     const AWAY: Duration = Duration::from_secs(60);
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 1, Policy { idempotent: false, ..single() });
@@ -350,7 +350,7 @@ fn a_leader_that_was_away_gives_up_nobody_at_once() {
 
 /// The same before anybody could come to it.
 #[test]
-fn a_new_leader_that_was_away_waits_for_the_roster() {
+fn paused_new_leader_still_waits_for_known_workers() {
     let mut leader = Leader::with_workers(1, 1);
     let given = runs(&leader.submit(0, 1, Policy { idempotent: false, ..single() }));
     let (_, attempt, task) = given[0];
@@ -365,7 +365,7 @@ fn a_new_leader_that_was_away_waits_for_the_roster() {
 }
 
 #[test]
-fn more_jobs_than_a_session_remembers_replies() {
+fn session_opens_more_jobs_than_its_reply_cache_holds() {
     let mut leader = Leader::with_workers(0, 0);
     for job in 1..1200 {
         let actions = leader.open_job(job);
@@ -376,7 +376,7 @@ fn more_jobs_than_a_session_remembers_replies() {
 }
 
 #[test]
-fn what_a_draining_worker_returns_goes_elsewhere() {
+fn tasks_returned_by_a_draining_worker_are_reassigned() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 4, single());
     leader.worker(1, FromWorker::Draining);
@@ -387,7 +387,7 @@ fn what_a_draining_worker_returns_goes_elsewhere() {
 }
 
 #[test]
-fn a_worker_that_returns_while_its_leave_is_on_its_way_stays_on_the_roster() {
+fn worker_that_rejoins_during_its_removal_stays_registered() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     leader.wait(2001);
@@ -398,7 +398,7 @@ fn a_worker_that_returns_while_its_leave_is_on_its_way_stays_on_the_roster() {
 }
 
 #[test]
-fn an_open_that_is_said_again_with_more_than_the_first_time_is_heard() {
+fn repeated_batch_open_with_more_tasks_is_accepted() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open(JobId(0), 0, Policy::default());
     let again = |tasks: u32, sealed| FromClient::OpenBatch {
@@ -435,7 +435,7 @@ fn names(actions: &[Action]) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn a_client_knows_the_names_of_those_who_work_for_it() {
+fn client_learns_the_names_of_its_workers() {
     let mut leader = Leader::new();
     leader.register(1, Resources::cpus(1), Vec::new());
     assert_eq!(names(&leader.attach(&[])), [(1, "host1".into())]);
@@ -450,7 +450,7 @@ fn a_client_knows_the_names_of_those_who_work_for_it() {
 }
 
 #[test]
-fn a_worker_is_explained_by_name_and_by_number_where_that_helps() {
+fn explanations_give_worker_name_and_if_needed_its_number() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     let task = TaskId { batch: batch(0), index: 0 };

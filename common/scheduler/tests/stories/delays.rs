@@ -31,7 +31,7 @@ fn is_over(leader: &Leader, sequence: u32) -> bool {
 }
 
 #[test]
-fn queue_timeout_counts_from_when_dependencies_are_there() {
+fn queue_timeout_starts_when_dependencies_are_ready() {
     let mut leader = busy();
     leader.live(&[1], 2000);
     leader.done(1, attempt(0), task(0, 0));
@@ -43,7 +43,7 @@ fn queue_timeout_counts_from_when_dependencies_are_there() {
 }
 
 #[test]
-fn a_new_leader_which_does_not_know_since_when_they_are_there_counts_from_its_first_moment() {
+fn new_leader_restarts_queue_timeout_if_ready_time_is_unknown() {
     let mut leader = busy();
     leader.live(&[1], 2000);
     leader.done(1, attempt(0), task(0, 0));
@@ -67,7 +67,7 @@ fn queue_timeout_counts_from_the_end_of_the_delay() {
 }
 
 #[test]
-fn a_dependant_that_is_delayed_has_its_queue_timeout_after_both() {
+fn queue_timeout_starts_after_both_delay_and_dependencies() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let first = Policy { priority: 5, batch_size: Some(1), ..Policy::default() };
@@ -83,7 +83,7 @@ fn a_dependant_that_is_delayed_has_its_queue_timeout_after_both() {
 }
 
 #[test]
-fn what_is_stopped_in_the_entry_that_opens_it_has_nothing_to_put_off() {
+fn batch_stopped_on_opening_schedules_no_delay() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     leader.open(JobId(0), 0, Policy { delay_ms: Some(500), n_jobs: 2, ..Policy::default() });

@@ -53,7 +53,7 @@ fn refusal(said: &[ToClient]) -> &str {
 }
 
 #[test]
-fn it_goes_on_and_is_read_by_whoever_attaches() {
+fn detached_job_keeps_running_and_is_read_after_attach() {
     let mut leader = detached();
     leader.done(1, attempt(0), task(0, 0));
     leaves(&mut leader);
@@ -87,7 +87,7 @@ fn it_goes_on_and_is_read_by_whoever_attaches() {
 }
 
 #[test]
-fn only_the_same_identity_attaches_and_only_when_nobody_is() {
+fn attach_requires_the_same_identity_and_no_other_reader() {
     let mut leader = detached();
     for (number, owner) in [(7, "ann"), (8, "bob")] {
         comes(&mut leader, number, owner);
@@ -111,7 +111,7 @@ fn only_the_same_identity_attaches_and_only_when_nobody_is() {
 }
 
 #[test]
-fn one_that_is_cancelled_ends_for_its_reader() {
+fn cancelled_detached_job_ends_for_its_reader() {
     let mut leader = detached();
     leader.done(1, attempt(0), task(0, 0));
     leaves(&mut leader);
@@ -128,7 +128,7 @@ fn one_that_is_cancelled_ends_for_its_reader() {
 }
 
 #[test]
-fn one_that_is_over_is_kept_for_so_long_after_its_last_reader() {
+fn finished_job_is_retained_after_its_last_reader_leaves() {
     let mut leader = detached();
     leaves(&mut leader);
     leader.live(&[1], 2 * RETENTION_MS);
@@ -156,7 +156,7 @@ fn one_that_is_over_is_kept_for_so_long_after_its_last_reader() {
 }
 
 #[test]
-fn results_that_nobody_reads_hold_up_nothing() {
+fn unread_results_do_not_block_a_detached_job() {
     let mut leader = Leader::with_workers(1, 1);
     let (request, name, detached) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
     leader.client(FromClient::OpenJob { request, program: program(), name, detached });
@@ -177,7 +177,7 @@ fn results_that_nobody_reads_hold_up_nothing() {
 }
 
 #[test]
-fn one_whose_last_task_to_end_was_called_by_another_is_forgotten_too() {
+fn job_whose_last_task_is_a_child_call_also_expires() {
     let mut leader = detached();
     let parent = task(1, 0);
     for number in 0..4 {
@@ -196,7 +196,7 @@ fn one_whose_last_task_to_end_was_called_by_another_is_forgotten_too() {
 }
 
 #[test]
-fn one_that_somebody_leaves_just_when_its_time_is_over_is_kept_for_as_long_again() {
+fn detaching_at_expiry_restarts_the_retention_period() {
     let mut leader = detached();
     (0..4).for_each(|index| _ = leader.done(1, attempt(u64::from(index)), task(0, index)));
     leader.done(1, attempt(4), task(1, 0));
@@ -220,7 +220,7 @@ fn one_that_somebody_leaves_just_when_its_time_is_over_is_kept_for_as_long_again
 }
 
 #[test]
-fn who_has_read_all_is_told_nothing_again() {
+fn fully_read_job_delivers_nothing_twice() {
     let mut leader = detached();
     leader.done(1, attempt(4), task(1, 0));
     let done = (batch(1), DONE_WITH_BATCH);
@@ -232,7 +232,7 @@ fn who_has_read_all_is_told_nothing_again() {
 }
 
 #[test]
-fn what_ends_as_somebody_attaches_is_not_his_before_he_reads() {
+fn outcome_arriving_during_attach_waits_for_a_read_request() {
     let mut leader = detached();
     leader.done(1, attempt(0), task(0, 0));
     leaves(&mut leader);

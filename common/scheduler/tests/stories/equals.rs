@@ -39,7 +39,7 @@ fn ends_as(leader: &Leader, task: TaskId) -> TaskId {
 }
 
 #[test]
-fn equal_calls_of_a_memo_run_once() {
+fn equal_memoized_calls_run_once() {
     let mut leader = Leader::with_workers(1, 4);
     let both = Policy { batch_size: Some(2), ..memo() };
     let first = given_out(&leader.keep(0, 2, false, &[], both));
@@ -59,7 +59,7 @@ fn equal_calls_of_a_memo_run_once() {
 }
 
 #[test]
-fn a_call_that_failed_is_no_memo() {
+fn failed_call_is_not_memoized() {
     let mut leader = Leader::with_workers(1, 1);
     leader.keep(0, 1, true, &[], memo());
     leader.tell(1, attempt(0), task(0, 0), returned_err());
@@ -69,7 +69,7 @@ fn a_call_that_failed_is_no_memo() {
 }
 
 #[test]
-fn a_memo_is_of_one_job_and_goes_with_its_batch() {
+fn memo_is_per_job_and_removed_with_its_batch() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], memo());
     leader.done(1, attempt(0), task(0, 0));
@@ -82,7 +82,7 @@ fn a_memo_is_of_one_job_and_goes_with_its_batch() {
 }
 
 #[test]
-fn calls_of_tasks_and_of_the_client_are_of_one_memo_and_a_new_leader_knows_it() {
+fn tasks_and_client_share_a_memo_across_leader_changes() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 2, true, &[], Policy { batch_size: Some(1), ..Policy::default() });
     let [one, other] = [0, 1].map(|index| child(task(0, index), 0));
@@ -102,7 +102,7 @@ fn calls_of_tasks_and_of_the_client_are_of_one_memo_and_a_new_leader_knows_it() 
 }
 
 #[test]
-fn a_shared_call_is_cancelled_when_nobody_wants_it() {
+fn shared_call_is_cancelled_when_no_caller_wants_it() {
     let policy = || Policy { delay_ms: Some(1000), ..memo() };
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
         let mut leader = Leader::with_workers(1, 1);
@@ -117,7 +117,7 @@ fn a_shared_call_is_cancelled_when_nobody_wants_it() {
 }
 
 #[test]
-fn a_parent_that_is_cancelled_leaves_what_another_has_called_too() {
+fn cancelled_parent_spares_a_child_shared_with_another() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 2, true, &[], Policy { batch_size: Some(1), ..Policy::default() });
     let [one, other] = [0, 1].map(|index| child(task(0, index), 0));
@@ -140,7 +140,7 @@ fn a_shared_call_has_its_own_deadline() {
 }
 
 #[test]
-fn of_deferred_calls_the_newest_runs_and_all_are_it() {
+fn deferred_calls_all_take_the_result_of_the_newest() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, false, &[], deferred());
     leader.live(&[1], 600);
@@ -158,7 +158,7 @@ fn of_deferred_calls_the_newest_runs_and_all_are_it() {
 }
 
 #[test]
-fn what_was_begun_is_not_deferred_any_more() {
+fn started_call_is_no_longer_deferred() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     assert_eq!(runs(&leader.live(&[1], 1100)), [(1, attempt(0), range(0, 1))]);
@@ -168,7 +168,7 @@ fn what_was_begun_is_not_deferred_any_more() {
 }
 
 #[test]
-fn a_new_leader_sees_to_what_was_deferred_when_it_knows_what_runs() {
+fn new_leader_resolves_deferred_calls_once_it_knows_what_runs() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.slow = true;
@@ -184,7 +184,7 @@ fn a_new_leader_sees_to_what_was_deferred_when_it_knows_what_runs() {
 }
 
 #[test]
-fn a_newest_that_is_cancelled_before_others_are_it_leaves_them_as_they_were() {
+fn cancelling_the_newest_deferred_call_early_spares_older_ones() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.keep(1, 1, true, &[value(0, task(0, 0))], Policy::default());
@@ -209,7 +209,7 @@ fn a_newest_that_is_cancelled_before_others_are_it_leaves_them_as_they_were() {
 }
 
 #[test]
-fn a_newest_is_cancelled_when_those_who_are_it_want_it_no_more() {
+fn newest_deferred_call_is_cancelled_with_its_last_sharer() {
     let mut leader = Leader::with_workers(1, 4);
     (0..3).for_each(|sequence| _ = leader.keep(sequence, 1, true, &[], deferred()));
     cancel(&mut leader, task(2, 0));
@@ -220,7 +220,7 @@ fn a_newest_is_cancelled_when_those_who_are_it_want_it_no_more() {
 }
 
 #[test]
-fn a_call_that_is_another_is_no_longer_than_that() {
+fn memoized_call_that_returns_itself_is_a_cycle() {
     // A task returns what it has called, which is the same as itself.
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], memo());
@@ -236,7 +236,7 @@ fn a_call_that_is_another_is_no_longer_than_that() {
 }
 
 #[test]
-fn a_memo_that_is_not_kept_is_none() {
+fn calls_in_a_batch_that_is_not_kept_are_not_memoized() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, memo());
     leader.submit(1, 1, memo());
@@ -246,7 +246,7 @@ fn a_memo_that_is_not_kept_is_none() {
 }
 
 #[test]
-fn what_a_worker_has_and_has_not_begun_is_called_back() {
+fn superseded_deferred_call_is_recalled_from_its_worker() {
     let mut leader = Leader::with_workers(1, 1);
     leader.keep(0, 1, true, &[], deferred());
     assert_eq!(runs(&leader.live(&[1], 1100)), [(1, attempt(0), range(0, 1))]);

@@ -19,7 +19,7 @@ fn retrying(retries: u32) -> Policy {
 }
 
 #[test]
-fn a_panic_is_retried_after_its_backoff_and_its_neighbours_are_not() {
+fn only_the_panicked_task_is_retried_after_its_backoff() {
     let mut leader = one_slot();
     leader.submit(0, 3, retrying(1));
     let how = ran(outcomes(range(0, 3), &[1]), range(0, 3));
@@ -35,7 +35,7 @@ fn a_panic_is_retried_after_its_backoff_and_its_neighbours_are_not() {
 }
 
 #[test]
-fn a_fixed_length_does_not_hold_up_what_is_tried_again() {
+fn fixed_batch_size_does_not_delay_retries() {
     let mut leader = one_slot();
     leader.open(JobId(0), 0, retrying(1));
     let given = runs(&leader.append(0, range(0, 5)));
@@ -48,7 +48,7 @@ fn a_fixed_length_does_not_hold_up_what_is_tried_again() {
 }
 
 #[test]
-fn a_task_whose_worker_has_not_its_data_is_tried_elsewhere_later() {
+fn task_with_missing_data_is_retried_on_another_worker() {
     let mut leader = one_slot();
     leader.submit(0, 1, Policy::default());
     let unlent = || {
@@ -66,7 +66,7 @@ fn a_task_whose_worker_has_not_its_data_is_tried_elsewhere_later() {
 }
 
 #[test]
-fn an_error_says_at_which_try_it_happened() {
+fn error_includes_the_attempt_count() {
     let mut leader = one_slot();
     leader.submit(0, 3, retrying(2));
     let mut tasks = range(0, 3);
@@ -113,7 +113,7 @@ fn a_task_that_kills_three_executors_fails_alone() {
 }
 
 #[test]
-fn suspects_run_alone_one_at_a_time() {
+fn crash_suspects_run_one_at_a_time() {
     let mut leader = one_slot();
     leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
     let actions = leader.end(1, attempt(0), 0, range(0, 2), RangeEnd::Bystander);
@@ -124,7 +124,7 @@ fn suspects_run_alone_one_at_a_time() {
 }
 
 #[test]
-fn what_must_not_run_twice_is_written_down_before_it_is_sent() {
+fn non_idempotent_task_is_logged_before_dispatch() {
     let mut leader = one_slot();
     leader.slow = true;
     leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
@@ -137,7 +137,7 @@ fn what_must_not_run_twice_is_written_down_before_it_is_sent() {
 }
 
 #[test]
-fn what_must_not_run_twice_ends_abandoned_with_its_worker() {
+fn non_idempotent_task_is_abandoned_with_its_worker() {
     let mut leader = one_slot();
     leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
     let actions = leader.wait(2001);
@@ -146,7 +146,7 @@ fn what_must_not_run_twice_ends_abandoned_with_its_worker() {
 }
 
 #[test]
-fn what_must_not_run_twice_is_abandoned_when_nobody_brings_it_to_a_new_leader() {
+fn non_idempotent_task_unclaimed_after_failover_is_abandoned() {
     let mut leader = one_slot();
     leader.submit(0, 2, Policy { idempotent: false, batch_size: Some(1), ..Policy::default() });
     let mut leader = leader.succeed();
@@ -159,7 +159,7 @@ fn what_must_not_run_twice_is_abandoned_when_nobody_brings_it_to_a_new_leader() 
 }
 
 #[test]
-fn fail_after_stops_the_rest() {
+fn failure_limit_stops_the_remaining_tasks() {
     let mut leader = one_slot();
     let policy = Policy { fail_after: Some(1), batch_size: Some(1), ..Policy::default() };
     leader.submit(0, 5, policy);
@@ -174,7 +174,7 @@ fn fail_after_stops_the_rest() {
 }
 
 #[test]
-fn what_a_million_tasks_end_of_is_stored_once() {
+fn error_shared_by_a_million_tasks_is_stored_once() {
     let mut leader = Leader::with_workers(0, 0);
     let policy = Policy { queue_timeout_ms: Some(10), ..Policy::default() };
     leader.submit(0, 1_000_000, policy);
@@ -186,7 +186,7 @@ fn what_a_million_tasks_end_of_is_stored_once() {
 }
 
 #[test]
-fn what_a_worker_said_before_it_started_anew_comes_too_late() {
+fn report_from_before_a_worker_restart_is_ignored() {
     let (worker, boots) = (WorkerId(1), [1, 2, 3].map(|boot| BootId([boot; 16])));
     let mut leader = Leader::new();
     for boot in boots {

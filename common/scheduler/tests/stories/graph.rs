@@ -24,7 +24,7 @@ fn waiting(needs: &[Need]) -> Leader {
 }
 
 #[test]
-fn a_dependant_starts_after_the_outcome_is_applied_and_has_it() {
+fn dependant_starts_with_the_committed_outcome_of_its_input() {
     let mut leader = waiting(&[Need::Value]);
     leader.slow = true;
     assert_eq!(runs(&leader.done(1, attempt(0), task(0, 0))), [], "it is not committed");
@@ -36,7 +36,7 @@ fn a_dependant_starts_after_the_outcome_is_applied_and_has_it() {
 }
 
 #[test]
-fn what_waits_for_a_failure_does_not_run_and_says_whose_it_was() {
+fn dependant_of_a_failed_task_is_skipped_and_names_that_task() {
     let fails: [fn(&mut Leader) -> Vec<Action>; 4] = [
         |leader| leader.tell(1, attempt(0), task(0, 0), ran(error(panic()), range(0, 1))),
         |leader| leader.tell(1, attempt(0), task(0, 0), returned_err()),
@@ -53,7 +53,7 @@ fn what_waits_for_a_failure_does_not_run_and_says_whose_it_was() {
 }
 
 #[test]
-fn needs_differ_in_what_they_wait_for() {
+fn each_dependency_kind_waits_for_its_own_condition() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     let all = [Need::Value, Need::Returned, Need::End, Need::Handle];
@@ -75,7 +75,7 @@ fn needs_differ_in_what_they_wait_for() {
 }
 
 #[test]
-fn a_task_may_be_named_before_it_is_there() {
+fn dependency_may_be_submitted_after_its_dependant() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 1))]);
     leader.keep(0, 1, false, &[], Policy::default());
@@ -88,7 +88,7 @@ fn a_task_may_be_named_before_it_is_there() {
 }
 
 #[test]
-fn what_nobody_has_heard_of_is_waited_for_a_while() {
+fn unknown_dependency_is_awaited_for_a_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
@@ -98,7 +98,7 @@ fn what_nobody_has_heard_of_is_waited_for_a_while() {
 }
 
 #[test]
-fn a_task_that_can_never_come_is_not_waited_for() {
+fn impossible_dependency_is_not_awaited() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, false, &[], Policy::default());
     leader.kept(1, 1, &[value(0, task(0, 5))]);
@@ -114,7 +114,7 @@ fn a_task_that_can_never_come_is_not_waited_for() {
 }
 
 #[test]
-fn another_identitys_outcomes_are_nobodys() {
+fn outcomes_of_another_identity_are_inaccessible() {
     let mut leader = waiting(&[]);
     let bob = |leader: &mut Leader, message| {
         let (session, owner) = (SessionId([4; 16]), "bob".into());
@@ -167,7 +167,7 @@ fn forwarded_outcomes_are_followed_to_their_end() {
 }
 
 #[test]
-fn a_dependant_that_is_tried_again_finds_its_values() {
+fn retried_dependant_still_gets_its_inputs() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 1, &[]);
     let backoff = Backoff { first_ms: 0, max_ms: 0 };
@@ -184,7 +184,7 @@ fn a_dependant_that_is_tried_again_finds_its_values() {
 }
 
 #[test]
-fn a_new_leader_knows_who_waits() {
+fn new_leader_restores_waiting_dependants() {
     let mut leader = waiting(&[Need::Value, Need::End]).succeed();
     leader.register(1, Resources::cpus(1), vec![held(attempt(0), batch(0), &[range(0, 1)], &[])]);
     assert_eq!(runs(&leader.live(&[1], 100)), []);
@@ -196,7 +196,7 @@ fn a_new_leader_knows_who_waits() {
 }
 
 #[test]
-fn kept_outcomes_stay_while_they_are_named_and_go_then() {
+fn kept_outcomes_are_removed_with_their_last_reference() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     leader.acknowledge(0, DONE_WITH_BATCH);
@@ -211,7 +211,7 @@ fn kept_outcomes_stay_while_they_are_named_and_go_then() {
 }
 
 #[test]
-fn outcomes_that_name_one_another_go_together() {
+fn outcomes_that_reference_each_other_are_removed_together() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 2, &[]);
     leader.kept(1, 1, &[]);
@@ -239,7 +239,7 @@ fn a_closed_session_leaves_no_pins() {
 }
 
 #[test]
-fn a_snapshot_has_the_links_in_it() {
+fn snapshot_includes_dependency_links() {
     let mut leader = waiting(&[Need::Value]);
     leader.kept(2, 1, &[value(0, task(9, 0))]);
     leader.call(1, vec![call(task(0, 0), attempt(0), 0)]);
@@ -251,7 +251,7 @@ fn a_snapshot_has_the_links_in_it() {
 }
 
 #[test]
-fn a_client_awaits_what_is_not_its_own() {
+fn client_can_await_a_task_it_did_not_submit() {
     let mut leader = waiting(&[]);
     let awaited = vec![of(task(0, 0)), of(task(9, 0))];
     assert_eq!(given_to_client(&leader.client(FromClient::Await(awaited.clone()))), []);
@@ -265,7 +265,7 @@ fn a_client_awaits_what_is_not_its_own() {
 }
 
 #[test]
-fn who_is_done_with_a_batch_that_others_name_hears_no_more_of_it() {
+fn released_batch_sends_no_outcomes_while_others_reference_it() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     let mut leader = leader.succeed();
@@ -278,7 +278,7 @@ fn who_is_done_with_a_batch_that_others_name_hears_no_more_of_it() {
 }
 
 #[test]
-fn a_fixed_length_is_not_waited_for_where_tasks_wait_for_others() {
+fn fixed_batch_size_does_not_delay_tasks_with_dependencies() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 1, &[]);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };
@@ -288,7 +288,7 @@ fn a_fixed_length_is_not_waited_for_where_tasks_wait_for_others() {
 }
 
 #[test]
-fn who_looks_is_told_at_once_whether_it_is_there() {
+fn poll_for_an_outcome_is_answered_at_once() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let look = |leader: &mut Leader| {
@@ -302,7 +302,7 @@ fn who_looks_is_told_at_once_whether_it_is_there() {
 }
 
 #[test]
-fn how_a_task_has_ended_is_explained() {
+fn explanation_shows_how_a_task_ended() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 4, &[]);
     leader.done(1, attempt(0), task(0, 0));

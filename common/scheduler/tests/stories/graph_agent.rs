@@ -137,7 +137,7 @@ fn an_outcome_waits_until_its_calls_are_committed() {
 }
 
 #[test]
-fn what_a_task_has_left_that_came_to_nothing_waits_for_its_calls_as_well() {
+fn data_of_a_crashed_task_is_kept_until_its_calls_commit() {
     let mut worker = working(Policy::default());
     worker.other.clear();
     hear(&mut worker, ExecutorEvent::Called(call(task(0, 0), attempt(0), 0)));
@@ -153,7 +153,7 @@ fn what_a_task_has_left_that_came_to_nothing_waits_for_its_calls_as_well() {
 }
 
 #[test]
-fn an_outcome_in_a_chain_waits_for_those_before_it() {
+fn chained_outcome_waits_for_its_predecessors() {
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
     let Order::Run(one) = run(0, 0, range(0, 4)) else { unreachable!() };
@@ -178,7 +178,7 @@ fn an_outcome_in_a_chain_waits_for_those_before_it() {
 }
 
 #[test]
-fn two_attempts_that_call_the_same_are_answered_apart() {
+fn two_attempts_making_the_same_call_are_answered_separately() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
@@ -194,7 +194,7 @@ fn two_attempts_that_call_the_same_are_answered_apart() {
 }
 
 #[test]
-fn a_call_is_said_again_until_it_is_answered() {
+fn call_is_resent_until_answered() {
     let mut worker = working(Policy::default());
     let one = call(task(0, 0), attempt(0), 0);
     hear(&mut worker, ExecutorEvent::Called(one.clone()));
@@ -213,7 +213,7 @@ fn a_call_is_said_again_until_it_is_answered() {
 }
 
 #[test]
-fn a_blocked_task_leaves_its_executor_to_others_and_goes_on_beside_them() {
+fn blocked_task_yields_its_executor_and_later_resumes() {
     let mut worker = working(Policy::default());
     worker.loads.clear();
     let parent = task(0, 0);
@@ -240,7 +240,7 @@ fn a_blocked_task_leaves_its_executor_to_others_and_goes_on_beside_them() {
 }
 
 #[test]
-fn an_inventory_says_who_waits_for_what() {
+fn inventory_lists_blocked_tasks_and_their_dependencies() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     block(&mut worker, parent);
@@ -257,7 +257,7 @@ fn an_inventory_says_who_waits_for_what() {
 }
 
 #[test]
-fn a_long_inventory_goes_in_several_messages_and_is_one_again() {
+fn long_inventory_is_split_and_reassembled() {
     const TASKS: u32 = 1_000;
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
@@ -284,7 +284,7 @@ fn a_long_inventory_goes_in_several_messages_and_is_one_again() {
 }
 
 #[test]
-fn what_waited_in_an_executor_that_died_is_another_attempt() {
+fn blocked_task_is_interrupted_when_its_executor_dies() {
     let mut worker = working(Policy::default());
     worker.loads.clear();
     block(&mut worker, task(0, 0));
@@ -297,7 +297,7 @@ fn what_waited_in_an_executor_that_died_is_another_attempt() {
 }
 
 #[test]
-fn who_is_killed_with_a_cancelled_task_that_waits_is_innocent() {
+fn tasks_killed_with_a_cancelled_blocked_task_are_not_blamed() {
     let mut worker = working(Policy::default());
     block(&mut worker, task(0, 0));
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 2))]);
@@ -317,7 +317,7 @@ fn who_is_killed_with_a_cancelled_task_that_waits_is_innocent() {
 }
 
 #[test]
-fn a_cancelled_task_has_time_only_if_it_hears_of_it() {
+fn cancelled_task_gets_a_grace_period_only_if_it_can_be_notified() {
     for (hears, killed_at) in [(false, 60_000), (true, 1_100_000)] {
         let mut worker = working(Policy::default());
         if hears {
@@ -341,7 +341,7 @@ fn a_cancelled_task_has_time_only_if_it_hears_of_it() {
 }
 
 #[test]
-fn a_worker_that_drains_does_not_wait_for_ever() {
+fn draining_worker_does_not_wait_forever() {
     for idempotent in [true, false] {
         let mut worker = working(Policy { idempotent, ..Policy::default() });
         block(&mut worker, task(0, 0));
@@ -371,7 +371,7 @@ fn head_bytes(message: &FromWorker) -> usize {
 }
 
 #[test]
-fn reports_and_calls_that_name_many_tasks_go_in_several_messages() {
+fn large_reports_and_calls_are_split_into_several_messages() {
     let mut worker = working(Policy::default());
     let named = |index| vec![names(index, task(9, u32::MAX), Need::Handle); 14_000];
     let calls = (0..4).map(|number| {
@@ -410,7 +410,7 @@ fn watched(worker: &mut TestWorker) -> Vec<Awaited> {
 }
 
 #[test]
-fn what_tasks_watch_is_asked_for_until_it_has_come_or_they_have_ended() {
+fn watched_outcomes_are_requested_until_delivered_or_unneeded() {
     let mut worker = working(Policy::default());
     let all: Vec<Awaited> = (0..3 * WATCHED_MAX as u32).map(|index| of(task(9, index))).collect();
     for of in all.chunks(WATCHED_MAX) {
@@ -439,7 +439,7 @@ fn what_tasks_watch_is_asked_for_until_it_has_come_or_they_have_ended() {
 }
 
 #[test]
-fn a_call_with_a_timeout_does_not_run_where_its_caller_waits() {
+fn call_with_a_timeout_avoids_the_executor_of_its_blocked_caller() {
     let mut worker = working(Policy::default());
     worker.loads.clear();
     block(&mut worker, task(0, 0));
@@ -450,7 +450,7 @@ fn a_call_with_a_timeout_does_not_run_where_its_caller_waits() {
 }
 
 #[test]
-fn an_answer_of_before_a_call_was_committed_is_none() {
+fn answer_from_before_a_call_was_committed_is_ignored() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
@@ -481,7 +481,7 @@ fn loaded(worker: &mut TestWorker) -> Vec<(u32, u64)> {
 }
 
 #[test]
-fn a_gpu_and_its_executor_are_left_to_who_waits() {
+fn blocked_task_keeps_its_gpu_and_executor() {
     let resources = Resources::cpus(1).with("gpu", 1);
     let mut worker = working_with(resources.clone(), &resources);
     assert_eq!(loaded(&mut worker), [(0, 0)], "one task at a time, as the leader counts");
@@ -495,7 +495,7 @@ fn a_gpu_and_its_executor_are_left_to_who_waits() {
 }
 
 #[test]
-fn nothing_runs_beside_what_waits_and_must_not_run_twice() {
+fn blocked_non_idempotent_task_does_not_share_its_executor() {
     for (idempotent, executor) in [(true, 0), (false, 1)] {
         let mut worker = working(Policy { idempotent, ..Policy::default() });
         block(&mut worker, task(0, 0));
@@ -506,7 +506,7 @@ fn nothing_runs_beside_what_waits_and_must_not_run_twice() {
 }
 
 #[test]
-fn a_gpu_is_free_when_the_executor_of_who_waits_dies() {
+fn gpu_is_freed_when_the_executor_of_a_blocked_task_dies() {
     let resources = Resources::cpus(1).with("gpu", 1);
     let mut worker = working_with(resources.clone(), &resources);
     block(&mut worker, task(0, 0));
@@ -517,7 +517,7 @@ fn a_gpu_is_free_when_the_executor_of_who_waits_dies() {
 }
 
 #[test]
-fn memory_of_who_waits_is_the_leaders_affair() {
+fn worker_leaves_memory_of_blocked_tasks_to_the_leader() {
     let resources = Resources::cpus(1).memory(10);
     let mut worker = working_with(resources.clone(), &resources);
     block(&mut worker, task(0, 0));
@@ -527,7 +527,7 @@ fn memory_of_who_waits_is_the_leaders_affair() {
 }
 
 #[test]
-fn who_looks_has_an_answer_from_whoever_leads() {
+fn poll_is_answered_across_leader_changes() {
     let mut worker = working(Policy::default());
     let other = task(7, 0);
     let looks = |worker: &mut TestWorker| {
@@ -558,7 +558,7 @@ fn who_looks_has_an_answer_from_whoever_leads() {
 }
 
 #[test]
-fn a_task_sees_gpus_that_no_other_sees() {
+fn tasks_see_disjoint_gpus() {
     let need = Resources::cpus(1).with("gpu", 1);
     let mut worker = working_with(Resources::cpus(2).with("gpu", 2), &need);
     order(&mut worker, 1, 2, vec![run(1, 0, range(4, 5))]);

@@ -40,7 +40,7 @@ fn a_call_is_committed_answered_and_opened_once() {
 }
 
 #[test]
-fn a_blocked_task_leaves_its_slot_to_what_it_has_called() {
+fn blocked_task_yields_its_slot_to_its_children() {
     let (mut leader, parent) = with_parent();
     leader.submit(1, 3, single());
     let on = child(parent, 0);
@@ -57,7 +57,7 @@ fn a_blocked_task_leaves_its_slot_to_what_it_has_called() {
 }
 
 #[test]
-fn what_was_not_started_of_a_blocked_range_comes_back_and_its_batch_is_not_sent_again() {
+fn rest_of_a_blocked_range_is_requeued_without_resending_its_batch() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
@@ -75,7 +75,7 @@ fn what_was_not_started_of_a_blocked_range_comes_back_and_its_batch_is_not_sent_
 }
 
 #[test]
-fn a_lost_worker_with_a_blocked_parent() {
+fn blocked_parent_is_rerun_when_its_worker_is_lost() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -98,7 +98,7 @@ fn a_lost_worker_with_a_blocked_parent() {
 }
 
 #[test]
-fn a_worker_that_starts_again_has_no_answers_to_what_its_former_tasks_asked() {
+fn restarted_worker_gets_no_answers_meant_for_its_old_tasks() {
     let (mut leader, parent) = with_parent();
     // The call itself was lost on its way.
     leader.tell(1, attempt(0), parent, blocked(&[child(parent, 0)]));
@@ -110,7 +110,7 @@ fn a_worker_that_starts_again_has_no_answers_to_what_its_former_tasks_asked() {
 }
 
 #[test]
-fn a_late_outcome_keeps_what_its_attempt_has_called() {
+fn late_outcome_keeps_the_calls_of_its_attempt() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -123,7 +123,7 @@ fn a_late_outcome_keeps_what_its_attempt_has_called() {
 }
 
 #[test]
-fn callees_of_a_cancelled_task_are_cancelled_and_theirs_too() {
+fn cancel_reaches_children_and_grandchildren() {
     let (mut leader, parent) = with_parent();
     let (on, deeper) = (child(parent, 0), child(child(parent, 0), 0));
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -136,7 +136,7 @@ fn callees_of_a_cancelled_task_are_cancelled_and_theirs_too() {
 }
 
 #[test]
-fn callees_of_a_task_that_fails_go_on() {
+fn children_of_a_failed_task_keep_running() {
     let (mut leader, parent) = with_parent();
     leader.call(1, vec![call(parent, attempt(0), 0)]);
     leader.tell(1, attempt(0), parent, ran(error(panic()), range(0, 1)));
@@ -150,7 +150,7 @@ fn callees_of_a_task_that_fails_go_on() {
 }
 
 #[test]
-fn a_returned_execution_stays_for_who_has_it() {
+fn returned_execution_is_kept_for_its_holder() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -164,7 +164,7 @@ fn a_returned_execution_stays_for_who_has_it() {
 }
 
 #[test]
-fn who_has_ended_calls_nobody() {
+fn call_from_a_finished_task_is_ignored() {
     let (mut leader, parent) = with_parent();
     leader.done(1, attempt(0), parent);
     let actions = leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -173,7 +173,7 @@ fn who_has_ended_calls_nobody() {
 }
 
 #[test]
-fn a_lost_answer_is_given_again() {
+fn lost_answer_is_resent() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -186,7 +186,7 @@ fn a_lost_answer_is_given_again() {
 }
 
 #[test]
-fn who_blocks_after_the_answer_has_come_is_given_it_at_once() {
+fn task_that_blocks_on_a_ready_outcome_gets_it_at_once() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 3, &[]);
     let on = task(0, 2);
@@ -198,7 +198,7 @@ fn who_blocks_after_the_answer_has_come_is_given_it_at_once() {
 }
 
 #[test]
-fn a_new_leader_hears_of_blocked_tasks_from_their_worker() {
+fn new_leader_learns_of_blocked_tasks_from_their_worker() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -237,7 +237,7 @@ fn a_call_with_a_dependency_waits_for_it() {
 }
 
 #[test]
-fn a_detached_callee_outlives_a_cancelled_caller_and_not_its_job() {
+fn detached_child_outlives_its_cancelled_caller_but_not_its_job() {
     let (mut leader, parent) = with_parent();
     let detached = Policy { detached: true, ..Policy::default() };
     let detached = ChildCall { spec: spec(detached).into(), ..call(parent, attempt(0), 0) };
@@ -252,7 +252,7 @@ fn a_detached_callee_outlives_a_cancelled_caller_and_not_its_job() {
 }
 
 #[test]
-fn a_task_may_end_its_group_and_its_job() {
+fn task_can_cancel_its_group_and_its_job() {
     let (mut leader, _) = with_parent();
     let policy = Policy { group: Some("late".into()), ..Policy::default() };
     leader.keep(1, 1, true, &[], policy);
@@ -269,7 +269,7 @@ fn a_task_may_end_its_group_and_its_job() {
 }
 
 #[test]
-fn a_task_is_refused_at_once_what_is_of_another_identity() {
+fn task_is_denied_outcomes_of_another_identity() {
     let mut leader = Leader::with_workers(1, 2);
     leader.kept(0, 1, &[]);
     let (eve, hers, anns) = (SessionId([7; 16]), BatchId([7; 16]), task(0, 0));
@@ -319,7 +319,7 @@ fn a_task_is_refused_at_once_what_is_of_another_identity() {
 }
 
 #[test]
-fn a_task_that_is_tried_again_calls_anew_what_came_to_nothing() {
+fn retried_task_repeats_its_failed_calls() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -340,7 +340,7 @@ fn a_task_that_is_tried_again_calls_anew_what_came_to_nothing() {
 }
 
 #[test]
-fn a_crowd_of_isolated_tasks_grows_only_after_a_pause() {
+fn isolated_tasks_beyond_a_few_start_only_after_a_pause() {
     let mut leader = Leader::with_workers(1, 1);
     let parent = task(0, 0);
     let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;

@@ -51,14 +51,14 @@ fn a_chain_is_one_order_and_one_outcome() {
 }
 
 #[test]
-fn tasks_of_which_nothing_is_known_go_one_by_one() {
+fn chained_tasks_without_timings_are_sent_one_by_one() {
     let mut leader = Leader::with_workers(1, 1);
     let given = leader.kept(1, 4, &links(range(0, 4)));
     assert_eq!(given_out(&given), [(batch(1), range(0, 1), attempt(0))]);
 }
 
 #[test]
-fn what_is_not_run_of_a_chain_waits_as_it_did() {
+fn unexecuted_rest_of_a_chain_keeps_waiting() {
     let (mut leader, first) = chained(Policy::default());
     assert_eq!(runs(&back(&mut leader, first, range(2, 4))), [], "task 1 has not ended");
     let one = made(values(range(0, 1)), range(0, 1));
@@ -71,7 +71,7 @@ fn what_is_not_run_of_a_chain_waits_as_it_did() {
 }
 
 #[test]
-fn behind_a_failure_nothing_of_a_chain_runs() {
+fn chain_stops_at_a_failure() {
     let (mut leader, first) = chained(Policy::default());
     leader.end(1, first, 1, range(0, 2), made(outcomes(range(0, 2), &[1]), range(0, 2)));
     back(&mut leader, first, range(2, 4));
@@ -79,7 +79,7 @@ fn behind_a_failure_nothing_of_a_chain_runs() {
 }
 
 #[test]
-fn a_failure_in_a_chain_is_tried_again_before_what_takes_it() {
+fn failed_chain_link_is_retried_before_its_dependant() {
     let backoff = Backoff { first_ms: 0, max_ms: 0 };
     let (mut leader, first) = chained(Policy { retries: 1, backoff, ..Policy::default() });
     leader.slow = true;
@@ -90,7 +90,7 @@ fn a_failure_in_a_chain_is_tried_again_before_what_takes_it() {
 }
 
 #[test]
-fn what_was_made_of_a_cancelled_task_does_not_count() {
+fn outcome_derived_from_a_cancelled_task_is_discarded() {
     let (mut leader, first) = chained(Policy::default());
     leader.client(FromClient::CancelTasks { batch: batch(1), range: range(1, 2) });
     // It ran through all the same.
@@ -101,7 +101,7 @@ fn what_was_made_of_a_cancelled_task_does_not_count() {
 }
 
 #[test]
-fn what_was_made_of_another_outcome_than_the_one_there_is_runs_again() {
+fn task_that_used_a_superseded_outcome_is_rerun() {
     let (mut leader, first) = chained(Policy::default());
     let one = range(0, 1);
     // The worker falls silent, another runs the first of them, and then the worker is heard again.
@@ -121,7 +121,7 @@ fn what_was_made_of_another_outcome_than_the_one_there_is_runs_again() {
 }
 
 #[test]
-fn a_chain_may_come_in_parts() {
+fn chain_can_be_reported_in_parts() {
     let (mut leader, first) = chained(Policy::default());
     for part in [range(0, 2), range(2, 3), range(3, 4)] {
         leader.end(1, first, 1, part, made(values(part), part));
@@ -130,7 +130,7 @@ fn a_chain_may_come_in_parts() {
 }
 
 #[test]
-fn who_needs_more_than_the_one_before_it_waits() {
+fn task_with_other_dependencies_is_not_chained() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));

@@ -20,7 +20,7 @@ fn running(tasks: u32) -> Leader {
 }
 
 #[test]
-fn a_circle_of_forwarded_outcomes_leads_nowhere() {
+fn cycle_of_forwarded_outcomes_is_an_error() {
     let mut leader = running(2);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.kept(2, 1, &[names(0, task(0, 0), Need::End)]);
@@ -36,7 +36,7 @@ fn a_circle_of_forwarded_outcomes_leads_nowhere() {
 }
 
 #[test]
-fn a_circle_of_arguments_ends_where_it_is_closed() {
+fn argument_cycle_fails_the_task_that_closes_it() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 3, &[value(0, task(0, 1)), value(1, task(0, 2)), value(2, task(0, 0))]);
     assert!(is_circle(&leader, task(0, 2)));
@@ -47,7 +47,7 @@ fn a_circle_of_arguments_ends_where_it_is_closed() {
 }
 
 #[test]
-fn what_a_dependant_waits_for_may_be_forwarded_to_itself() {
+fn dependency_forwarded_to_its_own_dependant_is_a_cycle() {
     let mut leader = running(1);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.tell(1, attempt(0), task(0, 0), forwarded(0, task(1, 0)));
@@ -55,7 +55,7 @@ fn what_a_dependant_waits_for_may_be_forwarded_to_itself() {
 }
 
 #[test]
-fn who_blocks_on_a_task_that_waits_for_it_is_told() {
+fn blocking_on_a_dependant_is_reported_as_a_cycle() {
     let mut leader = running(2);
     assert_eq!(gives(&leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]))), []);
     let actions = leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));
@@ -69,7 +69,7 @@ fn who_blocks_on_a_task_that_waits_for_it_is_told() {
 }
 
 #[test]
-fn a_circle_is_told_again_until_its_task_goes_on() {
+fn cycle_error_is_resent_until_the_task_resumes() {
     let mut leader = running(2);
     leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]));
     leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));
@@ -85,7 +85,7 @@ fn a_circle_is_told_again_until_its_task_goes_on() {
 }
 
 #[test]
-fn who_waits_for_several_is_stuck_when_all_of_them_are() {
+fn wait_for_several_tasks_deadlocks_only_if_all_are_stuck() {
     let mut leader = running(3);
     leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1), task(0, 2)]));
     leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));
@@ -104,7 +104,7 @@ fn who_waits_for_several_is_stuck_when_all_of_them_are() {
 }
 
 #[test]
-fn an_outcome_that_is_forwarded_to_who_waits_for_it_is_a_circle() {
+fn outcome_forwarded_to_its_waiter_is_a_cycle() {
     let mut leader = running(2);
     leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]));
     let actions = leader.tell(1, attempt(1), task(0, 1), forwarded(1, task(0, 0)));
@@ -114,7 +114,7 @@ fn an_outcome_that_is_forwarded_to_who_waits_for_it_is_a_circle() {
 }
 
 #[test]
-fn a_child_that_takes_its_parents_value_is_a_circle_when_the_parent_waits() {
+fn parent_waiting_for_a_child_that_needs_its_value_is_a_cycle() {
     let mut leader = running(1);
     let parent = task(0, 0);
     let named = allhands_common::wire::worker::ChildCall {

@@ -37,7 +37,7 @@ fn segment_of(leader: &Leader, task: TaskId) -> SegmentId {
 }
 
 #[test]
-fn of_all_but_the_newest_stays_where_their_value_is() {
+fn older_finished_calls_are_compacted_to_their_value_location() {
     let (mut leader, parent, calls) = with_ended_calls();
     assert_eq!(calls.map(|call| is_whole(&leader, call)), [false, false, true]);
     for on in calls {
@@ -56,7 +56,7 @@ fn of_all_but_the_newest_stays_where_their_value_is() {
 }
 
 #[test]
-fn a_caller_that_is_run_again_finds_them() {
+fn rerun_caller_finds_its_finished_calls() {
     let (mut leader, parent, calls) = with_ended_calls();
     let again = leader.call(1, vec![call(parent, attempt(0), 0)]);
     assert_eq!(answered(&again), [(1, calls[0].batch, attempt(0))]);
@@ -64,7 +64,7 @@ fn a_caller_that_is_run_again_finds_them() {
 }
 
 #[test]
-fn they_go_with_their_caller_unless_others_name_them() {
+fn finished_calls_are_removed_with_their_caller_unless_referenced() {
     let (mut leader, parent, calls) = with_ended_calls();
     let named = Mention { index: 0, on: calls[0], need: Need::Handle };
     leader.kept(1, 1, &[named]);
@@ -78,7 +78,7 @@ fn they_go_with_their_caller_unless_others_name_them() {
 }
 
 #[test]
-fn they_go_with_their_session_and_come_back_with_a_snapshot() {
+fn finished_calls_survive_a_snapshot_and_end_with_their_session() {
     let (mut leader, parent, calls) = with_ended_calls();
     assert_eq!(State::from_snapshot(&leader.state.to_snapshot()).unwrap(), leader.state);
     let successor = leader.succeed();
@@ -91,7 +91,7 @@ fn they_go_with_their_session_and_come_back_with_a_snapshot() {
 }
 
 #[test]
-fn one_that_failed_stays_whole() {
+fn failed_call_is_not_compacted() {
     let (mut leader, parent, _) = with_ended_calls();
     let failed = child(parent, 3);
     let given = given_out(&leader.call(1, vec![call(parent, attempt(0), 3)]));

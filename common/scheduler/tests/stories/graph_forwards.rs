@@ -18,7 +18,7 @@ fn with_all(tasks: u32) -> Leader {
 }
 
 #[test]
-fn a_way_that_ends_from_behind_is_one_step_for_each() {
+fn forwarding_chain_resolved_backwards_takes_one_step_per_task() {
     const TASKS: u32 = 50;
     let mut leader = with_all(TASKS);
     let last = task(0, TASKS - 1);
@@ -31,7 +31,7 @@ fn a_way_that_ends_from_behind_is_one_step_for_each() {
 }
 
 #[test]
-fn who_waits_for_the_first_goes_no_step_twice() {
+fn waiter_follows_each_forwarding_step_only_once() {
     // From the first each time these are 50 million steps for each of the two who wait.
     const TASKS: u32 = 10_000;
     let mut leader = with_all(TASKS);

@@ -46,7 +46,7 @@ fn located(leader: &Leader, of: TaskId) -> TaskRange {
 }
 
 #[test]
-fn their_caller_is_told_of_them_as_they_end() {
+fn caller_receives_batch_outcomes_as_they_finish() {
     let (mut leader, parent, given) = with_many(3, Policy::default());
     let at = |index: usize| TaskId { index: given[index].0.start, ..child(parent, 0) };
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, next(parent, 0, 0))), []);
@@ -66,7 +66,7 @@ fn their_caller_is_told_of_them_as_they_end() {
 }
 
 #[test]
-fn a_new_leader_goes_on_where_the_last_one_was() {
+fn new_leader_resumes_delivery_of_batch_outcomes() {
     let (mut leader, parent, given) = with_many(2, Policy::default());
     let at = |index| TaskId { index, ..child(parent, 0) };
     leader.done(1, given[1].1, at(1));
@@ -83,7 +83,7 @@ fn a_new_leader_goes_on_where_the_last_one_was() {
 }
 
 #[test]
-fn who_waits_for_more_than_will_come_is_told_why() {
+fn waiting_for_more_outcomes_than_exist_is_an_error() {
     let policy = Policy { fail_after: Some(1), ..Policy::default() };
     let (mut leader, parent, given) = with_many(8, policy);
     leader.tell(1, attempt(0), parent, next(parent, 0, 0));
@@ -97,7 +97,7 @@ fn who_waits_for_more_than_will_come_is_told_why() {
 }
 
 #[test]
-fn they_are_cancelled_together_and_with_their_caller() {
+fn child_tasks_are_cancelled_together_or_with_their_caller() {
     let open = |leader: &Leader, parent, call| {
         let known = leader.state.batches.get(&child(parent, call).batch);
         known.is_some_and(|batch| !batch.over())
@@ -128,7 +128,7 @@ fn batches_of_one_call_share_its_cap() {
 }
 
 #[test]
-fn a_circle_through_one_of_them_is_found() {
+fn cycle_through_a_child_batch_is_detected() {
     let (mut leader, parent, _) = with_many(1, Policy::default());
     let mut named = many(parent, 1, 2, Policy::default());
     named.mentions = vec![value(0, parent), value(1, parent)];

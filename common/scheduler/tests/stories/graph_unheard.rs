@@ -10,7 +10,7 @@ use allhands_scheduler::{Action, Event};
 use crate::support::*;
 
 #[test]
-fn a_later_dependant_still_gets_a_task_that_comes_too_late_for_an_earlier_one() {
+fn each_dependant_gets_its_own_grace_period_for_an_unknown_task() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
@@ -23,7 +23,7 @@ fn a_later_dependant_still_gets_a_task_that_comes_too_late_for_an_earlier_one() 
 }
 
 #[test]
-fn a_client_that_asks_later_is_answered_later() {
+fn client_that_asks_later_gets_its_own_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4000);
@@ -80,7 +80,7 @@ fn bereaved() -> Leader {
 }
 
 #[test]
-fn a_blocked_task_goes_on_if_its_worker_is_back_within_the_grace() {
+fn blocked_task_resumes_if_its_worker_returns_in_the_grace_period() {
     let mut leader = bereaved();
     let held = held_blocked(attempt(1), task(1, 0), &[task(2, 0)]);
     leader.register(1, Resources::cpus(4), vec![held.clone()]);

@@ -14,7 +14,7 @@ use allhands_scheduler::{Action, AgentAction, AgentEvent, Event, ExecutorEvent, 
 use crate::support::*;
 
 #[test]
-fn n_jobs_caps_the_ranges_that_are_out() {
+fn n_jobs_caps_the_dispatched_ranges() {
     let mut leader = Leader::with_workers(2, 4);
     let actions = leader.submit(0, 100, Policy { n_jobs: 3, ..Policy::default() });
     let given = runs(&actions);
@@ -33,7 +33,7 @@ fn threads(actions: &[Action]) -> BTreeMap<u64, u16> {
 }
 
 #[test]
-fn n_jobs_is_shared_out_exactly_among_workers_with_threads() {
+fn n_jobs_is_divided_exactly_among_threaded_workers() {
     let given = |workers, n_jobs| {
         let mut leader = Leader::with_workers(workers, 2);
         let given = threads(&leader.submit(0, 100_000, threaded(n_jobs)));
@@ -47,7 +47,7 @@ fn n_jobs_is_shared_out_exactly_among_workers_with_threads() {
 }
 
 #[test]
-fn threads_are_shared_out_among_those_who_can_be_given_work() {
+fn threads_are_divided_among_eligible_workers() {
     let mut leader = Leader::with_workers(3, 2);
     leader.worker(2, FromWorker::Draining);
     leader.step(Event::WorkerGone { worker: WorkerId(3) });
@@ -55,7 +55,7 @@ fn threads_are_shared_out_among_those_who_can_be_given_work() {
 }
 
 #[test]
-fn a_worker_that_joins_gets_threads_when_others_have_left_some() {
+fn joining_worker_gets_the_remaining_threads() {
     let mut leader = Leader::with_workers(2, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     assert_eq!(given.len(), 4, "two each: one that runs and the next");
@@ -70,7 +70,7 @@ fn a_worker_that_joins_gets_threads_when_others_have_left_some() {
 }
 
 #[test]
-fn a_new_leader_which_nobody_tells_of_threads_gives_no_more_of_them() {
+fn new_leader_grants_no_extra_threads_without_thread_reports() {
     let mut leader = Leader::with_workers(3, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     let mut leader = leader.succeed();
@@ -91,7 +91,7 @@ fn a_new_leader_which_nobody_tells_of_threads_gives_no_more_of_them() {
 }
 
 #[test]
-fn a_call_that_has_its_threads_holds_up_no_other() {
+fn call_at_its_thread_limit_does_not_block_other_calls() {
     let mut leader = Leader::with_workers(2, 2);
     leader.submit(0, 100_000, threaded(1));
     let given = runs(&leader.submit(1, 4, Policy { batch_size: Some(1), ..Policy::default() }));
@@ -119,7 +119,7 @@ fn a_fixed_batch_size_waits_for_a_whole_range() {
 }
 
 #[test]
-fn higher_priority_goes_first() {
+fn higher_priority_runs_first() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = |priority| Policy { priority, batch_size: Some(1), ..Policy::default() };
     leader.submit(0, 4, policy(0));
@@ -129,7 +129,7 @@ fn higher_priority_goes_first() {
 }
 
 #[test]
-fn jobs_share_evenly_and_so_do_batches_of_a_job() {
+fn jobs_and_their_batches_share_slots_evenly() {
     let mut leader = Leader::with_workers(1, 4);
     leader.open_job(1);
     let policy = || Policy { batch_size: Some(1), ..Policy::default() };
@@ -168,7 +168,7 @@ fn jobs_with_different_needs_share_evenly() {
 }
 
 #[test]
-fn a_task_goes_where_its_resources_are() {
+fn task_runs_on_a_worker_with_its_resources() {
     let mut leader = Leader::with_workers(1, 8);
     leader.register(2, Resources::cpus(2).with("gpu", 1), Vec::new());
     let resources = Resources::cpus(1).with("gpu", 1);
@@ -193,7 +193,7 @@ fn a_free_gpu_is_found_behind_any_number_of_less_loaded_workers() {
 }
 
 #[test]
-fn a_deadline_stops_what_is_left_not_a_moment_early() {
+fn deadline_stops_remaining_tasks_exactly_on_time() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(
         0,
@@ -224,7 +224,7 @@ fn asked_back(actions: &[Action]) -> Vec<AttemptId> {
 }
 
 #[test]
-fn queue_timeout_ends_what_waits_here_or_at_a_worker_and_not_what_runs() {
+fn queue_timeout_ends_queued_tasks_but_not_running_ones() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 5, impatient());
     let actions = leader.wait(501);
@@ -238,7 +238,7 @@ fn queue_timeout_ends_what_waits_here_or_at_a_worker_and_not_what_runs() {
 }
 
 #[test]
-fn queue_timeout_ends_what_a_lost_worker_had_not_started() {
+fn queue_timeout_ends_unstarted_tasks_of_a_lost_worker() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(
         0,
@@ -250,7 +250,7 @@ fn queue_timeout_ends_what_a_lost_worker_had_not_started() {
 }
 
 #[test]
-fn queue_timeout_spares_what_was_tried() {
+fn queue_timeout_spares_tasks_awaiting_a_retry() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, Policy { retries: 1, ..impatient() });
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
@@ -261,7 +261,7 @@ fn queue_timeout_spares_what_was_tried() {
 }
 
 #[test]
-fn queue_timeout_does_not_end_what_a_new_leader_has_not_heard_of() {
+fn queue_timeout_spares_tasks_not_yet_reported_to_a_new_leader() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 2, impatient());
     leader.live(&[1], 400);
@@ -282,7 +282,7 @@ fn queue_timeout_does_not_end_what_a_new_leader_has_not_heard_of() {
 }
 
 #[test]
-fn a_worker_gives_back_all_that_it_has_not_started() {
+fn worker_returns_all_unstarted_tasks() {
     let mut leader = Leader::with_workers(0, 0);
     let mut worker = TestWorker::new(1);
     worker.step(leader.now, AgentEvent::Connected { term: Term(1) });
@@ -311,7 +311,7 @@ fn a_worker_gives_back_all_that_it_has_not_started() {
 }
 
 #[test]
-fn cancel_is_committed_then_called_back_and_told() {
+fn cancel_is_committed_before_recall_and_notification() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 5, Policy { batch_size: Some(1), ..Policy::default() });
     let actions = leader.cancel(0);
@@ -339,7 +339,7 @@ fn a_program_that_one_worker_refuses_runs_on_another() {
 }
 
 #[test]
-fn a_worker_that_has_refused_a_program_is_asked_again_later() {
+fn worker_that_refused_a_program_is_retried_later() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     let refused = || RangeEnd::Refused { cause: Cause::Program { message: "no space".into() } };
@@ -372,7 +372,7 @@ fn n_jobs_caps_all_batches_of_a_call_together() {
 }
 
 #[test]
-fn a_range_says_when_its_deadlines_are() {
+fn dispatched_range_carries_its_deadlines() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { deadline_ms: Some(5000), batch_size: Some(2), ..Policy::default() };
     leader.now = leader.now + Duration::from_millis(100);

@@ -51,7 +51,7 @@ fn known(leader: &Leader) -> (Vec<String>, u64, Vec<(TaskId, u64, u64)>) {
 }
 
 #[test]
-fn the_client_hears_it_and_it_is_kept_for_who_asks() {
+fn log_lines_reach_the_client_and_are_kept_for_queries() {
     let mut leader = running();
     let progress = |done| TaskMessage::Progress { done, total: 9 };
     let said = vec![line("a"), progress(3), line("b")];
@@ -67,7 +67,7 @@ fn the_client_hears_it_and_it_is_kept_for_who_asks() {
 }
 
 #[test]
-fn only_who_runs_a_task_speaks_for_it() {
+fn only_the_worker_running_a_task_may_log_for_it() {
     let mut leader = running();
     assert_eq!(says(&mut leader, 2, vec![line("of another's")]), []);
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -76,7 +76,7 @@ fn only_who_runs_a_task_speaks_for_it() {
 }
 
 #[test]
-fn what_is_too_much_is_counted() {
+fn excess_log_lines_are_counted() {
     let mut leader = running();
     let long = || line(&"x".repeat(4000));
     let heard = says(&mut leader, 1, (0..100).map(|_| long()).collect());
@@ -96,7 +96,7 @@ fn what_is_too_much_is_counted() {
 }
 
 #[test]
-fn a_client_that_is_away_is_not_told() {
+fn disconnected_client_gets_no_log_lines() {
     let mut leader = running();
     leader.step(allhands_scheduler::Event::ClientGone { session: SESSION });
     assert_eq!(says(&mut leader, 1, vec![line("a")]), []);
@@ -104,7 +104,7 @@ fn a_client_that_is_away_is_not_told() {
 }
 
 #[test]
-fn a_worker_hands_it_on_and_keeps_nothing() {
+fn worker_forwards_log_lines_without_storing_them() {
     let mut worker = TestWorker::new(1);
     let (now, term) = (Instant(0), Term(1));
     worker.step(now, AgentEvent::Connected { term });

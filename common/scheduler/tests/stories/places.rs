@@ -119,7 +119,7 @@ impl Machines {
 }
 
 #[test]
-fn tasks_go_to_the_machine_that_has_their_bytes() {
+fn tasks_run_on_the_worker_that_holds_their_data() {
     const TASKS: u32 = 64;
     let mut leader = Leader::with_workers(2, 1);
     let mut machines = Machines::default();
@@ -148,7 +148,7 @@ fn tasks_go_to_the_machine_that_has_their_bytes() {
 }
 
 #[test]
-fn a_range_ends_where_others_have_the_bytes() {
+fn range_is_split_where_data_moves_to_another_holder() {
     let mut leader = Leader::with_workers(2, 1);
     let needs = || Needs {
         blobs: vec![BLOB, BlobId([6; 32])],
@@ -206,7 +206,7 @@ fn busy_holder(ms: u64) -> (Leader, Vec<(AttemptId, TaskRange)>) {
 }
 
 #[test]
-fn who_has_the_bytes_is_waited_for_while_they_would_travel() {
+fn task_waits_for_a_busy_holder_as_long_as_a_transfer_takes() {
     // 20 ms, and 256 chunks travel for a second.
     let (mut leader, given) = busy_holder(10);
     assert_eq!(runs(&submit(&mut leader, 2, 1, whole(1, 256))), [], "it waits");
@@ -220,7 +220,7 @@ fn who_has_the_bytes_is_waited_for_while_they_would_travel() {
 }
 
 #[test]
-fn who_turns_out_to_be_busy_for_longer_is_not_waited_for_any_more() {
+fn task_stops_waiting_for_a_holder_that_stays_busy() {
     let (mut leader, _) = busy_holder(10);
     submit(&mut leader, 2, 1, whole(1, 256));
     assert_eq!(runs(&leader.live(&[1, 2], 990)), []);
@@ -229,14 +229,14 @@ fn who_turns_out_to_be_busy_for_longer_is_not_waited_for_any_more() {
 }
 
 #[test]
-fn who_is_busy_for_longer_than_the_bytes_would_travel_is_not_waited_for() {
+fn task_skips_a_holder_busy_for_longer_than_a_transfer_takes() {
     let (mut leader, _) = busy_holder(600);
     let given = runs(&submit(&mut leader, 2, 1, whole(1, 256)));
     assert_eq!(given.iter().map(|run| (run.0, run.2)).collect::<Vec<_>>(), [(2, range(0, 1))]);
 }
 
 #[test]
-fn ranges_of_fixed_length_go_where_their_first_task_has_its_bytes() {
+fn fixed_size_range_follows_the_data_of_its_first_task() {
     let mut leader = Leader::with_workers(2, 1);
     let fixed = Policy { batch_size: Some(3), ..Policy::default() };
     say(&mut leader, 0, slices(12));
@@ -257,7 +257,7 @@ fn ranges_of_fixed_length_go_where_their_first_task_has_its_bytes() {
 }
 
 #[test]
-fn a_holder_of_whose_tasks_nothing_is_known_is_not_waited_for() {
+fn task_does_not_wait_for_a_holder_without_timings() {
     let mut leader = Leader::with_workers(1, 1);
     have(&mut leader, 1, true);
     let single = Policy { batch_size: Some(1), ..Policy::default() };
@@ -268,7 +268,7 @@ fn a_holder_of_whose_tasks_nothing_is_known_is_not_waited_for() {
 }
 
 #[test]
-fn what_waits_at_a_holder_is_not_asked_back_while_the_bytes_would_travel() {
+fn task_queued_at_a_holder_is_not_stolen_within_transfer_time() {
     let (mut leader, given) = busy_holder(10);
     let (id, tasks) = given[0];
     submit(&mut leader, 2, 1, whole(1, 256));
@@ -292,7 +292,7 @@ fn what_waits_at_a_holder_is_not_asked_back_while_the_bytes_would_travel() {
 }
 
 #[test]
-fn a_worker_that_could_not_provide_the_data_is_not_the_first_to_try_again() {
+fn retry_avoids_the_worker_that_could_not_get_the_data() {
     let mut leader = Leader::with_workers(2, 2);
     let (first, id, tasks) = runs(&submit(&mut leader, 0, 1, whole(1, 4)))[0];
     let unlent = RangeEnd::Ran {
@@ -320,7 +320,7 @@ fn a_worker_that_could_not_provide_the_data_is_not_the_first_to_try_again() {
 }
 
 #[test]
-fn a_new_leader_learns_from_the_workers_what_they_have() {
+fn new_leader_learns_data_locations_from_workers() {
     let mut leader = Leader::with_workers(2, 1).succeed();
     let mut registration = registration(2, Resources::cpus(1), Vec::new());
     registration.store_info.blobs = vec![(reference(BLOB), false)];
@@ -333,7 +333,7 @@ fn a_new_leader_learns_from_the_workers_what_they_have() {
 }
 
 #[test]
-fn what_a_client_says_of_needs_is_bounded_and_goes_with_it() {
+fn chunk_needs_of_a_client_are_bounded_and_removed_with_it() {
     let mut leader = Leader::with_workers(1, 1);
     let wrong = |part| Needs { blobs: vec![BLOB], runs: vec![Run { tasks: 1, parts: vec![part] }] };
     let nothing = BlobPart { blob: 0, chunks: ChunkRange::new(3, 3) };
@@ -355,7 +355,7 @@ fn what_a_client_says_of_needs_is_bounded_and_goes_with_it() {
 }
 
 #[test]
-fn needs_are_forgotten_with_their_tasks() {
+fn chunk_needs_are_removed_with_their_tasks() {
     let mut leader = Leader::with_workers(1, 1);
     let mut machines = Machines::default();
     let actions = submit(&mut leader, 0, 8, slices(8));

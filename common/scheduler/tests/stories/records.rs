@@ -49,7 +49,7 @@ fn ran_for(range: TaskRange, run_us: u64) -> RangeEnd {
 }
 
 #[test]
-fn each_step_of_a_range_has_its_time() {
+fn each_phase_of_a_range_has_a_timestamp() {
     let mut leader = Leader::with_workers(1, 1);
     later(&mut leader, 5);
     leader.submit(0, 8, Policy { batch_size: Some(4), ..Policy::default() });
@@ -76,7 +76,7 @@ fn each_step_of_a_range_has_its_time() {
 }
 
 #[test]
-fn outcomes_in_order_are_one_stretch_unless_people_tell_them_apart() {
+fn consecutive_similar_outcomes_merge_into_one_span() {
     for kept in [false, true] {
         let mut leader = Leader::with_workers(1, 1);
         let policy = Policy { batch_size: Some(10), ..Policy::default() };
@@ -104,7 +104,7 @@ fn outcomes_in_order_are_one_stretch_unless_people_tell_them_apart() {
 }
 
 #[test]
-fn a_task_that_waits_has_its_waits() {
+fn blocked_periods_of_a_task_are_recorded() {
     let mut leader = Leader::with_workers(1, 2);
     let policy = Policy { batch_size: Some(3), ..Policy::default() };
     leader.keep(0, 3, true, &[], policy);
@@ -138,7 +138,7 @@ fn a_task_that_waits_has_its_waits() {
 }
 
 #[test]
-fn a_dependant_has_who_it_waited_for_and_until_when() {
+fn record_shows_dependencies_and_when_they_were_ready() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let named = [value(0, task(0, 0)), names(1, task(0, 0), Need::Handle)];
@@ -160,7 +160,7 @@ fn a_dependant_has_who_it_waited_for_and_until_when() {
 }
 
 #[test]
-fn what_is_tried_again_has_a_stretch_a_try() {
+fn each_retry_is_recorded_as_its_own_span() {
     let mut leader = Leader::with_workers(1, 1);
     let backoff = Backoff { first_ms: 100, max_ms: 100 };
     leader.submit(0, 1, Policy { retries: 1, backoff, ..Policy::default() });
@@ -178,7 +178,7 @@ fn what_is_tried_again_has_a_stretch_a_try() {
 }
 
 #[test]
-fn what_never_ran_says_why() {
+fn record_shows_why_a_task_never_ran() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
@@ -202,7 +202,7 @@ fn what_never_ran_says_why() {
 }
 
 #[test]
-fn a_lost_worker_and_a_new_leader_leave_what_is_known() {
+fn record_keeps_attempts_across_worker_loss_and_failover() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     later(&mut leader, 1);
@@ -227,7 +227,7 @@ fn a_lost_worker_and_a_new_leader_leave_what_is_known() {
 }
 
 #[test]
-fn a_worker_says_that_it_runs_before_it_says_for_how_long() {
+fn worker_reports_a_start_before_the_run_time() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     later(&mut leader, 50);
@@ -239,7 +239,7 @@ fn a_worker_says_that_it_runs_before_it_says_for_how_long() {
 }
 
 #[test]
-fn nothing_is_recorded_of_who_does_not_want_it() {
+fn nothing_is_recorded_when_recording_is_off() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 10, Policy { record: false, ..Policy::default() });
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -273,7 +273,7 @@ fn the_record_outlives_the_job_and_is_bounded() {
 }
 
 #[test]
-fn dependencies_go_with_their_tasks_when_a_range_is_cut() {
+fn dependencies_follow_their_tasks_when_a_range_is_split() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     leader.done(1, attempt(0), task(0, 0));
@@ -310,7 +310,7 @@ fn a_page_fits_a_reply() {
 }
 
 #[test]
-fn many_waits_and_dependencies_are_counted_beyond_a_bound() {
+fn waits_and_dependencies_beyond_the_limit_are_only_counted() {
     let mut leader = Leader::with_workers(1, 8);
     let many = STRETCH_EDGES_MAX as u32 + 10;
     leader.keep(0, many, true, &[], Policy { n_jobs: 1, ..Policy::default() });

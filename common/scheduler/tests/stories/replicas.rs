@@ -154,7 +154,7 @@ fn apply(log: &[Command]) -> State {
 
 proptest! {
     #[test]
-    fn the_same_log_gives_the_same_state_and_a_snapshot_is_the_state(
+    fn log_replay_and_snapshot_give_the_same_state(
         log in prop::collection::vec(command(), 0..120),
     ) {
         let state = apply(&log);
@@ -173,7 +173,7 @@ proptest! {
     }
 
     #[test]
-    fn a_log_said_twice_over_gives_the_same_batches(log in prop::collection::vec(command(), 0..60)) {
+    fn duplicated_log_entries_give_the_same_batches(log in prop::collection::vec(command(), 0..60)) {
         // Every command twice in a row, as a client that did not hear repeats itself.
         let quiet = |command: &&Command| !matches!(
             command,

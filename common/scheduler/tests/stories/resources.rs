@@ -88,7 +88,7 @@ fn named(task: TaskId) -> String {
 }
 
 #[test]
-fn a_task_that_waits_keeps_its_gpu_and_not_its_slot() {
+fn blocked_task_keeps_its_gpu_but_not_its_slot() {
     let mut leader = gpus(1);
     let (parent, on, actions) = runs_and_waits(&mut leader, (0, gpu()), Policy::default());
     assert_eq!(begun(&actions), [on]);
@@ -99,7 +99,7 @@ fn a_task_that_waits_keeps_its_gpu_and_not_its_slot() {
 }
 
 #[test]
-fn nothing_of_a_gpu_is_promised_twice() {
+fn gpu_is_never_assigned_twice() {
     let mut leader = gpus(1);
     assert_eq!(begun(&leader.submit(0, 3, gpu())), [task(0, 0)], "the next may have to wait long");
     let next = leader.finish(1, attempt(0), 0, range(0, 1));
@@ -107,7 +107,7 @@ fn nothing_of_a_gpu_is_promised_twice() {
 }
 
 #[test]
-fn of_two_that_a_worker_brings_for_one_gpu_the_one_that_has_begun_stays() {
+fn running_attempt_wins_when_two_claim_one_gpu() {
     let mut leader = gpus(1);
     leader.submit(0, 2, gpu());
     let mut leader = leader.succeed();
@@ -120,7 +120,7 @@ fn of_two_that_a_worker_brings_for_one_gpu_the_one_that_has_begun_stays() {
 }
 
 #[test]
-fn who_needs_what_its_caller_keeps_ends_and_says_who_that_is() {
+fn child_needing_a_resource_of_its_caller_fails_and_names_it() {
     let mut leader = gpus(1);
     let (parent, on, actions) = runs_and_waits(&mut leader, (0, gpu()), gpu());
     assert_eq!(begun(&actions), []);
@@ -132,7 +132,7 @@ fn who_needs_what_its_caller_keeps_ends_and_says_who_that_is() {
 }
 
 #[test]
-fn all_that_was_called_at_once_ends_so() {
+fn whole_child_batch_fails_on_a_resource_deadlock() {
     let mut leader = gpus(1);
     let parent = starts(&mut leader, 0, gpu());
     leader.call(1, vec![called(parent, 0, 5000, gpu())]);
@@ -145,7 +145,7 @@ fn all_that_was_called_at_once_ends_so() {
 }
 
 #[test]
-fn who_needs_what_somebody_will_give_back_waits() {
+fn task_waits_for_a_resource_that_will_be_released() {
     let mut leader = gpus(3);
     let running = starts(&mut leader, 1, gpu());
     let (slow, below, _) = runs_and_waits(&mut leader, (2, gpu()), Policy::default());
@@ -164,7 +164,7 @@ fn who_needs_what_somebody_will_give_back_waits() {
 }
 
 #[test]
-fn of_two_who_wait_for_each_others_gpu_one_is_told() {
+fn gpu_deadlock_fails_one_of_the_two_tasks() {
     let mut leader = gpus(2);
     let parents = [0, 1].map(|sequence| starts(&mut leader, sequence, gpu()));
     for parent in parents {
@@ -180,7 +180,7 @@ fn of_two_who_wait_for_each_others_gpu_one_is_told() {
 }
 
 #[test]
-fn memory_is_given_out_beyond_what_there_is_to_one_at_a_time() {
+fn memory_is_overcommitted_to_one_task_at_a_time() {
     let mut leader = with(Resources::cpus(4).memory(10));
     let parent = starts(&mut leader, 0, memory(8));
     leader.call(1, (0..2).map(|number| called(parent, number, 1, memory(8))).collect());
@@ -200,7 +200,7 @@ fn memory_is_given_out_beyond_what_there_is_to_one_at_a_time() {
 }
 
 #[test]
-fn a_new_leader_knows_who_keeps_what() {
+fn new_leader_knows_the_resources_of_blocked_tasks() {
     let mut leader = gpus(1);
     let (parent, on, _) = runs_and_waits(&mut leader, (0, gpu()), gpu());
     leader.keep(1, 1, true, &[], gpu());
@@ -215,7 +215,7 @@ fn a_new_leader_knows_who_keeps_what() {
 }
 
 #[test]
-fn a_call_that_needs_no_slot_ends_as_a_programs_is_refused() {
+fn child_call_that_requests_zero_cpus_fails() {
     let mut leader = gpus(1);
     let (_, on, actions) =
         runs_and_waits(&mut leader, (0, Policy::default()), needs(Resources::cpus(0)));

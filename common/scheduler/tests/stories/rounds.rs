@@ -41,7 +41,7 @@ fn rounds(actions: &[allhands_scheduler::Action]) -> Vec<(u32, u32)> {
 }
 
 #[test]
-fn a_task_without_a_result_is_run_again_after_its_delay_however_often() {
+fn recurrent_task_reruns_after_its_delay_until_it_has_a_result() {
     let mut leader = in_its_first_round(recurrent());
     for number in 0..9 {
         let actions = leader.tell(1, attempt(number), task(0, 0), again());
@@ -59,7 +59,7 @@ fn a_task_without_a_result_is_run_again_after_its_delay_however_often() {
 }
 
 #[test]
-fn a_round_is_recorded_as_one_and_not_as_a_failure() {
+fn round_is_not_recorded_as_a_failure() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap();
@@ -68,7 +68,7 @@ fn a_round_is_recorded_as_one_and_not_as_a_failure() {
 }
 
 #[test]
-fn rounds_are_no_retries_and_begin_them_anew() {
+fn each_round_resets_the_retry_count() {
     let backoff = Backoff { first_ms: 10, max_ms: 10 };
     let mut leader = in_its_first_round(Policy { retries: 1, backoff, ..recurrent() });
     let panics = || ran(error(panic()), range(0, 1));
@@ -103,7 +103,7 @@ fn a_round_that_is_reported_twice_counts_once() {
 }
 
 #[test]
-fn a_new_leader_goes_on_with_the_rounds() {
+fn new_leader_continues_the_rounds() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let mut leader = leader.succeed();
@@ -112,7 +112,7 @@ fn a_new_leader_goes_on_with_the_rounds() {
 }
 
 #[test]
-fn a_counted_round_does_not_replace_the_next_one_that_must_not_run_twice() {
+fn duplicate_report_does_not_replace_a_non_idempotent_round() {
     let mut leader = in_its_first_round(Policy { idempotent: false, ..recurrent() });
     leader.register(2, Resources::cpus(1), Vec::new());
     leader.tell(1, attempt(0), task(0, 0), again());
@@ -132,7 +132,7 @@ fn a_counted_round_does_not_replace_the_next_one_that_must_not_run_twice() {
 }
 
 #[test]
-fn what_a_round_has_called_is_not_called_off_by_the_next() {
+fn next_round_does_not_cancel_calls_of_the_previous_one() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);
     let [early, late] = [0, 1].map(|number| child(parent, number));
@@ -147,7 +147,7 @@ fn what_a_round_has_called_is_not_called_off_by_the_next() {
 }
 
 #[test]
-fn what_an_attempt_has_called_that_was_lost_in_a_round_is_called_off() {
+fn calls_of_a_lost_attempt_are_cancelled_when_the_round_ends() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -159,7 +159,7 @@ fn what_an_attempt_has_called_that_was_lost_in_a_round_is_called_off() {
 }
 
 #[test]
-fn a_failure_that_is_one_for_good_is_not_tried_again() {
+fn permanent_failure_is_not_retried() {
     let policy = || Policy { retries: 3, batch_size: Some(1), ..Policy::default() };
     let mut leader = Leader::with_workers(1, 1);
     leader.keep(0, 2, true, &[], policy());
@@ -174,7 +174,7 @@ fn a_failure_that_is_one_for_good_is_not_tried_again() {
 }
 
 #[test]
-fn only_those_of_a_range_are_tried_again_that_may() {
+fn only_retryable_tasks_of_a_range_are_retried() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { retries: 1, batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
@@ -191,7 +191,7 @@ fn only_those_of_a_range_are_tried_again_that_may() {
 }
 
 #[test]
-fn a_tasks_deadline_counts_from_its_own_submit_and_ends_it_wherever_it_is() {
+fn task_deadline_counts_from_submission_and_applies_in_any_state() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { task_deadline_ms: Some(500), batch_size: Some(1), ..Policy::default() };
     leader.keep(0, 1, false, &[], policy);

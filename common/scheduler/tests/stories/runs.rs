@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::support::*;
 
 #[test]
-fn a_batch_runs_on_one_real_agent_and_leaves_nothing() {
+fn batch_runs_on_a_real_agent_and_leaves_no_state() {
     let mut leader = Leader::with_workers(0, 0);
     let mut worker = TestWorker::new(2);
     worker.step(leader.now, AgentEvent::Connected { term: Term(1) });
@@ -74,7 +74,7 @@ fn a_call_of_one_task_is_one_message_and_one_command() {
 }
 
 #[test]
-fn short_calls_queue_at_a_worker_and_long_ones_do_not() {
+fn only_short_calls_are_queued_at_a_worker() {
     let mut leader = Leader::with_workers(1, 1);
     let calls = |leader: &mut Leader, from: u32| {
         let given = (from..from + 40).map(|n| runs(&leader.submit(n, 1, Policy::default())).len());
@@ -105,7 +105,7 @@ fn a_new_batch_starts_small_on_the_least_loaded_worker() {
 }
 
 #[test]
-fn an_idle_worker_gets_part_of_a_range_while_others_wait_for_something_else() {
+fn idle_worker_steals_part_of_a_range_while_other_tasks_wait() {
     let mut leader = Leader::with_workers(1, 1);
     let resources = Resources::cpus(1).with("gpu", 1);
     leader.submit(0, 1, Policy { resources, ..Policy::default() });
@@ -118,7 +118,7 @@ fn an_idle_worker_gets_part_of_a_range_while_others_wait_for_something_else() {
 }
 
 #[test]
-fn an_idle_worker_gets_part_of_a_range_behind_any_number_of_newer_ones() {
+fn idle_worker_steals_from_a_range_behind_many_newer_ones() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 4, Policy { n_jobs: 1, ..Policy::default() });
     let here = |number, tasks| held(attempt(number), batch(0), &[tasks], &[]);
@@ -149,7 +149,7 @@ fn messages(actions: &[Action]) -> Vec<(u64, u32)> {
 }
 
 #[test]
-fn what_a_worker_is_given_at_once_is_cut_into_messages() {
+fn large_assignment_is_split_into_messages() {
     let mut leader = Leader::with_workers(0, 0);
     leader.open(JobId(0), 0, Policy::default());
     for first in (0..36).step_by(3) {
@@ -219,7 +219,7 @@ fn fits(leader: &Leader, number: u64, mut orders: Vec<Order>) {
 }
 
 #[test]
-fn batches_with_much_to_share_are_given_in_messages_that_fit() {
+fn batches_with_large_shared_data_fit_the_message_limit() {
     const BATCHES: u32 = 60;
     let mut leader = Leader::with_workers(0, 0);
     let (kib, mib) = (|n: usize| vec![0; n << 10], 1 << 20);

@@ -27,7 +27,7 @@ fn filled() -> Leader {
 }
 
 #[test]
-fn another_job_gets_the_slots_and_the_starting_one_gets_no_more() {
+fn slots_of_a_starting_job_are_lent_to_another_job() {
     let mut leader = filled();
     assert_eq!(runs(&leader.submit_in(JobId(1), 1, 9, singly())), []);
     let given = given_out(&starting(&mut leader, 1, &[attempt(0), attempt(1)]));
@@ -37,7 +37,7 @@ fn another_job_gets_the_slots_and_the_starting_one_gets_no_more() {
 }
 
 #[test]
-fn the_slots_count_again_from_the_next_heartbeat_on() {
+fn lent_slots_count_again_after_the_next_heartbeat() {
     let mut leader = filled();
     starting(&mut leader, 1, &[attempt(0), attempt(1)]);
     leader.heartbeat(1, 1, 0, Vec::new());
@@ -45,7 +45,7 @@ fn the_slots_count_again_from_the_next_heartbeat_on() {
 }
 
 #[test]
-fn a_range_that_waits_for_a_start_counts_for_n_jobs() {
+fn range_waiting_for_an_executor_counts_toward_n_jobs() {
     let mut leader = Leader::with_workers(1, 4);
     assert_eq!(runs(&leader.submit(0, 9, Policy { n_jobs: 1, ..singly() })).len(), 1);
     assert_eq!(runs(&starting(&mut leader, 1, &[attempt(0)])), []);

@@ -133,7 +133,7 @@ fn measured(did: &Did) -> Vec<Measurement> {
 }
 
 #[test]
-fn another_job_runs_during_a_slow_start_and_the_slot_is_never_used_twice() {
+fn slow_executor_start_lends_its_slot_without_double_use() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(machine.run(1, 1, 1).spawned, []);
@@ -165,7 +165,7 @@ fn all_slots_of_a_large_worker_are_lent_and_the_starts_are_bounded() {
 }
 
 #[test]
-fn slots_are_saved_up_for_a_wide_task_but_not_for_ever() {
+fn slots_are_reserved_for_a_wide_task_for_a_limited_time() {
     let mut machine = Machine::new(2);
     let wide = machine.run(0, 1, 2).spawned[0];
     machine.wait(500);
@@ -193,7 +193,7 @@ fn a_slow_start_that_fails_twice_refuses_its_tasks() {
 }
 
 #[test]
-fn only_a_leader_that_knows_measurements_is_told_what_waits_for_a_start() {
+fn pending_starts_are_reported_only_to_leaders_that_support_it() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(measured(&machine.wait(500)), []);

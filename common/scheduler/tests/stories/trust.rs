@@ -51,7 +51,7 @@ impl Log {
 }
 
 #[test]
-fn a_token_is_used_as_often_as_it_says_and_not_twice_by_the_same() {
+fn token_use_is_limited_and_a_retry_counts_once() {
     let mut log = Log::default();
     log.add(Role::Worker, 2, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
@@ -63,7 +63,7 @@ fn a_token_is_used_as_often_as_it_says_and_not_twice_by_the_same() {
 }
 
 #[test]
-fn a_token_that_is_no_good_says_why() {
+fn invalid_token_error_gives_the_reason() {
     let mut log = Log::default();
     assert_eq!(log.issue("a", "1", Role::Worker, NOW.0), Err(TrustError::UnknownToken));
     assert_eq!(log.change(Change::RemoveToken { id: ID }), Err(TrustError::UnknownToken));
@@ -76,7 +76,7 @@ fn a_token_that_is_no_good_says_why() {
 }
 
 #[test]
-fn a_worker_may_follow_another_of_its_name_and_nobody_else_may() {
+fn only_a_worker_may_reuse_a_name_that_is_taken() {
     let mut log = Log::default();
     log.add(Role::Worker, 9, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
@@ -95,7 +95,7 @@ fn a_worker_may_follow_another_of_its_name_and_nobody_else_may() {
 }
 
 #[test]
-fn a_revoked_name_is_good_again_for_what_is_issued_since() {
+fn revoked_name_is_valid_for_newer_certificates() {
     let mut log = Log::default();
     log.add(Role::Client, 9, NOW.0);
     log.issue("a", "1", Role::Client, NOW.0).unwrap();

@@ -36,7 +36,7 @@ fn told_fetched(actions: &[allhands_scheduler::Action]) -> Vec<(u64, Vec<TaskRan
 }
 
 #[test]
-fn no_more_is_made_than_was_fetched_and_workers_are_told_what_was() {
+fn unfetched_results_throttle_dispatch() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 20, policy));
@@ -65,7 +65,7 @@ fn no_more_is_made_than_was_fetched_and_workers_are_told_what_was() {
 }
 
 #[test]
-fn results_that_their_client_leaves_where_they_are_hold_up_nothing() {
+fn results_that_are_never_fetched_do_not_block_the_batch() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 20, policy));
@@ -103,7 +103,7 @@ fn a_task_that_ran_twice_counts_once() {
 }
 
 #[test]
-fn a_client_that_reads_nothing_holds_up_its_batch_until_it_reads() {
+fn batch_pauses_until_its_client_reads_results() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 300, policy));

@@ -23,7 +23,7 @@ fn lacks(leader: &Leader, index: u32) -> String {
 }
 
 #[test]
-fn what_no_worker_can_hold_ends_soon_and_says_what_is_missing() {
+fn unplaceable_task_fails_soon_and_names_the_missing_resource() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 3, needs_a_gpu());
     assert_eq!(delivered(&leader.live(&[1, 2], 4900)), []);
@@ -38,7 +38,7 @@ fn what_no_worker_can_hold_ends_soon_and_says_what_is_missing() {
 }
 
 #[test]
-fn a_program_for_another_platform_ends_soon() {
+fn program_for_another_platform_fails_soon() {
     let mut leader = Leader::with_workers(1, 1);
     let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
     let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
@@ -50,7 +50,7 @@ fn a_program_for_another_platform_ends_soon() {
 }
 
 #[test]
-fn a_worker_that_joins_meanwhile_takes_it() {
+fn joining_worker_takes_an_unplaceable_task_in_time() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, needs_a_gpu());
     leader.live(&[1], 3000);
@@ -60,7 +60,7 @@ fn a_worker_that_joins_meanwhile_takes_it() {
 }
 
 #[test]
-fn without_any_worker_it_waits() {
+fn task_waits_when_the_cluster_has_no_workers() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 1, needs_a_gpu());
     assert_eq!(delivered(&leader.wait(14_000)), []);
@@ -71,7 +71,7 @@ fn without_any_worker_it_waits() {
 }
 
 #[test]
-fn what_can_be_held_is_not_touched() {
+fn placeable_tasks_are_unaffected() {
     let mut leader = Leader::with_workers(1, 1);
     leader.register(2, Resources::cpus(1).with("gpu", 1), Vec::new());
     leader.submit(0, 9, needs_a_gpu());

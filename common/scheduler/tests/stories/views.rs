@@ -63,7 +63,7 @@ fn fits(answer: &Answer) {
 }
 
 #[test]
-fn a_job_of_many_batches_shows_some_and_counts_all() {
+fn job_view_lists_some_batches_and_counts_all() {
     let mut leader = Leader::new();
     let (session, begin) = job(0);
     leader.apply(begin.into());
@@ -88,7 +88,7 @@ fn a_job_of_many_batches_shows_some_and_counts_all() {
 }
 
 #[test]
-fn of_many_jobs_the_latest_are_shown() {
+fn job_list_shows_the_latest_jobs() {
     let mut leader = Leader::new();
     let all = JOBS_SHOWN_MAX as u64 + 500;
     for number in 0..all {

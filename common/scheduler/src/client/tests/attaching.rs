@@ -65,7 +65,7 @@ fn last(batch: BatchId, sequence: u32) -> ToClient {
 }
 
 #[test]
-fn some_batches_are_read_at_a_time_and_acknowledged() {
+fn attached_client_reads_and_acknowledges_a_few_batches_at_a_time() {
     let most = u8::try_from(READING_MAX).unwrap();
     let mut bench = detached(most + 2);
     let all = (0..most + 2).map(id).collect();
@@ -87,7 +87,7 @@ fn some_batches_are_read_at_a_time_and_acknowledged() {
 }
 
 #[test]
-fn another_leader_and_another_stay_read_on() {
+fn reading_resumes_after_a_new_leader_or_session() {
     let mut bench = detached(2);
     bench.step(Event::Read { batches: vec![id(0), id(1)] });
     bench.hear(outcomes(id(0), 0, TaskRange::new(0, 1)));
@@ -107,7 +107,7 @@ fn another_leader_and_another_stay_read_on() {
 }
 
 #[test]
-fn what_cannot_be_had_is_said_once() {
+fn refused_attach_is_reported_once() {
     let mut bench = bench(Purpose::Attach(JOB));
     bench.attach();
     let reason = || "is over and forgotten".to_owned();
@@ -120,7 +120,7 @@ fn what_cannot_be_had_is_said_once() {
 }
 
 #[test]
-fn whoever_waits_is_told_when_nobody_leads() {
+fn waiting_caller_is_notified_when_there_is_no_leader() {
     let mut bench = detached(2);
     bench.step(Event::Read { batches: vec![id(0), id(1)] });
     bench.step(Event::LinkDown { peer: LEADER });
@@ -134,7 +134,7 @@ fn whoever_waits_is_told_when_nobody_leads() {
 }
 
 #[test]
-fn a_job_that_goes_on_is_opened_at_once_and_lost_with_its_lease() {
+fn detached_job_opens_at_once_and_reports_an_expired_session() {
     let mut bench = bench(Purpose::Detached { retention_ms: 5 });
     let asked = bench.attach();
     let opens =
@@ -155,7 +155,7 @@ fn a_job_that_goes_on_is_opened_at_once_and_lost_with_its_lease() {
 }
 
 #[test]
-fn what_workers_are_to_keep_is_said_to_each_leader_until_they_do() {
+fn request_to_retain_blobs_is_resent_until_confirmed() {
     let mut bench = bench(Purpose::Detached { retention_ms: 5 });
     bench.attach();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });

@@ -30,7 +30,7 @@ fn next_leader(bench: &mut Bench, term: u64, batches: Vec<(BatchId, u32)>) -> Ve
 }
 
 #[test]
-fn a_cancel_reaches_the_next_leader_where_there_is_none() {
+fn cancel_without_a_leader_reaches_the_next_leader() {
     let mut bench = Bench::new();
     let ((one, says), (all, say_all)) = (tasks(7), group());
     assert_eq!(cancelled(&bench.step(one)), []);
@@ -40,7 +40,7 @@ fn a_cancel_reaches_the_next_leader_where_there_is_none() {
 }
 
 #[test]
-fn a_cancel_is_said_again_until_a_leader_has_had_it_for_long() {
+fn cancel_is_resent_until_a_leader_has_held_it_long_enough() {
     let mut bench = Bench::attached();
     let ((one, says), (all, say_all)) = (tasks(7), group());
     assert_eq!(cancelled(&bench.step(one)), slice::from_ref(&says));
@@ -54,7 +54,7 @@ fn a_cancel_is_said_again_until_a_leader_has_had_it_for_long() {
 }
 
 #[test]
-fn what_was_submitted_to_a_group_after_its_cancel_is_not_cancelled_by_a_repetition() {
+fn resent_group_cancel_spares_later_submissions() {
     let mut bench = Bench::attached();
     bench.one_task();
     let (all, say_all) = group();
@@ -65,7 +65,7 @@ fn what_was_submitted_to_a_group_after_its_cancel_is_not_cancelled_by_a_repetiti
 }
 
 #[test]
-fn a_cancel_of_what_an_ended_task_has_returned_is_said() {
+fn cancel_is_sent_for_execution_returned_by_a_finished_task() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));

@@ -71,7 +71,7 @@ fn arguments_bypass_the_log_if_each_is_worth_the_round_trip() {
 }
 
 #[test]
-fn long_arguments_wait_once_for_a_link_and_then_take_the_log() {
+fn long_arguments_wait_once_for_a_direct_link_then_use_the_log() {
     let (mut bench, batch) = opened(None);
     let asked = append(&mut bench, batch, 2, 100_000);
     assert_eq!(asked, [Action::Send { peer: LEADER, message: FromClient::WantWorker }]);
@@ -81,7 +81,7 @@ fn long_arguments_wait_once_for_a_link_and_then_take_the_log() {
 }
 
 #[test]
-fn outcomes_beyond_the_room_are_declined_until_some_are_read() {
+fn outcomes_are_declined_while_the_buffer_is_full() {
     let (mut bench, batch) = opened(Some(0));
     let (long, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
     let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &long)).count();

@@ -32,7 +32,7 @@ fn let_go(number: u8) -> Event {
 }
 
 #[test]
-fn what_is_kept_is_said_once_and_to_each_leader_until_the_last_handle_is_gone() {
+fn blob_claim_is_sent_to_each_leader_until_last_handle_drops() {
     let mut bench = Bench::new();
     assert_eq!(bench.step(keeps(&[keep(1, 1)])), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
@@ -54,14 +54,14 @@ fn what_is_kept_is_said_once_and_to_each_leader_until_the_last_handle_is_gone() 
 }
 
 #[test]
-fn a_session_that_never_kept_anything_says_nothing() {
+fn session_without_blob_claims_sends_none() {
     let mut bench = Bench::new();
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     assert_eq!(said(&bench.hear(attached(1))), Vec::<&FromClient>::new());
 }
 
 #[test]
-fn what_was_fetched_is_said_when_there_is_a_leader() {
+fn fetched_results_are_reported_once_there_is_a_leader() {
     let mut bench = Bench::new();
     let batch = BatchId([4; 16]);
     let fetched = |start, end| Event::Fetched { batch, tasks: TaskRange::new(start, end) };
@@ -74,7 +74,7 @@ fn what_was_fetched_is_said_when_there_is_a_leader() {
 }
 
 #[test]
-fn what_is_lost_is_made_again_or_said_not_to_be() {
+fn lost_blob_is_recomputed_or_reported_unrecoverable() {
     let mut bench = Bench::new();
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     bench.hear(attached(1));

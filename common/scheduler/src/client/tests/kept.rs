@@ -36,7 +36,7 @@ fn order(actions: &[Action]) -> Vec<(BatchId, bool)> {
 }
 
 #[test]
-fn segments_of_kept_batches_are_said_in_the_order_in_which_they_were_given() {
+fn segments_of_kept_batches_are_sent_in_submission_order() {
     let mut bench = Bench::attached();
     let (a, b) = (open(&mut bench), open(&mut bench));
     append(&mut bench, a, None);
@@ -59,7 +59,7 @@ fn segments_of_kept_batches_are_said_in_the_order_in_which_they_were_given() {
 }
 
 #[test]
-fn a_batch_that_names_what_was_not_said_waits_for_that() {
+fn batch_waits_until_its_dependencies_are_sent() {
     let mut bench = Bench::attached();
     bench.one_task();
     let (plain, _) = bench.open();
@@ -87,7 +87,7 @@ fn a_batch_that_names_what_was_not_said_waits_for_that() {
 }
 
 #[test]
-fn a_kept_batch_is_done_with_once_it_is_over_and_released() {
+fn kept_batch_is_dropped_once_finished_and_released() {
     let done = |actions: &[Action], batch| {
         said(actions).iter().any(|message| match message {
             FromClient::Acknowledge(all) => all.contains(&(batch, DONE_WITH_BATCH)),
@@ -119,7 +119,7 @@ fn a_kept_batch_is_done_with_once_it_is_over_and_released() {
 }
 
 #[test]
-fn an_outcome_is_asked_for_once_its_task_is_known_and_of_each_leader() {
+fn outcome_is_requested_from_each_leader_once_its_task_is_known() {
     let mut bench = Bench::attached();
     bench.one_task();
     let own = open(&mut bench);
@@ -150,7 +150,7 @@ fn an_outcome_is_asked_for_once_its_task_is_known_and_of_each_leader() {
 }
 
 #[test]
-fn an_outcome_of_a_batch_that_is_over_is_asked_for_whatever_was_said_of_its_tasks() {
+fn outcome_of_a_finished_batch_can_always_be_requested() {
     for awaited_first in [false, true] {
         let mut bench = Bench::attached();
         bench.one_task();
@@ -175,7 +175,7 @@ fn an_outcome_of_a_batch_that_is_over_is_asked_for_whatever_was_said_of_its_task
 }
 
 #[test]
-fn last_acknowledgements_are_said_again_however_late_the_next_leader_comes() {
+fn final_acknowledgements_are_resent_to_a_late_leader() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));

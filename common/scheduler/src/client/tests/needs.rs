@@ -10,7 +10,7 @@ use allhands_common::wire::needs::{BlobPart, Needs, Run};
 use super::*;
 
 #[test]
-fn what_tasks_map_is_said_right_before_them_and_again_with_them() {
+fn chunk_needs_are_sent_and_resent_ahead_of_their_tasks() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     let needs = |blob| {

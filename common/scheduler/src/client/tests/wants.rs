@@ -7,7 +7,7 @@ use allhands_common::blob::BlobRef;
 use super::*;
 
 #[test]
-fn who_has_a_result_is_asked_of_each_leader_until_nobody_waits() {
+fn result_location_is_requested_from_each_leader_while_awaited() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let long = |number| BlobRef { id: blob(number), bytes: 9 };

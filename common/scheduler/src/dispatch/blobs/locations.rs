@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_back_unstarted_counts_no_more_and_what_ran_does() {
+    fn recall_forgets_only_chunks_that_have_not_arrived() {
         let mut locations = ChunkLocations::default();
         locations.send(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_one_of_each_chunk_is_known() {
+    fn latest_worker_of_each_chunk_is_tracked() {
         // Every pair of ranges, and who asks about which chunk, against a list of chunks.
         let mut seed = 7u32;
         let mut next = |below: u32| {

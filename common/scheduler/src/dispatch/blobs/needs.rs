@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn every_task_is_in_one_piece() {
+    fn pieces_cover_every_task_exactly_once() {
         let needs = needs(&[5, 5, 1]);
         let all =
             [(0, 10, None), (10, 15, Some(0)), (15, 20, None), (20, 21, Some(2)), (21, 99, None)];
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_forgotten_from_both_ends() {
+    fn needs_of_finished_tasks_are_trimmed_from_both_ends() {
         let mut needs = needs(&[10, 2, 10]);
         let end = |needs: &mut Needs, start, end| needs.ended(BATCH, TaskRange::new(start, end));
         end(&mut needs, 12, 15);

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_task_goes_alone_and_short_ones_in_thousands() {
+    fn long_tasks_are_sent_singly_and_short_ones_in_thousands() {
         let mut long = Cost::default();
         long.measure(1, 10_000_000);
         assert_eq!(long.range_tasks(1000, 2, Cost::default()), 1);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn quick_tasks_with_long_results_go_a_few_at_a_time() {
+    fn quick_tasks_with_large_results_get_short_ranges() {
         let mut cost = Cost::default();
         cost.measure(2, 20);
         cost.weigh(2, 200_000);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_batch_is_shared_out() {
+    fn tail_of_a_batch_is_spread_across_workers() {
         let mut cost = Cost::default();
         cost.measure(1, 1000);
         assert_eq!(
@@ -126,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_known_starts_small() {
+    fn ranges_start_small_without_timings() {
         let first = |pending| Cost::default().range_tasks(pending, 2, Cost::default());
         assert_eq!([1_000_000, 4, 1].map(first), [FIRST_TASKS, 1, 1]);
     }
 
     #[test]
-    fn what_a_function_took_in_other_calls_makes_a_first_range_short() {
+    fn timings_from_earlier_calls_shorten_the_first_range() {
         let first = |task_us| {
             let mut learned = Cost::default();
             learned.measure(1, task_us);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_task_that_took_long_by_accident_is_soon_forgotten() {
+    fn slow_first_task_soon_stops_affecting_range_size() {
         let mut cost = Cost::default();
         cost.measure(1, 100);
         cost.measure(1000, 50);

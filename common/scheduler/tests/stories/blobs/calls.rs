@@ -43,7 +43,7 @@ fn begun(actions: &[Action], called: TaskId) -> (u64, AttemptId) {
 }
 
 #[test]
-fn what_a_task_has_put_stays_with_its_worker_until_the_last_call_that_has_it_is_over() {
+fn worker_keeps_blob_of_a_task_until_the_last_call_ends() {
     let (mut leader, parent) = with_parent(3, None);
     let [one, other] = [0, 1].map(|number| child(parent, number));
     let first = leader.call(1, vec![given(parent, attempt(0), 0, true)]);
@@ -62,7 +62,7 @@ fn what_a_task_has_put_stays_with_its_worker_until_the_last_call_that_has_it_is_
 }
 
 #[test]
-fn what_the_program_has_put_it_holds_for_calls_that_outlive_their_caller() {
+fn program_holds_its_blob_for_calls_that_outlive_their_caller() {
     let (mut leader, parent) = with_parent(2, None);
     offer(&mut leader);
     have(&mut leader, 2, true);
@@ -75,7 +75,7 @@ fn what_the_program_has_put_it_holds_for_calls_that_outlive_their_caller() {
 }
 
 #[test]
-fn a_new_leader_has_them_go_on_and_ends_what_is_over() {
+fn new_leader_keeps_claims_of_open_calls_and_ends_the_rest() {
     let (mut leader, parent) = with_parent(1, None);
     offer(&mut leader);
     leader.call(1, vec![given(parent, attempt(0), 0, false)]);
@@ -96,7 +96,7 @@ fn a_new_leader_has_them_go_on_and_ends_what_is_over() {
 }
 
 #[test]
-fn a_worker_that_leaves_hands_it_on() {
+fn draining_worker_hands_over_blobs_that_calls_need() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
@@ -104,7 +104,7 @@ fn a_worker_that_leaves_hands_it_on() {
 }
 
 #[test]
-fn a_caller_that_is_run_again_has_made_it_anew() {
+fn rerun_caller_recreates_its_lost_blob() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     leader.step(Event::WorkerGone { worker: WorkerId(1) });
@@ -116,7 +116,7 @@ fn a_caller_that_is_run_again_has_made_it_anew() {
 }
 
 #[test]
-fn who_has_made_it_anew_keeps_it_although_another_was_asked_to() {
+fn worker_that_recreates_a_blob_keeps_it_despite_another_claim() {
     let (mut leader, parent) = with_parent(3, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.
@@ -129,7 +129,7 @@ fn who_has_made_it_anew_keeps_it_although_another_was_asked_to() {
 }
 
 #[test]
-fn where_the_program_may_leave_a_worker_keeps_it() {
+fn worker_keeps_the_blob_if_the_program_may_detach() {
     let (mut leader, parent) = with_parent(1, Some(60_000));
     assert_eq!(leader.state.holder_for(JobId(0)), None);
     offer(&mut leader);

@@ -19,7 +19,7 @@ fn told_changed(actions: &[Action]) -> Vec<(u64, &str)> {
 }
 
 #[test]
-fn who_waits_is_told_and_who_asks_later() {
+fn changed_file_is_reported_to_current_and_later_requesters() {
     let mut leader = with_workers(4);
     offer(&mut leader);
     want(&mut leader, 1);
@@ -36,7 +36,7 @@ fn who_waits_is_told_and_who_asks_later() {
 }
 
 #[test]
-fn who_has_all_of_it_is_asked_whatever_became_of_the_file() {
+fn complete_copy_is_used_even_if_the_source_file_changed() {
     let mut leader = with_workers(2);
     offer(&mut leader);
     have(&mut leader, 2, true);
@@ -47,7 +47,7 @@ fn who_has_all_of_it_is_asked_whatever_became_of_the_file() {
 }
 
 #[test]
-fn a_file_that_is_offered_again_is_there_again() {
+fn changed_file_is_available_again_after_a_new_offer() {
     let mut leader = with_workers(1);
     change(&mut leader, "/data/cube");
     assert_eq!(told_changed(&want(&mut leader, 1)), [(1, "/data/cube")]);
@@ -60,7 +60,7 @@ fn a_file_that_is_offered_again_is_there_again() {
 }
 
 #[test]
-fn a_long_path_takes_no_more_room_than_it_may() {
+fn long_path_of_a_changed_file_is_truncated() {
     let mut leader = with_workers(1);
     change(&mut leader, &"ä".repeat(CHANGED_PATH_BYTES_MAX));
     let actions = want(&mut leader, 1);

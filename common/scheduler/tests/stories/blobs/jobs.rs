@@ -52,7 +52,7 @@ fn kept_by(leader: &Leader) -> u32 {
 }
 
 #[test]
-fn its_client_is_told_when_two_workers_have_what_it_offers() {
+fn client_is_notified_when_two_workers_hold_its_blob() {
     let mut leader = opened(3);
     offer(&mut leader);
     let asked = entrust(&mut leader, 2);
@@ -67,7 +67,7 @@ fn its_client_is_told_when_two_workers_have_what_it_offers() {
 }
 
 #[test]
-fn where_there_is_one_worker_one_is_enough() {
+fn one_replica_suffices_with_a_single_worker() {
     let mut leader = opened(1);
     offer(&mut leader);
     entrust(&mut leader, 2);
@@ -76,7 +76,7 @@ fn where_there_is_one_worker_one_is_enough() {
 }
 
 #[test]
-fn its_client_is_told_why_nobody_keeps_it() {
+fn client_learns_why_no_worker_keeps_its_blob() {
     let mut leader = opened(0);
     offer(&mut leader);
     assert_eq!(placements(&entrust(&mut leader, 2)), [Placement::NoWorker]);
@@ -94,7 +94,7 @@ fn its_client_is_told_why_nobody_keeps_it() {
 }
 
 #[test]
-fn a_new_leader_knows_it_and_asks_others_only_when_all_are_there() {
+fn new_leader_waits_for_all_workers_before_adding_replicas() {
     let mut leader = opened(3);
     offer(&mut leader);
     entrust(&mut leader, 2);
@@ -118,7 +118,7 @@ fn a_new_leader_knows_it_and_asks_others_only_when_all_are_there() {
 }
 
 #[test]
-fn its_client_says_it_again_to_a_new_leader() {
+fn client_resends_job_blobs_to_a_new_leader() {
     let mut leader = opened(2);
     offer(&mut leader);
     entrust(&mut leader, 2);
@@ -134,7 +134,7 @@ fn its_client_says_it_again_to_a_new_leader() {
 }
 
 #[test]
-fn what_calls_are_given_goes_when_no_call_can_need_it() {
+fn argument_blobs_are_released_when_no_call_can_need_them() {
     let mut leader = opened(2);
     offer(&mut leader);
     entrust(&mut leader, 2);
@@ -150,7 +150,7 @@ fn what_calls_are_given_goes_when_no_call_can_need_it() {
 }
 
 #[test]
-fn a_job_that_is_cancelled_needs_nothing() {
+fn cancelled_job_releases_its_blobs() {
     let mut leader = opened(2);
     offer(&mut leader);
     entrust(&mut leader, 2);
@@ -163,7 +163,7 @@ fn a_job_that_is_cancelled_needs_nothing() {
 }
 
 #[test]
-fn two_keep_a_result_that_is_long_or_holds_handles_until_the_job_is_forgotten() {
+fn job_results_keep_two_replicas_until_the_job_expires() {
     let mut leader = opened(3);
     offer(&mut leader);
     entrust(&mut leader, 2);
@@ -208,7 +208,7 @@ fn two_keep_a_result_that_is_long_or_holds_handles_until_the_job_is_forgotten() 
 }
 
 #[test]
-fn a_job_needs_no_more_than_its_share_and_only_its_client_says_what() {
+fn job_claims_are_limited_and_made_only_by_its_client() {
     let mut leader = opened(1);
     let some = |from: usize, many: usize| {
         let one = |number| BlobRef { id: blob(number), bytes: 1 };
@@ -231,7 +231,7 @@ fn a_job_needs_no_more_than_its_share_and_only_its_client_says_what() {
 }
 
 #[test]
-fn one_that_leaves_hands_on_what_a_job_needs() {
+fn draining_worker_hands_over_blobs_that_a_job_needs() {
     let mut leader = opened(2);
     offer(&mut leader);
     entrust(&mut leader, 1);

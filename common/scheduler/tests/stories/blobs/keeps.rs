@@ -89,7 +89,7 @@ fn asked(leader: &mut Leader) -> Vec<String> {
 }
 
 #[test]
-fn who_has_made_it_keeps_it_until_the_last_handle_is_gone() {
+fn producer_keeps_a_blob_until_the_last_handle_drops() {
     let mut leader = with_workers(2);
     // Whether it has said that it has it or not.
     assert_eq!(keep(&mut leader, 1, Some(2)), [(2, true)]);
@@ -102,7 +102,7 @@ fn who_has_made_it_keeps_it_until_the_last_handle_is_gone() {
 }
 
 #[test]
-fn while_its_keeper_is_away_another_who_has_it_keeps_it_too() {
+fn second_holder_keeps_a_blob_while_the_first_is_disconnected() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     assert_eq!(words(&have(&mut leader, 2, true)), []);
@@ -112,7 +112,7 @@ fn while_its_keeper_is_away_another_who_has_it_keeps_it_too() {
 }
 
 #[test]
-fn where_nobody_says_who_has_it_one_who_has_keeps_it() {
+fn any_complete_holder_keeps_a_blob_without_a_named_producer() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, None), [], "nobody has it");
     have(&mut leader, 3, false);
@@ -123,7 +123,7 @@ fn where_nobody_says_who_has_it_one_who_has_keeps_it() {
 }
 
 #[test]
-fn a_second_holder_is_found_and_one_that_cannot_is_replaced() {
+fn failed_replica_is_assigned_to_another_worker() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 2, Some(1)), [(1, true), (2, true)]);
     assert_eq!(
@@ -142,7 +142,7 @@ fn a_second_holder_is_found_and_one_that_cannot_is_replaced() {
 }
 
 #[test]
-fn who_could_not_get_it_keeps_it_once_it_was_made_there_again() {
+fn worker_that_failed_to_fetch_keeps_the_blob_it_recomputes() {
     let mut leader = with_workers(1);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     register(&mut leader, 1, &[]);
@@ -160,7 +160,7 @@ fn cache_needs(leader: &mut Leader, needed: bool) -> Vec<Action> {
 }
 
 #[test]
-fn two_keep_what_a_cached_result_needs_whatever_sessions_do() {
+fn cached_result_keeps_two_replicas_regardless_of_sessions() {
     let mut leader = with_workers(3);
     let needs = |leader: &mut Leader, needed| words(&cache_needs(leader, needed));
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
@@ -190,7 +190,7 @@ fn cached(actions: &[Action]) -> Vec<(u64, bool)> {
 }
 
 #[test]
-fn what_only_the_cache_needs_gives_way_and_is_computed_again() {
+fn blob_needed_only_by_the_cache_is_evicted_and_recomputed() {
     let mut leader = with_workers(3);
     let cannot = |leader: &mut Leader, worker| {
         let gone = lose(leader, worker);
@@ -217,7 +217,7 @@ fn what_only_the_cache_needs_gives_way_and_is_computed_again() {
 }
 
 #[test]
-fn as_many_keep_it_as_the_most_demanding_session_wants() {
+fn replica_count_is_the_highest_that_a_session_requests() {
     let mut leader = with_workers(4);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     let other = SessionId([8; 16]);
@@ -238,7 +238,7 @@ fn as_many_keep_it_as_the_most_demanding_session_wants() {
 }
 
 #[test]
-fn a_holder_that_is_lost_is_replaced_while_another_has_it() {
+fn lost_replica_is_replaced_from_a_surviving_one() {
     let mut leader = with_workers(3);
     keep(&mut leader, 2, Some(1));
     have(&mut leader, 2, true);
@@ -257,7 +257,7 @@ fn a_holder_that_is_lost_is_replaced_while_another_has_it() {
 }
 
 #[test]
-fn who_comes_back_without_it_is_not_said_to_have_it() {
+fn worker_returning_without_a_blob_is_no_longer_its_holder() {
     let mut leader = with_workers(2);
     have(&mut leader, 1, true);
     cache_needs(&mut leader, true);
@@ -267,7 +267,7 @@ fn who_comes_back_without_it_is_not_said_to_have_it() {
 }
 
 #[test]
-fn who_leaves_lets_go_once_another_has_it() {
+fn draining_worker_releases_a_blob_once_it_is_replicated() {
     let mut leader = with_workers(3);
     keep(&mut leader, 1, Some(1));
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
@@ -283,7 +283,7 @@ fn who_leaves_lets_go_once_another_has_it() {
 }
 
 #[test]
-fn who_leaves_does_not_wait_where_nobody_can_take_it() {
+fn draining_worker_does_not_wait_without_a_successor() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
@@ -292,7 +292,7 @@ fn who_leaves_does_not_wait_where_nobody_can_take_it() {
 }
 
 #[test]
-fn a_new_leader_hears_it_from_the_sessions_and_tells_the_workers() {
+fn new_leader_rebuilds_claims_from_sessions_and_notifies_workers() {
     let mut leader = with_workers(2);
     keep(&mut leader, 2, Some(1));
     have(&mut leader, 2, true);
@@ -305,7 +305,7 @@ fn a_new_leader_hears_it_from_the_sessions_and_tells_the_workers() {
 }
 
 #[test]
-fn what_was_let_go_while_the_session_was_away_is_let_go() {
+fn blob_dropped_while_disconnected_is_released_on_reconnect() {
     let mut leader = with_workers(1);
     keep(&mut leader, 1, Some(1));
     leader.step(Event::ClientGone { session: SESSION });
@@ -318,14 +318,14 @@ fn what_was_let_go_while_the_session_was_away_is_let_go() {
 }
 
 #[test]
-fn a_session_that_is_closed_keeps_nothing() {
+fn closed_session_releases_its_blobs() {
     let mut leader = with_workers(1);
     keep(&mut leader, 1, Some(1));
     assert_eq!(words(&leader.client(FromClient::Detach)), [(1, false)]);
 }
 
 #[test]
-fn a_session_has_no_more_handles_than_its_share() {
+fn handles_per_session_are_limited() {
     let mut leader = with_workers(1);
     let one = |number| Keep { blob: BlobRef { id: blob(number), bytes: 1 }, ..keep_of(1, Some(1)) };
     let all: Vec<Keep> = (0..SESSION_KEEPS_MAX + 9).map(one).collect();
@@ -377,7 +377,7 @@ proptest! {
     /// Whatever comes and goes: what workers were told is what the leader has them keep, its books agree
     /// (`Leader::step` looks), and once there is no handle nobody keeps anything.
     #[test]
-    fn nobody_keeps_it_for_nothing(steps in proptest::collection::vec(step(), 1..60)) {
+    fn no_worker_keeps_a_blob_without_a_handle(steps in proptest::collection::vec(step(), 1..60)) {
         let mut leader = Leader::new();
         leader.attach(&[]);
         let mut there: BTreeSet<u64> = BTreeSet::new();

@@ -31,7 +31,7 @@ fn said(actions: &[Action]) -> usize {
 }
 
 #[test]
-fn a_task_waits_for_what_is_made_again_however_long() {
+fn task_waits_indefinitely_for_a_blob_being_recomputed() {
     let mut leader = with_a_task(Policy::default());
     keep(&mut leader, true);
     for number in 0..9 {
@@ -45,7 +45,7 @@ fn a_task_waits_for_what_is_made_again_however_long() {
 }
 
 #[test]
-fn what_nobody_can_make_again_is_an_error_of_the_task() {
+fn unrecoverable_blob_fails_the_task() {
     for idempotent in [true, false] {
         let mut leader = with_a_task(Policy { idempotent, ..Policy::default() });
         keep(&mut leader, !idempotent);
@@ -56,7 +56,7 @@ fn what_nobody_can_make_again_is_an_error_of_the_task() {
 }
 
 #[test]
-fn a_session_that_finds_that_it_cannot_says_so() {
+fn task_fails_once_its_session_cannot_recompute_the_blob() {
     let mut leader = with_a_task(Policy::default());
     keep(&mut leader, true);
     assert_eq!(said(&lose_it(&mut leader, 0)), 1);

@@ -22,7 +22,7 @@ fn worker(number: u64) -> Asker {
 }
 
 #[test]
-fn who_cannot_reach_others_is_given_it_by_the_leader_for_a_while() {
+fn leader_temporarily_relays_blobs_to_an_isolated_worker() {
     let mut leader = with_workers(2);
     have(&mut leader, 2, true);
     offer(&mut leader);
@@ -38,7 +38,7 @@ fn who_cannot_reach_others_is_given_it_by_the_leader_for_a_while() {
 }
 
 #[test]
-fn a_client_that_cannot_reach_workers_is_given_it_by_the_leader() {
+fn leader_relays_blobs_to_a_client_that_cannot_reach_workers() {
     let mut leader = with_workers(1);
     let ask = |leader: &mut Leader| leader.client(sessions::question(BLOB, true));
     let actions = ask(&mut leader);
@@ -50,7 +50,7 @@ fn a_client_that_cannot_reach_workers_is_given_it_by_the_leader() {
 
 /// When a program or a worker is lost, those who have just tried to reach it can reach the others.
 #[test]
-fn who_could_not_reach_somebody_who_is_lost_is_not_cut_off() {
+fn failure_to_reach_a_lost_peer_does_not_count_as_isolation() {
     let mut leader = with_workers(3);
     have(&mut leader, 2, true);
     offer(&mut leader);

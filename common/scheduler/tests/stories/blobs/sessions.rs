@@ -33,7 +33,7 @@ pub(super) fn answers(actions: &[Action]) -> Vec<Vec<(Holder, bool)>> {
 }
 
 #[test]
-fn a_session_is_told_of_workers_and_of_no_client() {
+fn session_is_given_only_workers_as_holders() {
     let mut leader = with_workers(2);
     offer(&mut leader);
     assert_eq!(answers(&ask(&mut leader)), [vec![]], "it can dial no client");
@@ -42,7 +42,7 @@ fn a_session_is_told_of_workers_and_of_no_client() {
 }
 
 #[test]
-fn a_session_learns_that_somebody_has_it_after_all() {
+fn session_is_notified_when_a_holder_appears() {
     let mut leader = with_workers(2);
     assert_eq!(answers(&ask(&mut leader)), [vec![]]);
     assert_eq!(leader.dispatcher.blobs().blobs[0].wanted_by, 1);
@@ -51,7 +51,7 @@ fn a_session_learns_that_somebody_has_it_after_all() {
 }
 
 #[test]
-fn a_session_that_asks_no_more_or_is_away_is_not_told() {
+fn session_is_not_notified_after_it_stops_asking_or_disconnects() {
     let mut leader = with_workers(1);
     ask(&mut leader);
     ask_no_more(&mut leader);
@@ -80,7 +80,7 @@ fn a_session_asks_a_new_leader_again() {
 }
 
 #[test]
-fn a_lost_worker_is_nobody() {
+fn lost_worker_is_not_listed_as_holder() {
     let mut leader = with_workers(1);
     have(&mut leader, 1, true);
     leader.step(Event::WorkerGone { worker: WorkerId(1) });
@@ -88,7 +88,7 @@ fn a_lost_worker_is_nobody() {
 }
 
 #[test]
-fn a_session_has_no_more_than_its_share() {
+fn blob_requests_per_session_are_limited() {
     let mut leader = with_workers(1);
     for number in 0..SESSION_WANTS_MAX + 9 {
         leader.client(question(blob(number), false));
@@ -121,14 +121,14 @@ fn register_keeping(leader: &mut Leader, worker: u64, results: &[BatchId]) -> Ve
 }
 
 #[test]
-fn who_keeps_results_of_a_batch_that_is_gone_is_told_so() {
+fn worker_is_told_to_drop_results_of_a_removed_batch() {
     let mut leader = with_workers(0);
     let gone = BatchId([7; 16]);
     assert_eq!(forgotten(&register_keeping(&mut leader, 1, &[gone])), [(1, gone)]);
 }
 
 #[test]
-fn who_keeps_results_for_an_earlier_leader_is_told_when_the_batch_goes() {
+fn new_leader_tells_workers_when_a_batch_is_removed() {
     let mut leader = with_workers(0);
     leader.open_job(0);
     leader.submit(0, 1, Policy::default());

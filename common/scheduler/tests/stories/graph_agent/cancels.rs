@@ -13,7 +13,7 @@ fn cancels(worker: &mut TestWorker) -> Vec<Option<String>> {
 }
 
 #[test]
-fn a_group_is_cancelled_once_and_a_job_for_each_leader() {
+fn group_cancel_is_sent_once_and_job_cancel_to_each_leader() {
     let mut worker = working(Policy::default());
     let late = Some("late".to_owned());
     let ends = |group: &Option<String>| {
@@ -38,7 +38,7 @@ fn a_group_is_cancelled_once_and_a_job_for_each_leader() {
 }
 
 #[test]
-fn all_that_was_cancelled_without_a_leader_is_said_to_the_next() {
+fn cancels_made_without_a_leader_reach_the_next_leader() {
     let mut worker = working(Policy::default());
     worker.step(Instant(0), AgentEvent::Disconnected);
     let all = 0..200;
@@ -63,7 +63,7 @@ fn all_that_was_cancelled_without_a_leader_is_said_to_the_next() {
 }
 
 #[test]
-fn a_call_that_nobody_wants_any_more_is_cancelled_once_it_is_known() {
+fn cancel_of_a_call_waits_until_the_call_is_committed() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     let task = child(parent, 0);
@@ -78,7 +78,7 @@ fn a_call_that_nobody_wants_any_more_is_cancelled_once_it_is_known() {
 }
 
 #[test]
-fn a_group_is_cancelled_with_what_was_called_just_before() {
+fn group_cancel_includes_calls_made_just_before_it() {
     let mut worker = working(Policy::default());
     let (attempt, group, reason) = (attempt(0), Some("late".into()), String::new());
     let events = [
@@ -96,7 +96,7 @@ fn a_group_is_cancelled_with_what_was_called_just_before() {
 }
 
 #[test]
-fn without_a_leader_a_group_is_cancelled_in_its_place_among_the_calls() {
+fn group_cancel_keeps_its_order_among_calls_without_a_leader() {
     let mut worker = working(Policy::default());
     let call = |number| ExecutorEvent::Called(call(task(0, 0), attempt(0), number));
     hear(&mut worker, call(0));

@@ -55,7 +55,7 @@ fn the_oldest_jobs_are_forgotten() {
 }
 
 #[test]
-fn when_ranges_became_ready_is_noted_as_they_are_cut() {
+fn ready_time_is_recorded_when_a_range_is_split_off() {
     let mut records = Records::default();
     records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
     records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
@@ -70,12 +70,12 @@ fn when_ranges_became_ready_is_noted_as_they_are_cut() {
 }
 
 #[test]
-fn a_stretch_is_small() {
+fn recorded_span_is_small_in_memory() {
     assert!(size_of::<Stretch>() <= 288, "{}", size_of::<Stretch>());
 }
 
 #[test]
-fn the_history_gets_an_attempt_that_outlasts_the_record() {
+fn history_receives_an_attempt_that_outlives_the_record() {
     let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
