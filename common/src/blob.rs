@@ -211,7 +211,7 @@ mod tests {
     const CHUNK: u64 = CHUNK_BYTES as u64;
 
     #[test]
-    fn a_blob_is_named_by_length_and_chunks() {
+    fn blob_id_depends_on_length_and_chunks() {
         let zeros = alloc::vec![0; CHUNK as usize + 1];
         let manifest = Manifest::of(&zeros).unwrap();
         assert_eq!(manifest.chunks(), [ChunkId::of(&zeros[1..]), ChunkId::of(&[0])]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_the_same_for_ever() {
+    fn blob_ids_are_stable() {
         let id = |bytes: &[u8]| Manifest::of(bytes).unwrap().id().to_string();
         assert_eq!(id(b""), "8e0403b9a334302cc355400718e2e2e5c6b4168b29a8085456595ae762a6c486");
         assert_eq!(
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_has_as_many_chunks_as_its_length_asks_for() {
+    fn manifest_chunk_count_matches_its_length() {
         assert!(Manifest::new(0, Vec::new()).is_ok());
         let one = || alloc::vec![ChunkId::of(b"")];
         assert!(Manifest::new(1, one()).is_ok());
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_of_bytes() {
+    fn byte_ranges_map_to_chunks() {
         let manifest = Manifest::of(&alloc::vec![0; 2 * CHUNK as usize + 7]).unwrap();
         assert_eq!(manifest.range_of(2), Some(2 * CHUNK..2 * CHUNK + 7));
         assert_eq!(manifest.range_of(3), None);

@@ -31,7 +31,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_follow_and_none_is_said_twice() {
+    fn error_chain_lists_each_cause_once() {
         let link = |text, source: Option<Link>| Link { text, source: source.map(Into::into) };
         let error = link("outer: middle", Some(link("middle", Some(link("inner", None)))));
         assert_eq!(chain(&error), "outer: middle: inner");

@@ -108,14 +108,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_comes_back() {
+    fn value_round_trips() {
         let mut bytes = Vec::new();
         encode(&(7u64, Some("text".to_string())), &mut bytes).unwrap();
         assert_eq!(decode(&bytes), Ok((7u64, Some("text".to_string()))));
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let mut bytes = Vec::new();
         let value = (1u8, 300u32, -1i64, true, "ab");
         encode(&value, &mut bytes).unwrap();

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let made_by = FunctionName { module: 0, offset: 0x0102 };
         let filling = Filling { made_by, plain: true, of: [task(7)].into() };
         let bytes = StandIn::Outcomes(filling).to_bytes();
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_stands_in_is_read_back(
+        fn placeholder_round_trips(
             offset in any::<u64>(), plain in any::<bool>(), of in prop::collection::vec(any::<u8>(), 0..5),
         ) {
             let made_by = FunctionName { module: 0, offset };

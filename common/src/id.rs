@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_digits_print_and_parse_alike() {
+    fn numeric_ids_round_trip_as_text() {
         let id = BatchId::of_session(ClusterId([1; 16]), SessionId([2; 16]), 3);
         assert_eq!(id.to_string().parse(), Ok(id));
         assert!("12".parse::<BatchId>().is_err());
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn task_ids_print_and_parse_alike() {
+    fn task_ids_round_trip_as_text() {
         let id = TaskId { batch: BatchId([7; 16]), index: 42 };
         assert_eq!(id.to_string().parse(), Ok(id));
         assert!("07:x".parse::<TaskId>().is_err());

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_names_fit_a_segment() {
+    fn maximum_number_of_references_fits_a_segment() {
         let mut string = Vec::new();
         codec::encode(&names(NAMES_MAX), &mut string).unwrap();
         assert!(string.len() + (1 << 20) < SEGMENT_BYTES_MAX, "{}", string.len());
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_read_without_its_names() {
+    fn value_is_read_without_its_references() {
         let mut string = Vec::new();
         codec::encode(&names(2), &mut string).unwrap();
         let mut builder = SegmentBuilder::new(1);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_needs_what_it_names_and_itself_if_it_is_long() {
+    fn outcome_lists_referenced_blobs_and_its_own_if_stored() {
         let blob = |n| BlobRef { id: BlobId([n; 32]), bytes: n.into() };
         let string = |contents: Vec<Content>| {
             let contents = contents.into_iter().map(|content| (content, true)).collect();

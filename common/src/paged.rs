@@ -88,7 +88,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map(steps in prop::collection::vec((0u64..70, any::<Option<u32>>()), 0..200)) {
+        fn paged_map_behaves_like_a_map(steps in prop::collection::vec((0u64..70, any::<Option<u32>>()), 0..200)) {
             let (mut paged, mut map) = (Paged::new(), BTreeMap::new());
             for (key, value) in steps {
                 match value {

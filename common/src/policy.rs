@@ -220,7 +220,7 @@ mod tests {
     use crate::id::BatchId;
 
     #[test]
-    fn n_jobs_counts_from_the_end_and_never_below_one() {
+    fn negative_n_jobs_counts_back_and_is_at_least_one() {
         let cap = |n_jobs| Policy { n_jobs, ..Policy::default() }.cap(4);
         assert_eq!([cap(-1), cap(-2), cap(-4), cap(-9), cap(3), cap(9)], [4, 3, 1, 1, 3, 9]);
     }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_failed_together_are_not_tried_again_together() {
+    fn backoff_jitter_spreads_simultaneous_retries() {
         let backoff = Backoff { first_ms: 1000, max_ms: 4000 };
         let of_one_batch = |index| TaskId { batch: BatchId([7; 16]), index };
         // What a task calls one by one.

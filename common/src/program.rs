@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn an_obstacle_names_both_sides() {
+    fn incompatibility_error_names_both_sides() {
         let worker = linux("x86_64", Some((2, 31)));
         assert_eq!(linux("x86_64", Some((2, 31))).obstacle(&worker), None);
         assert_eq!(linux("x86_64", None).obstacle(&worker), None);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_one_run() {
+    fn adjacent_ranges_merge() {
         let mut set = RangeSet::of(TaskRange::new(0, 5));
         set.insert(TaskRange::new(5, 9));
         assert_eq!(set.iter().count(), 1);
@@ -211,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_as_a_set_of_numbers(
+        fn range_set_behaves_like_a_set_of_numbers(
             steps in prop::collection::vec((any::<bool>(), 0u32..60, 0u32..12), 0..40),
             probe in (0u32..60, 0u32..20),
         ) {

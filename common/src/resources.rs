@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_thing_missing_is_named() {
+    fn first_missing_resource_is_named() {
         let whole = Resources::cpus(4).with("gpu", 1);
         assert!(Resources::cpus(4).with("gpu", 1).fits(&whole));
         assert_eq!(Resources::cpus(1).with("gpu", 2).missing(&whole), Some(("gpu", 2, 1)));

@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_lengths_stand_once() {
+    fn equal_lengths_are_encoded_once() {
         let mut builder = SegmentBuilder::new(0);
         for n in 0u64..1000 {
             builder.push_with(DONE, |out| out.extend_from_slice(&n.to_le_bytes()));
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let bytes = build(&[(1, vec![vec![5]]), (1, vec![vec![6, 7]])]);
         let expected = [
             1, 3, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, // header

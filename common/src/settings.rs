@@ -114,7 +114,7 @@ mod tests {
     use super::CacheStep::{self, Find, Release, Reserve, Store, Upload};
 
     #[test]
-    fn a_step_is_read_as_it_was_written() {
+    fn cache_step_round_trips() {
         for step in [Find, Reserve, Release, Store { task_us: 7 }, Upload { task_us: u32::MAX }] {
             assert_eq!(CacheStep::parse(&step.value()), Some(step));
         }

@@ -108,7 +108,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_table_at_a_coordinator() {
+    fn coordinator_access_matches_the_permission_table() {
         for (purpose, row) in AT_A_COORDINATOR {
             for (role, may) in Role::ALL.into_iter().zip(row) {
                 assert_eq!(purpose.allows(role, Role::Coordinator), may, "{role} opens {purpose}");
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn no_kind_serves_two_purposes() {
+    fn each_frame_kind_has_one_purpose() {
         let mut kinds: Vec<_> = Purpose::ALL
             .into_iter()
             .flat_map(|purpose| <[Kind; 2]>::from(purpose.kinds()))

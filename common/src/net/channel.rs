@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_sent_before_the_end_arrives_in_order() {
+    async fn messages_sent_before_close_arrive_in_order() {
         let (near, far) = Channel::<(), u32>::pair();
         (0..1_000).for_each(|number| far.out.send(number).unwrap());
         drop(far);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_loop_that_ends_is_still_heard() {
+    async fn last_messages_of_a_finished_loop_are_received() {
         let (near, mut far) = Channel::<&str, ()>::pair();
         let down = near.serve(|event| {
             let Event::Up { out, .. } = event else { panic!("{event:?}") };

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_is_said_once_in_a_while_and_news_at_once() {
+    fn repeated_warnings_are_throttled_and_new_ones_are_not() {
         let now = Instant::now();
         let mut complaint = Complaint::default();
         assert!(!complaint.settle());

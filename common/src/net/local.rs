@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_of_the_thread_share_what_is_not_send() {
+    fn local_tasks_share_values_that_are_not_send() {
         let shared = Rc::new(5);
         let output = run(async move {
             let theirs = Rc::clone(&shared);
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "as it is")]
-    fn a_panic_is_passed_on() {
+    fn panic_is_propagated() {
         _ = run(async { panic!("as it is") });
     }
 }

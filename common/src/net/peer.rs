@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn role_uris_parse_as_written() {
+    fn role_uris_round_trip() {
         let cluster = ClusterId([7; 16]);
         let uri = role_uri(cluster, Role::Worker, "w-1");
         assert_eq!(uri, "allhands://07070707070707070707070707070707/role/worker/w-1");
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_no_role() {
+    fn invalid_role_uris_are_rejected() {
         let hex = ClusterId([7; 16]);
         for uri in [
             String::from("allhands://"),

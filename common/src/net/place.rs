@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_list_is_read_or_what_is_wrong_is_named() {
+    async fn address_list_parses_or_names_the_bad_entry() {
         let found = parse("127.0.0.1:7001, [::1]:7002,").unwrap();
         assert_eq!(found[0].name(), "127.0.0.1:7001");
         assert_eq!(found[0].addresses().await.unwrap(), [([127, 0, 0, 1], 7001).into()]);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_name_that_nobody_knows_keeps_nobody_from_the_others() {
+    async fn unresolvable_name_does_not_block_other_addresses() {
         let found = resolve("no-such-host.invalid:1,127.0.0.1:1").unwrap();
         let error = found[0].addresses().await.unwrap_err().to_string();
         assert!(error.contains("no-such-host.invalid"), "{error}");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_name_meant_last_holds_until_it_means_something_else() {
+    async fn last_resolved_address_is_used_when_lookup_fails() {
         let place = Place::new("no-such-host.invalid:1").unwrap();
         let last = vec![([10, 0, 0, 1], 1).into()];
         place.learn(last.clone());
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_can_listen_on_is_no_address() {
+    fn malformed_addresses_are_rejected() {
         for right in ["c1:7100", "10.0.0.1:1", "[::1]:65535", "a-b.c_d:7"] {
             assert!(check(right).is_ok(), "{right}");
         }
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_of_ipv4_reaches_addresses_of_ipv4_alone() {
+    fn ipv4_socket_reaches_only_ipv4_addresses() {
         let (v4, v6) = (([127, 0, 0, 1], 1).into(), (Ipv6Addr::LOCALHOST, 1).into());
         assert_eq!(reached_from([0, 0, 0, 0].into(), vec![v6, v4]), [v4]);
         assert_eq!(reached_from(Ipv6Addr::UNSPECIFIED.into(), vec![v6, v4]), [v6, v4]);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn all_first_coordinators_can_be_replaced() {
+    fn all_initial_coordinators_can_be_replaced() {
         let mut roster = Roster::new(&places(&["a:1", "b:1"]));
         assert_eq!(roster.met(0, CoordinatorId(1)), None);
         assert_eq!(roster.met(1, CoordinatorId(2)), None);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_links_to_the_same_coordinator_the_one_that_was_named_ends() {
+    fn duplicate_link_to_a_discovered_coordinator_is_closed() {
         let mut roster = Roster::new(&places(&["a:1"]));
         let named = roster.learn(&members(0, &[(1, "10.0.0.1:1")]));
         assert_eq!(numbers(&named), (vec![1], &[][..]), "nobody has answered at a:1 yet");

@@ -81,7 +81,7 @@ mod tests {
     const ORIGIN: Origin = Origin::Outcomes(AttemptId { term: Term(2), number: 3 });
 
     #[test]
-    fn a_slice_of_a_stub_names_the_same_segment_and_weighs_its_share() {
+    fn stub_slice_keeps_its_segment_and_a_proportional_size() {
         let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
         let stub = Stub { origin: ORIGIN, first: 10, task_bytes: 100 };
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn other_segments_weigh_their_length() {
+    fn ordinary_segment_size_is_its_length() {
         let plain = SegmentBuilder::repeated(1, DONE, &[b"abc"], 5);
         assert_eq!((Stub::read(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
     }

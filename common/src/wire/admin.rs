@@ -468,7 +468,7 @@ mod tests {
     use crate::wire::report::Exit;
 
     #[test]
-    fn reports_reach_those_who_can_read_them() {
+    fn reports_are_sent_only_to_peers_that_support_them() {
         let listing = |report| {
             let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
             Answer::Summaries(Summaries { jobs, more: 0 })

@@ -169,7 +169,7 @@ mod tests {
 
     /// These bytes are the protocol: a change here is a new `PROTOCOL_VERSION`.
     #[test]
-    fn asks_keep_their_golden_bytes() {
+    fn requests_keep_their_golden_bytes() {
         let seven = [7; 32];
         let golden = |head: &[u8], tail: &[u8]| [head, &seven, tail].concat();
         let here = Ask::Here { addresses: vec!["127.0.0.1:7100".parse().unwrap()] };
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_comes_back() {
+    fn messages_round_trip() {
         let mut sent =
             Answer::Chunk { request: 5, bytes: Bulk::from(Bytes::from_static(b"chunk")) };
         let carried = bulk::gather(&mut sent);

@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let (mut head, mut bulk) = (Vec::new(), Vec::new());
         write_frame(&mut outcomes(), &mut head, &mut bulk).unwrap();
         let expected = [
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_comes_back() {
+    fn frame_round_trips() {
         let (mut head, mut bulk) = (Vec::new(), Vec::new());
         write_frame(&mut outcomes(), &mut head, &mut bulk).unwrap();
         let lengths = read_header(*head.first_chunk().unwrap()).unwrap();

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_may_say_is_bounded() {
+    fn untrusted_chunk_needs_are_bounded() {
         let part = |blob, start, end| BlobPart { blob, chunks: ChunkRange::new(start, end) };
         assert!(needs([part(0, 3, 4)].into(), 1).is_valid());
         assert!(needs([].into(), 1).is_valid());

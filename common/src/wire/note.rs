@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_cut_to_what_travels() {
+    fn long_log_line_is_truncated() {
         let long = "é".repeat(LINE_BYTES_MAX);
         let line = Line::new(Level::Info, &long, &[("name", &7)]);
         assert_eq!((line.bytes(), line.text.len()), (LINE_BYTES_MAX, LINE_BYTES_MAX));

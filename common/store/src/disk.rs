@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_pieces_are_written_one_behind_the_other() {
+    fn two_buffers_are_written_consecutively() {
         let file = tempfile::tempfile().unwrap();
         for pieces in [[&b"abc"[..], b"defg"], [b"hi", b""], [b"", b""]] {
             file.write_both_at(pieces, 3).unwrap();

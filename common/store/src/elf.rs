@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn this_program_asks_for_no_more_than_this_machine_has() {
+    fn own_executable_is_compatible_with_this_machine() {
         let needed = glibc_needed(&own()).unwrap();
         let has = crate::glibc::of_this_machine();
         if cfg!(target_env = "gnu") {
@@ -205,14 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_told_apart() {
+    fn other_file_formats_are_recognized() {
         assert_eq!(glibc_needed(b"#!/bin/sh\n"), Err(ElfError::NotElf));
         assert_eq!(glibc_needed(b"\x7fELF\x01\x01\x01"), Err(ElfError::Unsupported));
         assert!(matches!(glibc_needed(&own()[..100]), Err(ElfError::Damaged(_))));
     }
 
     #[test]
-    fn damage_is_an_error_or_another_answer_but_never_a_panic() {
+    fn damaged_elf_file_never_panics() {
         let whole = own();
         let mut file = whole.clone();
         file.truncate(1 << 20);

@@ -33,7 +33,7 @@ fn mapped() -> Option<PathBuf> {
 mod tests {
     #[test]
     #[cfg(target_env = "gnu")]
-    fn the_own_glibc_is_found_and_plausible() {
+    fn local_glibc_version_is_plausible() {
         let (major, minor) = super::of_this_machine().unwrap();
         assert!(major == 2 && (17..100).contains(&minor), "{major}.{minor}");
     }

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_that_is_let_go_is_taken() {
+    fn released_lock_can_be_acquired() {
         let temporary = tempfile::tempdir().unwrap();
         let open = || File::create(temporary.path().join("lock")).unwrap();
         let held = open();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn each_group_around_a_process_limits_it() {
+    fn every_enclosing_cgroup_limits_the_process() {
         let unified = [
             "/sys/fs/cgroup/system.slice/allhands.service/memory.max",
             "/sys/fs/cgroup/system.slice/memory.max",
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn slurm_says_what_a_job_has() {
+    fn slurm_variables_give_the_job_resources() {
         let of = |set: &[(&str, u64)]| {
             let set: std::collections::BTreeMap<_, _> = set.iter().copied().collect();
             Allocation::of(|name| set.get(name).copied())
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_some_of_both() {
+    fn machine_reports_cores_and_memory() {
         assert!(cores() > 0 && memory_bytes() > 1 << 20);
     }
 }

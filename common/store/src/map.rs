@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_to_a_private_map_stays_there() {
+    fn writes_to_a_private_map_do_not_reach_the_file() {
         let range = FileRange { file: file(b"abcdef"), offset: 1, bytes: 4 };
         let (mut own, shared) = (range.map_private().unwrap(), range.map().unwrap());
         own[0] = b'X';
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_are_an_empty_slice() {
+    fn empty_map_is_an_empty_slice() {
         let range = FileRange { file: file(b""), offset: 0, bytes: 0 };
         assert_eq!(&*range.map().unwrap(), b"");
     }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_started_has_the_limit_of_before() {
+    fn child_process_gets_the_original_open_file_limit() {
         let (before, _) = limits();
         if before == allow(before + 1) {
             return; // The system allows no more.

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_comes_beside_its_message() {
+    fn descriptor_arrives_with_its_message() {
         let (one, other) = pair().unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"content").unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_no_bytes_and_too_many_an_error() {
+    fn close_reads_as_empty_and_oversized_messages_fail() {
         let (one, other) = pair().unwrap();
         send(&one, &[7; 65], &[]).unwrap();
         assert!(receive(&other, 64).is_err());

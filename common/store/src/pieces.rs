@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_finished_comes_back() {
+    fn finished_stream_round_trips() {
         let long: Vec<u8> = (0..3 * PIECE_BYTES + 7).map(|at| (at / 11) as u8).collect();
         for parts in [&[&long[..]][..], &[&long[..5], &long[5..]], &[], &[b""], &[b"x"]] {
             assert_eq!(read(&written(parts, true)).unwrap(), parts.concat());
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_finished_is_nothing() {
+    fn unfinished_stream_is_an_error() {
         let whole = written(&[&[7; PIECE_BYTES + 9]], true);
         for end in [0, 3, 4, 100, PIECE_BYTES + 4, PIECE_BYTES + 6, whole.len() - 1] {
             let error = read(&whole[..end]).unwrap_err();

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_holds_is_swept_whoever_has_the_number_of_its_process() {
+    fn unlocked_directory_is_swept_despite_pid_reuse() {
         let parent = tempfile::tempdir().unwrap();
         // The number of a process that lives, but that did not make the directory.
         let left = parent.path().join(format!("{PREFIX}{}-4000000", std::process::id()));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_machine_has_made_is_left_alone_where_they_share_files() {
+    fn sweep_spares_directories_of_other_machines() {
         let parent = tempfile::tempdir().unwrap();
         let own = Directory::locked(parent.path()).unwrap();
         let theirs = parent.path().join(format!("{PREFIX}7-0-00000000"));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_goes_away_with_its_owner() {
+    fn directory_is_removed_when_its_owner_drops() {
         let parent = tempfile::tempdir().unwrap();
         let directory = Directory::locked(parent.path()).unwrap();
         let path = directory.path().to_owned();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn others_pass_through_only_when_they_shall() {
+    fn other_users_can_traverse_only_when_allowed() {
         let parent = tempfile::tempdir().unwrap();
         let directory = Directory::locked(parent.path()).unwrap();
         assert_eq!(mode(directory.path()), 0o700);

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_of_another_container_with_the_same_number_is_noticed() {
+    fn same_pid_in_another_container_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         if let Some(closing) = heed::env_closing_event(dir.path().canonicalize().unwrap()) {

@@ -46,7 +46,7 @@ fn another_process_takes_from_the_same_cell() {
 }
 
 #[test]
-fn who_reads_what_was_cut_ends_and_says_why() {
+fn reading_a_truncated_map_exits_with_an_explanation() {
     if is_child() {
         say_when_cut();
         let mut file = tempfile::tempfile().unwrap();
@@ -56,7 +56,7 @@ fn who_reads_what_was_cut_ends_and_says_why() {
         File::from(range.file).set_len(0).unwrap();
         panic!("{} is there", std::hint::black_box(&map)[5000]);
     }
-    let ended = again("who_reads_what_was_cut_ends_and_says_why").output().unwrap();
+    let ended = again("reading_a_truncated_map_exits_with_an_explanation").output().unwrap();
     let words = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(libc::SIGBUS), "{words}");
     assert_eq!(words.matches("A file that it uses in place was truncated").count(), 1, "{words}");

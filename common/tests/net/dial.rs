@@ -47,7 +47,7 @@ fn deaf(ip: impl Into<std::net::IpAddr>) -> std::net::UdpSocket {
 }
 
 #[tokio::test]
-async fn a_kept_link_carries_both_ways_until_nobody_listens() {
+async fn persistent_link_works_both_ways_until_its_receiver_drops() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "coordinator-7"));
     let dialler = dialler(&authority, server.address);
@@ -79,7 +79,7 @@ async fn a_kept_link_carries_both_ways_until_nobody_listens() {
 }
 
 #[tokio::test]
-async fn the_address_that_answers_is_found_among_those_of_a_name() {
+async fn dial_finds_the_responding_address_of_a_host_name() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "c1"));
     let deaf = deaf(std::net::Ipv4Addr::LOCALHOST);
@@ -93,7 +93,7 @@ async fn the_address_that_answers_is_found_among_those_of_a_name() {
 }
 
 #[tokio::test]
-async fn who_answers_and_refuses_says_more_than_who_is_silent() {
+async fn dial_error_prefers_a_refusal_over_a_timeout() {
     let server = serve_echo(identity(&authority(2), Role::Coordinator, "c1"));
     let silent = deaf(std::net::Ipv4Addr::LOCALHOST);
     let alone = silent.local_addr().unwrap();
@@ -106,7 +106,7 @@ async fn who_answers_and_refuses_says_more_than_who_is_silent() {
 }
 
 #[tokio::test]
-async fn what_was_put_in_is_still_sent_when_nobody_listens_any_more() {
+async fn queued_messages_are_sent_after_the_receiver_drops() {
     let (near, far, _alive) = soon(both_ends()).await;
     let (mut sender, mut receiver) = far.split();
     let out: Mutex<Option<UnboundedSender<Up>>> = Mutex::default();

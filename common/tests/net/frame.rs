@@ -19,7 +19,7 @@ const GOLDEN: [(Kind, usize, usize, [u8; HEADER_BYTES]); 4] = [
 ];
 
 #[test]
-fn golden_headers() {
+fn headers_match_golden_bytes() {
     for (kind, head, bulk, bytes) in GOLDEN {
         let header = Header::new(kind, head, bulk).unwrap();
         assert_eq!(header.encode(), bytes, "{kind:?}");
@@ -91,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn what_decodes_encodes_to_the_same_bytes(tail: [u8; 12], code in 0u16..20) {
+    fn decoded_header_encodes_to_the_same_bytes(tail: [u8; 12], code in 0u16..20) {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..].copy_from_slice(&tail);

@@ -25,7 +25,7 @@ fn noise(seed: u64) -> impl Iterator<Item = u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_bytes_disturb_nobody_else() {
+async fn malformed_input_does_not_affect_other_peers() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));
@@ -78,7 +78,7 @@ async fn an_oversized_frame_is_refused_from_its_header() {
 }
 
 #[tokio::test]
-async fn a_link_that_turns_hostile_is_cut() {
+async fn link_is_closed_on_malformed_input() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let client = RawClient::with_certificate(&files(&ca, Role::Client, "mallory"));
@@ -164,7 +164,7 @@ async fn an_endpoint_that_shuts_down_ends_links_in_order() {
 
 /// With 64 handshakes under way a newcomer must first prove its address; whoever does so gets in.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_at_the_door_gets_in() {
+async fn burst_of_connections_is_admitted() {
     const CROWD: usize = 80;
     let ca = authority(1);
     let server = bind(identity(&ca, Role::Coordinator, "c1"));
@@ -192,7 +192,7 @@ async fn a_crowd_at_the_door_gets_in() {
 
 /// Who begins a handshake and says no more keeps nobody out.
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_half_open_handshakes() {
+async fn half_open_handshakes_do_not_block_new_peers() {
     const ROUNDS: usize = 20;
     const AT_ONCE: usize = 500;
     let ca = authority(1);

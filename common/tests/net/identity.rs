@@ -88,7 +88,7 @@ fn nothing_is_overwritten() {
 }
 
 #[test]
-fn names_that_are_no_names_are_refused() {
+fn invalid_names_are_rejected() {
     let ca = authority(1);
     for name in ["", "Alice", "a/b", "..", "-a", "a b", "ä", &"x".repeat(64)] {
         let error = ca.issue(Role::Client, name, year(), name.into()).unwrap_err();
@@ -181,7 +181,7 @@ fn an_identity_cannot_sign_for_others() {
 }
 
 #[tokio::test]
-async fn a_new_certificate_in_the_folder_is_shown_at_once() {
+async fn renewed_certificate_is_presented_at_once() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let folder = dir.path().join("coordinator");
     let issue = |role, name| ca.issue(role, name, year(), folder.clone()).unwrap();

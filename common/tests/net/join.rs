@@ -70,7 +70,7 @@ async fn join(door: &Door, role: Role, token: JoinToken) -> Result<IdentityFiles
 }
 
 #[tokio::test]
-async fn a_machine_gets_an_identity_that_others_believe() {
+async fn joining_machine_gets_a_trusted_identity() {
     let ca = authority(1);
     let mut door = open_door(&ca);
     let files = join(&door, Role::Worker, door.token).await.unwrap();
@@ -91,7 +91,7 @@ async fn a_machine_gets_an_identity_that_others_believe() {
 }
 
 #[tokio::test]
-async fn an_issuer_is_believed_for_those_alone_who_join() {
+async fn issuer_cannot_certify_coordinators_or_admins() {
     let ca = authority(1);
     let door = open_door(&ca);
     for role in [Role::Coordinator, Role::Admin] {
@@ -101,7 +101,7 @@ async fn an_issuer_is_believed_for_those_alone_who_join() {
 }
 
 #[tokio::test]
-async fn nothing_is_said_to_a_coordinator_of_another_cluster() {
+async fn join_sends_nothing_to_a_coordinator_of_another_cluster() {
     let (ours, theirs) = (open_door(&authority(1)), open_door(&authority(2)));
     let error = join(&theirs, Role::Worker, ours.token).await.unwrap_err();
     let text = chain(&error);
@@ -115,7 +115,7 @@ async fn nothing_is_said_to_a_coordinator_of_another_cluster() {
 }
 
 #[tokio::test]
-async fn who_shows_no_certificate_is_no_peer() {
+async fn connection_without_a_certificate_is_not_a_peer() {
     let ca = authority(1);
     let mut door = open_door(&ca);
     let address = door.places[0].addresses().await.unwrap()[0];
@@ -140,7 +140,7 @@ async fn who_shows_no_certificate_is_no_peer() {
 }
 
 #[tokio::test]
-async fn a_closed_door_knows_no_joiners() {
+async fn endpoint_without_join_support_rejects_joiners() {
     let ca = authority(1);
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
     let at = endpoint.local_address().unwrap().to_string();
@@ -153,7 +153,7 @@ async fn a_closed_door_knows_no_joiners() {
 }
 
 #[tokio::test]
-async fn a_revoked_name_is_cut_off_and_not_let_in_again_but_with_its_new_certificate() {
+async fn revoked_peer_is_disconnected_until_it_has_a_new_certificate() {
     let ca = authority(1);
     let mut door = open_door(&ca);
     let address = door.places[0].addresses().await.unwrap()[0];

@@ -119,7 +119,7 @@ async fn a_dropped_sender_is_not_an_orderly_end() {
 }
 
 #[tokio::test]
-async fn a_sender_learns_that_nobody_receives() {
+async fn sender_detects_a_dropped_receiver() {
     let (mut near, far, _alive) = soon(both_ends()).await;
     drop(far);
     let error = soon(async {

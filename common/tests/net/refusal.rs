@@ -22,7 +22,7 @@ fn cause(error: &ConnectError) -> &Cause {
 }
 
 #[tokio::test]
-async fn nothing_listens() {
+async fn dial_fails_when_nothing_listens() {
     // Another test may get any port that the system gives away; it never gives this one.
     let free = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     // As patient as any process.
@@ -37,7 +37,7 @@ async fn nothing_listens() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_cluster() {
+async fn server_of_another_cluster_is_rejected() {
     let server = serve_echo(identity(&authority(2), Role::Coordinator, "c1"));
     let endpoint = bind(identity(&authority(1), Role::Client, "alice"));
     let error = soon(dial(&endpoint, server.address)).await.unwrap_err();
@@ -47,7 +47,7 @@ async fn a_server_of_another_cluster() {
 }
 
 #[tokio::test]
-async fn an_expired_server() {
+async fn expired_server_certificate_is_rejected() {
     let ca = authority(1);
     let server = serve_echo(expired(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));
@@ -57,7 +57,7 @@ async fn an_expired_server() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_role() {
+async fn server_with_the_wrong_role_is_rejected() {
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Worker, "w1"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));
@@ -68,7 +68,7 @@ async fn a_server_of_another_role() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_name() {
+async fn server_with_the_wrong_name_is_rejected() {
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c2"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));
@@ -82,7 +82,7 @@ async fn a_server_of_another_name() {
 }
 
 #[tokio::test]
-async fn an_expired_client_learns_it_at_its_first_link() {
+async fn expired_client_certificate_fails_at_the_first_link() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(expired(&ca, Role::Client, "alice"));
@@ -99,7 +99,7 @@ async fn an_expired_client_learns_it_at_its_first_link() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate() {
+async fn client_without_a_certificate_is_rejected() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let client = RawClient::without_certificate(&files(&ca, Role::Client, "alice"));
@@ -110,7 +110,7 @@ async fn a_client_without_a_certificate() {
 }
 
 #[tokio::test]
-async fn a_client_of_another_cluster_that_trusts_ours() {
+async fn client_of_another_cluster_is_rejected_even_if_it_trusts_ours() {
     let (ours, theirs) = (authority(1), authority(2));
     let mut server = serve_echo(identity(&ours, Role::Coordinator, "c1"));
     let mut mixed = files(&theirs, Role::Client, "mallory");
@@ -124,7 +124,7 @@ async fn a_client_of_another_cluster_that_trusts_ours() {
 }
 
 #[tokio::test]
-async fn another_application_protocol() {
+async fn unknown_application_protocol_is_rejected() {
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let mut client = RawClient::with_certificate(&files(&ca, Role::Client, "alice"));
@@ -135,7 +135,7 @@ async fn another_application_protocol() {
 }
 
 #[tokio::test]
-async fn a_worker_may_not_open_a_client_link_but_goes_on() {
+async fn worker_is_denied_a_client_link_but_stays_connected() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
@@ -176,7 +176,7 @@ async fn an_admin_may_open_a_client_link() {
 }
 
 #[tokio::test]
-async fn types_that_do_not_fit_the_purpose_are_a_bug_and_say_so() {
+async fn wrong_message_types_for_a_link_are_reported_as_a_bug() {
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));
@@ -197,7 +197,7 @@ fn header_of_former_version(kind: Kind) -> [u8; HEADER_BYTES] {
 }
 
 #[tokio::test]
-async fn an_opener_of_another_version_is_refused_with_both_versions() {
+async fn opener_version_mismatch_names_both_versions() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let client = RawClient::with_certificate(&files(&ca, Role::Client, "alice"));
@@ -218,7 +218,7 @@ async fn an_opener_of_another_version_is_refused_with_both_versions() {
 }
 
 #[tokio::test]
-async fn an_acceptor_of_another_version_is_named_with_both_versions() {
+async fn acceptor_version_mismatch_names_both_versions() {
     let ca = authority(1);
     let server = raw::serve(&files(&ca, Role::Coordinator, "c1"));
     let address = server.local_addr().unwrap();

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_asked_again_until_somebody_is_named() {
+    async fn inquiry_repeats_until_a_holder_is_named() {
         let inquiry = Inquiry::default();
         let mut answers = inquiry.answers();
         assert_eq!(answers.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_those_who_did_not_help_only_another_answer_counts() {
+    async fn inquiry_needs_a_fresh_answer_after_holders_fail() {
         let inquiry = Inquiry::default();
         inquiry.answered(holders());
         let mut answers = inquiry.answers();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_is_what_comes_after_the_last_answer() {
+    async fn more_holders_come_only_from_a_newer_answer() {
         let inquiry = Inquiry::default();
         inquiry.answered(Vec::new());
         let mut answers = inquiry.answers();

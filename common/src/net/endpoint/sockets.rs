@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn several_sockets_have_one_port_that_nobody_else_gets() {
+    async fn sockets_share_one_exclusive_port() {
         let sockets = bind(ANY_PORT, 4).unwrap();
         let own = sockets.accepting[0].local_addr().unwrap();
         assert_eq!(sockets.accepting.len(), 4);

@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_come_one_by_one_keep_few_packets() {
+    fn bytewise_input_retains_few_packets() {
         let mut scattered = Scattered::default();
         let packet = |at: u32| Bytes::from(vec![at as u8; 1200]);
         (0..100_000).for_each(|at| scattered.push(packet(at).slice(7..8)));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_moved_is_found_at_its_place() {
+    fn reordered_addresses_keep_their_positions() {
         let mut addresses = names("a:1 b:1 c:1");
         reassign(&mut addresses, &names("c:1 d:1 a:1"));
         assert_eq!(addresses, names("a:1 d:1 c:1"));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_prints_addresses_or_what_is_wrong_is_said() {
+    fn discovery_command_yields_addresses_or_a_clear_error() {
         assert_eq!(run("printf 'a:1, b:1\\na:1\\n'").unwrap(), names("a:1 b:1"));
         for (command, says) in [
             ("true", "printed nothing"),

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_is_known_by_its_hash_and_then_by_its_checksum() {
+    fn chunk_is_verified_by_hash_then_by_checksum() {
         let (checksums, bytes) = (Checksums::unknown(2), vec![7; 5000]);
         let mut spoilt = bytes.clone();
         spoilt[4321] ^= 1;

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn entry_round_trips() {
         for (chunks, claimed) in [(1, true), (8, true), (9, false), (17, true)] {
             let manifest = manifest(chunks);
             let bytes = encode(&manifest, 9, claimed);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_noticed_where_it_counts() {
+    fn significant_bit_flips_are_detected() {
         let manifest = manifest(3);
         let bytes = encode(&manifest, 0, false);
         let proven = (0..16).chain(32..32 + 3 * 32);

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_parse_as_they_are_written() {
+    fn file_names_round_trip() {
         let (layout, id, owner) =
             (Layout::new(Path::new("/s")), BlobId([7; 32]), Owner::Job(JobId(3)));
         let name = |path: &Path| path.file_name().unwrap().to_str().unwrap().to_owned();

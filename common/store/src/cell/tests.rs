@@ -12,7 +12,7 @@ fn twice() -> (Cell, Cell) {
 }
 
 #[test]
-fn a_layout_is_these_bytes() {
+fn layout_matches_golden_bytes() {
     assert_eq!(
         (size_of::<Layout>(), size_of::<Slot>(), size_of::<Lane>()),
         (64 + 32 * 64 + (256 + 16) * 64, 64, 64)
@@ -37,7 +37,7 @@ fn tasks_are_taken_in_order_up_to_the_limit() {
 }
 
 #[test]
-fn two_loads_do_not_touch_each_other() {
+fn two_task_loads_are_independent() {
     let (worker, executor) = twice();
     worker.arm(1, 1);
     worker.arm(2, 2);
@@ -47,7 +47,7 @@ fn two_loads_do_not_touch_each_other() {
 }
 
 #[test]
-fn a_task_is_given_back_only_before_it_is_taken() {
+fn task_can_be_retracted_only_before_it_is_taken() {
     let (worker, executor) = twice();
     worker.arm(1, 10);
     executor.take(1, 0, false);
@@ -59,7 +59,7 @@ fn a_task_is_given_back_only_before_it_is_taken() {
 }
 
 #[test]
-fn a_lane_says_what_it_runs_and_since_when_if_asked() {
+fn thread_slot_reports_its_task_and_optional_start_time() {
     let (worker, executor) = twice();
     worker.arm(5, 9);
     executor.take(5, 0, false);
@@ -75,7 +75,7 @@ fn a_lane_says_what_it_runs_and_since_when_if_asked() {
 
 /// A lane that goes from one task to the next is never seen with the time of another: that would be overdue.
 #[test]
-fn since_when_a_task_runs_is_never_that_of_another() {
+fn start_time_never_belongs_to_another_task() {
     const TASKS: u32 = 1_000_000;
     let (worker, executor) = twice();
     worker.arm(1, TASKS);
@@ -98,7 +98,7 @@ fn since_when_a_task_runs_is_never_that_of_another() {
 }
 
 #[test]
-fn under_fire_each_task_is_run_or_given_back_once() {
+fn each_task_is_run_or_retracted_once_under_contention() {
     const TASKS: u32 = 200_000;
     let (worker, executor) = twice();
     let seen: Vec<AtomicU32> = (0..TASKS).map(|_| AtomicU32::new(0)).collect();
@@ -125,7 +125,7 @@ fn under_fire_each_task_is_run_or_given_back_once() {
 }
 
 #[test]
-fn another_file_is_refused() {
+fn foreign_file_is_rejected() {
     let plain = rustix::fs::memfd_create(c"other", MemfdFlags::CLOEXEC).unwrap();
     rustix::fs::ftruncate(&plain, CELL_BYTES as u64).unwrap();
     assert!(matches!(Cell::open(plain), Err(CellError::NotACell(_))));
@@ -140,7 +140,7 @@ fn another_file_is_refused() {
 #[test]
 #[ignore = "prints a figure, proves nothing"]
 #[expect(clippy::print_stderr, reason = "the figure is the point")]
-fn figures_of_a_take() {
+fn figures_for_taking_a_task() {
     let (worker, executor) = twice();
     const TASKS: u32 = 20_000_000;
     for timed in [false, true] {

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_are_few_and_go_with_their_last_holders() {
+    fn copies_are_bounded_and_dropped_with_their_last_holder() {
         let parent = tempfile::tempdir().unwrap();
         let copies = Copies::within(parent.path()).unwrap();
         let long: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();

@@ -21,7 +21,7 @@ fn file(content: &[u8]) -> (TempDir, PathBuf) {
 }
 
 #[test]
-fn a_file_is_mapped_where_it_is() {
+fn file_is_mapped_in_place() {
     let content: Vec<u8> = (0..3 * CHUNK_BYTES + 7).map(|at| (at / 1000) as u8).collect();
     let (_dir, path) = file(&content);
     let file = FileInPlace::open(&path).unwrap();
@@ -41,7 +41,7 @@ fn a_file_is_mapped_where_it_is() {
 }
 
 #[test]
-fn a_change_is_noticed() {
+fn file_change_is_detected() {
     type Change = fn(&Path);
     let changes: [(&str, Change); 3] = [
         ("longer", |path| {
@@ -83,7 +83,7 @@ fn other_bytes_of_the_same_length_are_not_served() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a clock is waited for")]
-fn a_file_under_another_name_is_another() {
+fn file_replaced_by_rename_has_a_new_identity() {
     let (dir, path) = file(b"some bytes");
     let opened = FileInPlace::open(&path).unwrap();
     let other = dir.path().join("new");
@@ -97,7 +97,7 @@ fn a_file_under_another_name_is_another() {
 }
 
 #[test]
-fn a_hash_is_remembered_once_the_file_is_quiet() {
+fn hash_is_cached_once_the_file_stops_changing() {
     let (_dir, path) = file(b"some bytes");
     let file = FileInPlace::open(&path).unwrap();
     let changed_ns = file.identity().changed_ns;
@@ -125,7 +125,7 @@ fn a_hash_is_remembered_once_the_file_is_quiet() {
 }
 
 #[test]
-fn what_is_no_file_is_refused() {
+fn non_regular_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let opened = FileInPlace::open(dir.path());
     assert!(matches!(opened, Err(InPlaceError::NotAFile { .. })), "{opened:?}");

@@ -31,7 +31,7 @@ fn fetch(directory: &Path, bytes: &[u8]) -> Result<Vec<u32>, AssemblyError> {
 }
 
 #[test]
-fn of_a_program_that_was_built_again_only_what_has_changed_travels() {
+fn rebuilt_program_transfers_only_changed_chunks() {
     let directory = tempfile::tempdir().unwrap();
     let mut bytes = build(100);
     assert_eq!(fetch(directory.path(), &bytes).unwrap().len(), 101);
@@ -44,7 +44,7 @@ fn of_a_program_that_was_built_again_only_what_has_changed_travels() {
 }
 
 #[test]
-fn what_came_before_a_crash_is_used_as_far_as_it_is_right() {
+fn valid_chunks_are_reused_after_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let bytes = build(4);
     let part = directory.path().join(format!("{}.part", id_of(&Manifest::of(&bytes).unwrap())));
@@ -55,7 +55,7 @@ fn what_came_before_a_crash_is_used_as_far_as_it_is_right() {
 }
 
 #[test]
-fn nothing_is_taken_for_what_it_is_not() {
+fn mismatched_manifest_or_data_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (bytes, other) = (build(2), build(1));
     let (manifest, others) = (Manifest::of(&bytes).unwrap(), Manifest::of(&other).unwrap());
@@ -77,7 +77,7 @@ fn nothing_is_taken_for_what_it_is_not() {
 }
 
 #[test]
-fn a_chunk_can_be_read_from_its_arrival_on() {
+fn chunk_is_readable_as_soon_as_it_arrives() {
     let directory = tempfile::tempdir().unwrap();
     let manifest = Manifest::of(b"abc").unwrap();
     let list = encoded(&manifest).unwrap();

@@ -55,7 +55,7 @@ impl Lender for InPlace {
 }
 
 #[tokio::test]
-async fn one_takes_what_another_has() {
+async fn store_takes_a_blob_from_a_local_neighbour() {
     let machine = tempfile::tempdir().unwrap();
     let start = |cluster, quota| start(&machine, cluster, quota, of_store);
     let (lender, asker) = (start(CLUSTER, 1 << 30), start(CLUSTER, 1 << 30));
@@ -73,7 +73,7 @@ async fn one_takes_what_another_has() {
 }
 
 #[tokio::test]
-async fn what_a_user_may_change_is_copied_and_checked() {
+async fn user_writable_file_is_copied_and_verified() {
     let machine = tempfile::tempdir().unwrap();
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(&content(), 0).unwrap();
@@ -92,7 +92,7 @@ async fn what_a_user_may_change_is_copied_and_checked() {
 }
 
 #[tokio::test]
-async fn a_neighbour_that_is_stopped_is_asked_once() {
+async fn stopped_neighbour_is_asked_only_once() {
     let machine = tempfile::tempdir().unwrap();
     let mut asker = start(&machine, CLUSTER, 1 << 30, of_store);
     // The system takes the connections of a process that is stopped, and nobody answers.

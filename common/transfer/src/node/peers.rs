@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn whom_peers_name_is_believed_up_to_a_point() {
+    fn holders_introduced_by_peers_are_bounded() {
         let mut peers = Peers::default();
         let known = peers.of_holder(holder("known".into()));
         assert!(peers.introduced(holder("x".repeat(NAME_BYTES_MAX + 1))).is_empty());

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_become_a_manifest() {
+    fn pages_assemble_into_a_manifest() {
         let mut pages = Pages::default();
         assert_eq!(pages.add(3 * MIB, 0, &ids(2)), Paged::More(2));
         let whole =
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_do_not_fit_are_wrong() {
+    fn inconsistent_pages_are_rejected() {
         let after_two = |bytes, first, page: Bytes| {
             let mut pages = Pages::default();
             assert_eq!(pages.add(3 * MIB, 0, &ids(2)), Paged::More(2));

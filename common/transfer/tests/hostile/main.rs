@@ -104,7 +104,7 @@ fn assert_told(attack: &Attack, cause: &Cause) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_askers_disturb_nobody() {
+async fn malformed_requests_do_not_affect_other_peers() {
     let cluster = Cluster::new();
     let (from, to) = (cluster.node("source"), cluster.node("sink"));
     let put = from.put(&content(3 << 20));
@@ -125,7 +125,7 @@ async fn hostile_askers_disturb_nobody() {
 
 /// On the threads that a worker has for this.
 #[test]
-fn askers_that_vanish_are_forgotten() {
+fn vanished_requesters_are_forgotten() {
     let runtime = allhands_transfer::node::runtime().unwrap();
     runtime.block_on(async {
         let cluster = Cluster::new();
@@ -153,7 +153,7 @@ fn askers_that_vanish_are_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_holders_are_left_for_others() {
+async fn fetch_switches_away_from_misbehaving_holders() {
     let cluster = Cluster::new();
     let (from, to) = (cluster.node("source"), cluster.node("sink"));
     for (number, attack) in (0_u8..).zip(hostile_answers()) {
@@ -181,7 +181,7 @@ proptest! {
 
     /// What the codec makes of anything: a message or an error.
     #[test]
-    fn any_bytes_are_a_message_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_decode_to_a_message_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(ask) = codec::decode::<Ask>(&bytes) {
             let again = encoded(&ask);
             prop_assert_eq!(codec::decode::<Ask>(&again).unwrap(), ask);
@@ -194,7 +194,7 @@ proptest! {
     }
 
     #[test]
-    fn part_of_a_message_is_none(request in any::<u64>(), chunk in any::<u32>(), at in 0_usize..1000) {
+    fn truncated_message_does_not_decode(request in any::<u64>(), chunk in any::<u32>(), at in 0_usize..1000) {
         let node = Node { role: Role::Worker, name: "w".to_owned() };
         let blob = BlobId([7; 32]);
         let ask = encoded(&Ask::Chunk { request, blob, chunk, failed: vec![node.clone()] });

@@ -46,7 +46,7 @@ async fn a_manifest_of_another_length_is_refused_at_its_first_page() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handle_of_another_length_is_told_so() {
+async fn handle_with_the_wrong_length_gets_an_error() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -60,7 +60,7 @@ async fn a_handle_of_another_length_is_told_so() {
 
 /// Two wait for one blob and disagree about its length: the manifest decides between them.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_lengths_the_right_one_is_served() {
+async fn only_the_request_with_the_right_length_is_served() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));

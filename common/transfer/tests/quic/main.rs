@@ -22,7 +22,7 @@ use support::*;
 const MIB: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blob_goes_from_one_to_another() {
+async fn blob_is_transferred_between_nodes() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -40,7 +40,7 @@ async fn a_blob_goes_from_one_to_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_chunks_under_a_range_travel() {
+async fn only_the_chunks_of_a_range_are_transferred() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -54,7 +54,7 @@ async fn only_the_chunks_under_a_range_travel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_trailed_closes_its_connection_and_can_dial_again() {
+async fn trailing_node_closes_its_connection_and_can_redial() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -69,7 +69,7 @@ async fn a_node_that_has_trailed_closes_its_connection_and_can_dial_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broadcast_is_passed_on() {
+async fn broadcast_is_forwarded_between_peers() {
     let cluster = Cluster::new();
     let source = TestStore::new();
     let from = cluster.worker("source", &source);
@@ -113,7 +113,7 @@ async fn wrong_bytes_are_refused_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_bytes_alone_are_no_blob() {
+async fn fetch_fails_when_the_only_holder_sends_wrong_bytes() {
     let cluster = Cluster::new();
     let liar = TestStore::with(Fault { lies: true, ..Fault::default() });
     let sink = TestStore::new();
@@ -165,7 +165,7 @@ fn a_holder_killed_in_mid_transfer_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_that_lives_and_does_not_answer_is_replaced() {
+async fn unresponsive_holder_is_replaced() {
     let cluster = Cluster::new();
     let stalled = TestStore::with(Fault { hangs_after: Some(2), ..Fault::default() });
     let (living, sink) = (TestStore::new(), TestStore::new());
@@ -182,7 +182,7 @@ async fn a_holder_that_lives_and_does_not_answer_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_may_not_ask_a_client() {
+async fn client_may_not_fetch_from_a_client() {
     let cluster = Cluster::new();
     let store = TestStore::new();
     let serving = cluster.node(Role::Client, "bob", &store, Config::default());
@@ -207,7 +207,7 @@ async fn a_client_may_not_ask_a_client() {
 
 /// Who has started again numbers its questions anew: it gets nothing of what was read for it before.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_asked_on_an_earlier_link_is_answered_to_nobody() {
+async fn answers_for_an_old_link_are_discarded() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(0), ..Fault::default() });
     let from = cluster.worker("source", &slow);
@@ -234,7 +234,7 @@ async fn what_was_asked_on_an_earlier_link_is_answered_to_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_there_is_a_lost_blob() {
+async fn blob_without_a_reachable_holder_is_lost() {
     let cluster = Cluster::new();
     let store = TestStore::new();
     let config = Config {
@@ -285,7 +285,7 @@ async fn a_client_serves_on_its_own_connection() {
 /// The worker is told of the client before that has dialled, and the client's connection breaks and comes
 /// again: the fetch goes on each time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_is_named_may_come_later() {
+async fn fetch_waits_for_a_client_that_connects_late() {
     let cluster = Cluster::new();
     // It gives no more until the first connection is broken.
     let source = TestStore::with(Fault { hangs_after: Some(4), ..Fault::default() });
@@ -317,7 +317,7 @@ async fn a_client_that_is_named_may_come_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_never_comes_is_named() {
+async fn error_names_a_client_that_never_connects() {
     let cluster = Cluster::new();
     let sink = TestStore::new();
     let config = Config { grace: Duration::from_millis(50), ..Config::default() };
@@ -333,7 +333,7 @@ async fn a_client_that_never_comes_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fetch_that_is_dropped_is_not_made() {
+async fn dropping_a_fetch_cancels_it() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(1), ..Fault::default() });
     let sink = TestStore::new();

@@ -83,7 +83,7 @@ async fn a_node_that_is_still_fetching_fetches_its_damaged_chunk_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_store_is_said_to_everybody_who_waits() {
+async fn full_store_error_reaches_all_waiters() {
     let cluster = Cluster::new();
     let (source, full) = (TestStore::new(), TestStore::small(8 * MIB as u64));
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &full));
@@ -108,7 +108,7 @@ async fn a_full_store_is_said_to_everybody_who_waits() {
 /// What is being fetched is not evicted by what is fetched beside it, and what was fetched not before its
 /// handle is dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_being_fetched_stays() {
+async fn blob_being_fetched_is_not_evicted() {
     let cluster = Cluster::new();
     let (source, small) = (TestStore::new(), TestStore::small(20 * MIB as u64));
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &small));
@@ -122,7 +122,7 @@ async fn what_is_being_fetched_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chunks_under_another_name_do_not_travel() {
+async fn chunks_present_in_another_blob_are_not_transferred() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -146,7 +146,7 @@ const RECEIVE: &str = "ALLHANDS_TEST_RECEIVE";
 /// The receiver as a process: `directory address blob length`, of the cluster whose authority is in the directory.
 /// Says `open` when it has the store, and `done` at the end; goes on until its input ends.
 #[test]
-fn be_a_receiver() {
+fn receiver_child_process() {
     let Ok(words) = std::env::var(RECEIVE) else { return };
     let words: Vec<&str> = words.split(' ').collect();
     let [dir, address, blob, length] = words[..] else { panic!("{words:?}") };
@@ -188,7 +188,7 @@ impl Receiver {
     fn start(dir: &Path, address: SocketAddr, put: Put) -> Self {
         let words = format!("{} {address} {} {}", dir.display(), put.blob, put.length);
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "stores::be_a_receiver", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "stores::receiver_child_process", "--nocapture", "--test-threads=1"])
             .env(RECEIVE, words)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

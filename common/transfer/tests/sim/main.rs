@@ -80,7 +80,7 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
-    fn a_broadcast_leaves_its_source_about_once(seed in seeds()) {
+    fn source_sends_a_broadcast_about_once(seed in seeds()) {
         assert_about_once(&broadcast(seed, Faults::default(), Config::default()), &[]);
     }
 
@@ -92,7 +92,7 @@ proptest! {
     }
 
     #[test]
-    fn lost_requests_are_made_again(seed in seeds()) {
+    fn lost_requests_are_retried(seed in seeds()) {
         let faults = Faults { loss: 0.02, ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
         assert_all_done(&world, &[]);
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn a_holder_of_wrong_bytes_is_reported_and_asked_no_more(seed in seeds()) {
+    fn holder_of_wrong_bytes_is_reported_and_avoided(seed in seeds()) {
         let faults = Faults { liars: vec![5], ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
         assert_all_done(&world, &[]);
@@ -118,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn everything_at_once(seed in seeds()) {
+    fn broadcast_survives_all_faults_combined(seed in seeds()) {
         let faults = Faults {
             deaths: vec![(2, 0.2), (6, 0.7)],
             loss: 0.01,
@@ -131,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn slices_travel_once(seed in seeds()) {
+    fn slices_are_transferred_once(seed in seeds()) {
         let faults = Faults::default();
         let config = Config::default();
         let setup = Setup { seed, nodes: WORKERS + 1, chunks: CHUNKS, faults, config };
@@ -151,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn a_late_comer_takes_it_from_everybody(seed in seeds()) {
+    fn late_joiner_fetches_from_all_holders(seed in seeds()) {
         let faults = Faults::default();
         let config = Config::default();
         let setup = Setup { seed, nodes: 5, chunks: CHUNKS, faults, config };
@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn without_a_holder_it_ends_and_says_so(seed in seeds()) {
+    fn fetch_without_a_holder_fails_with_an_error(seed in seeds()) {
         let faults = Faults { deaths: vec![(0, 0.3)], ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
         for worker in 1..=WORKERS {
@@ -187,7 +187,7 @@ proptest! {
 
 /// There a chunk takes longer from the source to the first who pass it on than others wait for it at once.
 #[test]
-fn on_slow_lines_those_who_wait_do_not_go_back_to_the_source() {
+fn waiters_on_slow_links_do_not_fall_back_to_the_source() {
     assert_about_once(&broadcast(1800542053995265208, Faults::default(), Config::default()), &[]);
     for seed in [3839991528126197210, 12589887055499032671] {
         assert_about_once(&broadcast(seed, one_dies(), Config::default()), &[3]);
@@ -209,7 +209,7 @@ fn waiters_share_requests() {
 }
 
 #[test]
-fn a_slow_line_is_no_silence() {
+fn slow_link_does_not_time_out() {
     let (faults, config) = (Faults { slow: true, ..Faults::default() }, Config::default());
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, None, &[0]);
@@ -219,7 +219,7 @@ fn a_slow_line_is_no_silence() {
 }
 
 #[test]
-fn a_slow_disk_is_no_silence() {
+fn slow_disk_does_not_time_out() {
     let faults = Faults { slow_disks: true, ..Faults::default() };
     let config = Config::default();
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
@@ -230,7 +230,7 @@ fn a_slow_disk_is_no_silence() {
 }
 
 #[test]
-fn a_want_has_a_deadline() {
+fn fetch_fails_at_its_deadline() {
     let (faults, config) = (Faults { stalls: vec![0], ..Faults::default() }, Config::default());
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want_within(1, None, &[0], Duration::from_millis(700));
@@ -250,7 +250,7 @@ fn a_source_that_never_answers_is_given_up() {
 /// The sanity check: a pipelined broadcast takes about as long as one copy, a naive one as many as there are
 /// workers.
 #[test]
-fn a_broadcast_is_several_times_as_fast_as_from_the_source_alone() {
+fn pipelined_broadcast_is_much_faster_than_a_single_source() {
     for seed in [1, 2, 3] {
         let ours = broadcast(seed, Faults::default(), Config::default());
         let alone = Config { redirect: Duration::ZERO, holders_max: 1, ..Config::default() };
@@ -270,7 +270,7 @@ fn a_broadcast_is_several_times_as_fast_as_from_the_source_alone() {
 
 /// A run is a function of its seed.
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn same_seed_gives_the_same_run() {
     let run = || {
         let faults = Faults { loss: 0.02, deaths: vec![(1, 0.5)], ..Faults::default() };
         let world = broadcast(42, faults, Config::default());

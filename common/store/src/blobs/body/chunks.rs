@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_knows_when_all_are_here() {
+    fn chunk_set_detects_completion() {
         let mut chunks = ChunkStates::new(vec![
             ChunkState::Claimed,
             ChunkState::Unallocated,

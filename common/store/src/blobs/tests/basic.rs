@@ -8,7 +8,7 @@ use super::support::*;
 use crate::blobs::*;
 
 #[test]
-fn chunks_come_in_any_order() {
+fn chunks_can_arrive_in_any_order() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 3 * CHUNK + 5);
@@ -33,7 +33,7 @@ fn an_empty_blob_is_complete_at_once() {
 }
 
 #[test]
-fn other_bytes_are_refused_and_nothing_of_them_stays() {
+fn wrong_bytes_are_rejected_without_a_trace() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (right, wrong) = (content(1, CHUNK + 9), content(2, CHUNK));
@@ -50,7 +50,7 @@ fn other_bytes_are_refused_and_nothing_of_them_stays() {
 }
 
 #[test]
-fn what_is_not_here_is_not_handed_out() {
+fn missing_chunks_cannot_be_read() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 3 * CHUNK);
@@ -73,7 +73,7 @@ fn what_is_not_here_is_not_handed_out() {
 }
 
 #[test]
-fn what_is_given_away_can_only_be_read() {
+fn exported_files_are_read_only() {
     use std::os::fd::AsFd as _;
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, CHUNK);
@@ -84,7 +84,7 @@ fn what_is_given_away_can_only_be_read() {
 }
 
 #[test]
-fn partial_and_complete_blobs_stay_across_a_restart() {
+fn partial_and_complete_blobs_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (full, part) = (content(1, 2 * CHUNK + 1), content(2, 20 * CHUNK));
     {
@@ -128,7 +128,7 @@ fn a_store_belongs_to_a_cluster_and_a_version() {
 }
 
 #[test]
-fn pins_last_and_leases_do_not() {
+fn only_job_pins_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let owners = [Owner::Job(JobId(1)), Owner::Job(JobId(2)), Owner::Cache, Owner::Lease(1)];
     {
@@ -152,7 +152,7 @@ fn pins_last_and_leases_do_not() {
 }
 
 #[test]
-fn an_owner_releases_all_at_once() {
+fn owner_releases_all_its_pins_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (one, two) = (Owner::Job(JobId(1)), Owner::Job(JobId(2)));
@@ -168,7 +168,7 @@ fn an_owner_releases_all_at_once() {
 }
 
 #[test]
-fn what_is_pinned_is_not_removed_and_what_is_removed_is_gone() {
+fn remove_deletes_only_unpinned_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, CHUNK + 1);
@@ -198,7 +198,7 @@ fn what_is_pinned_is_not_removed_and_what_is_removed_is_gone() {
 }
 
 #[test]
-fn orphans_are_collected_and_strangers_left_alone() {
+fn cleanup_removes_orphans_and_keeps_foreign_files() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, CHUNK + 1);
     let lost = id(b"lost");
@@ -249,7 +249,7 @@ fn a_durable_blob_is_complete() {
 }
 
 #[test]
-fn where_nothing_is_kept_a_blob_goes_with_its_last_handle_or_pin() {
+fn non_caching_store_drops_a_blob_with_its_last_handle_or_pin() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), ClusterId([1; 16]), 1 << 30).unwrap();
     store.collect_what_nobody_holds();

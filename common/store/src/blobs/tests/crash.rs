@@ -318,7 +318,7 @@ struct Promises {
 }
 
 #[test]
-fn a_crash_at_any_step_costs_nothing_that_was_promised() {
+fn crash_at_any_step_loses_no_durable_data() {
     let contents = contents();
     let original = tempfile::tempdir().unwrap();
     let records = workload(original.path(), &contents);

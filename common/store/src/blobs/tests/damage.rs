@@ -45,7 +45,7 @@ fn a_flipped_bit_is_noticed_when_the_chunk_is_read() {
 }
 
 #[test]
-fn what_somebody_has_mapped_is_not_written_again() {
+fn mapped_data_is_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 2 * CHUNK);
@@ -60,7 +60,7 @@ fn what_somebody_has_mapped_is_not_written_again() {
 }
 
 #[test]
-fn what_a_restart_finds_is_checked_before_it_is_mapped() {
+fn blobs_found_at_restart_are_verified_before_mapping() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 9 * CHUNK + 3);
     let id = stored(&open(dir.path()), &content).id();
@@ -97,7 +97,7 @@ fn several_damaged_chunks_are_healed_in_one_new_file() {
 }
 
 #[test]
-fn a_put_heals_what_it_finds_damaged() {
+fn put_repairs_a_damaged_blob() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 7);
     let id = stored(&open(dir.path()), &content).id();
@@ -157,7 +157,7 @@ impl Spy for Sealed {
 }
 
 #[test]
-fn a_sealed_file_whose_claims_were_lost_is_renewed() {
+fn sealed_file_with_lost_chunk_records_is_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 5);
     let id = stored(&open(dir.path()), &content).id();
@@ -180,7 +180,7 @@ fn a_sealed_file_whose_claims_were_lost_is_renewed() {
 }
 
 #[test]
-fn what_was_proven_long_ago_is_checked_before_it_is_mapped_again() {
+fn stale_verification_is_repeated_before_mapping() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 2 * CHUNK);

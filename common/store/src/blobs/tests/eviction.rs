@@ -19,7 +19,7 @@ fn here(store: &Store, seeds: impl IntoIterator<Item = u8>) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_not_used_for_longest_goes_first() {
+fn least_recently_used_blob_is_evicted_first() {
     let dir = tempfile::tempdir().unwrap();
     let store = small(dir.path(), 3);
     for seed in 0..3 {
@@ -39,7 +39,7 @@ fn what_was_not_used_for_longest_goes_first() {
 }
 
 #[test]
-fn the_order_of_uses_outlives_a_restart() {
+fn eviction_order_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = small(dir.path(), 4);
@@ -61,7 +61,7 @@ fn the_order_of_uses_outlives_a_restart() {
 }
 
 #[test]
-fn what_is_pinned_or_held_stays_and_a_full_store_says_so() {
+fn full_store_fails_rather_than_evict_pinned_or_held_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let store = small(dir.path(), 3);
     stored(&store, &content(0, SIZE));
@@ -93,7 +93,7 @@ fn what_is_pinned_or_held_stays_and_a_full_store_says_so() {
 }
 
 #[test]
-fn what_only_the_result_cache_keeps_goes_last_but_before_others_fail() {
+fn blobs_pinned_only_by_the_cache_are_evicted_last() {
     let dir = tempfile::tempdir().unwrap();
     let store = small(dir.path(), 3);
     let of = |seed| id(&content(seed, SIZE));
@@ -124,7 +124,7 @@ fn what_only_the_result_cache_keeps_goes_last_but_before_others_fail() {
 }
 
 #[test]
-fn pins_beyond_the_quota_stay_at_a_start() {
+fn pins_over_the_quota_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = small(dir.path(), 2);
@@ -151,7 +151,7 @@ fn bytes_are_counted_in_whole_blocks_with_their_entry() {
 }
 
 #[test]
-fn a_part_takes_no_more_room_than_itself() {
+fn partial_blob_uses_only_the_space_of_its_chunks() {
     use std::os::unix::fs::MetadataExt as _;
     let dir = tempfile::tempdir().unwrap();
     let chunk = CHUNK as u64;
@@ -183,7 +183,7 @@ fn a_part_takes_no_more_room_than_itself() {
 }
 
 #[test]
-fn room_for_a_part_is_made_by_others_and_not_by_the_blob_itself() {
+fn partial_blob_evicts_other_blobs_but_not_itself() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 4 * CHUNK as u64).unwrap();
     stored(&store, &content(2, 2 * CHUNK));

@@ -177,7 +177,7 @@ fn reopened(dir: &Path, contents: &Contents) {
 }
 
 #[test]
-fn one_step_fails_and_trying_again_helps() {
+fn retry_succeeds_after_any_single_failed_step() {
     let contents = Contents::new();
     for fault in [Fault::Eio, Fault::Full, Fault::Short] {
         let mut at = 0;
@@ -213,7 +213,7 @@ fn one_step_fails_and_trying_again_helps() {
 }
 
 #[test]
-fn a_disk_that_fails_for_good_leaves_what_a_start_puts_in_order() {
+fn restart_recovers_from_a_permanent_disk_failure() {
     let contents = Contents::new();
     let mut at = 0;
     loop {
@@ -239,7 +239,7 @@ fn a_disk_that_fails_for_good_leaves_what_a_start_puts_in_order() {
 }
 
 #[test]
-fn a_full_disk_shows_when_space_is_taken() {
+fn full_disk_is_detected_at_allocation() {
     #[derive(Debug)]
     struct FullDisk;
     impl Spy for FullDisk {
@@ -273,7 +273,7 @@ fn a_full_disk_shows_when_space_is_taken() {
 
 /// What is gone takes its space as long as somebody has it mapped: who keeps maps is told, and the next blob waits.
 #[test]
-fn a_disk_that_is_full_of_what_is_mapped_is_waited_for() {
+fn allocation_waits_for_mapped_files_to_free_disk_space() {
     #[derive(Debug)]
     struct Crowded(Arc<AtomicBool>);
     impl Spy for Crowded {
@@ -304,7 +304,7 @@ fn a_disk_that_is_full_of_what_is_mapped_is_waited_for() {
 }
 
 #[test]
-fn what_could_not_be_synced_is_let_go() {
+fn data_that_failed_to_sync_is_discarded() {
     #[derive(Debug)]
     struct Unsynced;
     impl Spy for Unsynced {
@@ -331,7 +331,7 @@ fn what_could_not_be_synced_is_let_go() {
 }
 
 #[test]
-fn a_write_that_fails_ends_a_stream_however_long_it_is() {
+fn failed_write_aborts_a_stream_of_any_length() {
     #[derive(Debug)]
     struct OneWrite;
     impl Spy for OneWrite {
@@ -354,7 +354,7 @@ fn a_write_that_fails_ends_a_stream_however_long_it_is() {
 }
 
 #[test]
-fn what_cannot_be_synced_for_want_of_descriptors_stays() {
+fn data_is_kept_when_sync_runs_out_of_descriptors() {
     #[derive(Debug)]
     struct Short(Mutex<Option<PathBuf>>);
     impl Spy for Short {
@@ -390,7 +390,7 @@ fn what_cannot_be_synced_for_want_of_descriptors_stays() {
 
 /// Some file systems need space to free some, and may stop halfway: what is left are zeros.
 #[test]
-fn what_is_freed_in_part_is_not_here() {
+fn partly_freed_chunk_counts_as_missing() {
     #[derive(Debug)]
     struct Halfway;
     impl Spy for Halfway {
@@ -423,7 +423,7 @@ fn what_is_freed_in_part_is_not_here() {
 
 /// To free gibibytes takes a while, in which a worker has to answer.
 #[test]
-fn nobody_waits_while_space_is_given_back() {
+fn freeing_space_does_not_block_the_store() {
     #[derive(Debug)]
     struct Slow(Barrier);
     impl Spy for Slow {
@@ -483,7 +483,7 @@ fn bytes_that_change_while_they_are_stored_are_refused() {
 
 /// Space is taken ahead of a stream, and a disk may give some of it before it is full.
 #[test]
-fn a_stream_is_as_long_as_its_blob_also_on_a_disk_that_is_nearly_full() {
+fn streamed_blob_has_exact_length_on_a_nearly_full_disk() {
     #[derive(Debug)]
     struct NearlyFull;
     impl Spy for NearlyFull {

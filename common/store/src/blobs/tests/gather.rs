@@ -12,7 +12,7 @@ fn verified(bytes: &[u8]) -> Verified {
 }
 
 #[test]
-fn a_proof_is_of_one_chunk() {
+fn proof_covers_a_single_chunk() {
     let bytes = content(1, 100);
     assert_eq!(Verified::check(bytes.clone().into(), &ChunkId::of(b"other")), None);
     let pieces = [Bytes::copy_from_slice(&bytes[..40]), Bytes::copy_from_slice(&bytes[40..])];
@@ -21,7 +21,7 @@ fn a_proof_is_of_one_chunk() {
 }
 
 #[test]
-fn verified_chunks_are_written_where_they_belong() {
+fn verified_chunks_are_written_at_their_offsets() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 2 * CHUNK + 9);
@@ -39,7 +39,7 @@ fn verified_chunks_are_written_where_they_belong() {
 
 /// A manifest may name a chunk that is longer than its place: it would reach into the next one.
 #[test]
-fn a_chunk_of_another_length_is_refused_with_its_proof() {
+fn verified_chunk_of_the_wrong_length_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let long = content(1, CHUNK + 1);
@@ -70,7 +70,7 @@ fn chunks_of_other_blobs_are_copied() {
 }
 
 #[test]
-fn what_went_is_not_copied_and_what_is_damaged_neither() {
+fn removed_or_damaged_chunks_are_not_copied() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let old = content(1, 3 * CHUNK);
@@ -90,7 +90,7 @@ fn what_went_is_not_copied_and_what_is_damaged_neither() {
 }
 
 #[test]
-fn what_was_found_at_the_start_is_checked() {
+fn chunks_found_at_startup_are_verified_before_copying() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 4 * CHUNK);
     let store = open(dir.path());
@@ -108,7 +108,7 @@ fn what_was_found_at_the_start_is_checked() {
 
 /// Manifests may come from anybody, and name a chunk where it does not fit.
 #[test]
-fn a_chunk_is_not_copied_to_where_it_does_not_fit() {
+fn chunk_is_not_copied_to_a_position_of_another_length() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let old = content(1, CHUNK + 5);

@@ -6,7 +6,7 @@ use super::support::*;
 use crate::blobs::*;
 
 #[test]
-fn what_was_saved_comes_back_without_being_copied() {
+fn saved_blob_is_restored_without_a_copy() {
     let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (saved, lent) = (cache.path().join("saved"), cache.path().join("lent"));
     let content = content(1, 2 * CHUNK + 5);
@@ -37,7 +37,7 @@ fn what_was_saved_comes_back_without_being_copied() {
 }
 
 #[test]
-fn a_guest_that_the_disk_has_spoilt_makes_way_for_what_is_put() {
+fn put_replaces_a_corrupt_adopted_file() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 5);
     for (number, put) in [
@@ -66,7 +66,7 @@ fn a_guest_that_the_disk_has_spoilt_makes_way_for_what_is_put() {
 }
 
 #[test]
-fn a_file_that_was_cut_is_no_guest() {
+fn truncated_file_is_not_adopted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("store"));
     let (content, path) = (content(1, CHUNK), dir.path().join("cut"));

@@ -57,7 +57,7 @@ fn fetch(blob: &Blob, content: &[u8], chunks: Range<u32>) -> Map {
 }
 
 #[test]
-fn who_keeps_a_map_is_asked_for_its_room() {
+fn full_store_asks_holders_to_release_their_maps() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
@@ -84,7 +84,7 @@ fn who_keeps_a_map_is_asked_for_its_room() {
 }
 
 #[test]
-fn handles_are_waited_for_that_will_be_gone_soon() {
+fn allocation_waits_for_short_lived_handles() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
@@ -95,7 +95,7 @@ fn handles_are_waited_for_that_will_be_gone_soon() {
 }
 
 #[test]
-fn slices_that_are_used_one_after_the_other_need_room_for_one() {
+fn sequentially_used_slices_need_space_for_only_one() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 3 * CHUNK_U64 + 4096).unwrap();
     let long = content(1, 12 * CHUNK);
@@ -120,7 +120,7 @@ fn slices_that_are_used_one_after_the_other_need_room_for_one() {
 }
 
 #[test]
-fn room_that_nobody_waits_for_any_more_is_free() {
+fn abandoned_space_request_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 4 * CHUNK_U64).unwrap();
     let long = content(1, 12 * CHUNK);
@@ -132,7 +132,7 @@ fn room_that_nobody_waits_for_any_more_is_free() {
 
 /// A complete blob that nobody has a handle on makes room but for what is mapped of it.
 #[test]
-fn a_sealed_blob_keeps_what_is_mapped_of_it() {
+fn eviction_keeps_the_mapped_chunks_of_a_sealed_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(6 * CHUNK)).unwrap();
     let (one, two) = (content(1, 6 * CHUNK), content(2, 4 * CHUNK));
@@ -146,7 +146,7 @@ fn a_sealed_blob_keeps_what_is_mapped_of_it() {
 
 /// Two arrays, each longer than the store. What all threads use together fits, so none of them is refused.
 #[test]
-fn threads_use_slices_of_more_than_there_is_room_for() {
+fn threads_use_slices_of_arrays_larger_than_the_store() {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
     // Each uses three chunks at most, and as many beside a map that it keeps until it is asked for it.
@@ -219,7 +219,7 @@ proptest! {
 
     /// As long as all that is used at one time fits, there is room at once, and what is used stays.
     #[test]
-    fn what_fits_gets_room_at_once_and_stays(steps in prop::collection::vec(step(), 1..40)) {
+    fn working_set_that_fits_is_allocated_at_once_and_kept(steps in prop::collection::vec(step(), 1..40)) {
         const ROOM: usize = 7;
         let dir = tempfile::tempdir().unwrap();
         let quota = ROOM as u64 * CHUNK_U64 + 2 * 4096;

@@ -16,7 +16,7 @@ fn inode(dir: &Path, id: &BlobId) -> u64 {
 }
 
 #[test]
-fn what_is_lent_is_one_file_that_outlives_who_lent_it() {
+fn lent_blob_is_one_file_that_outlives_the_lender() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -51,7 +51,7 @@ fn the_handle_of_an_adopted_file_prevents_eviction() {
 
 /// Not even where this user may write to any file.
 #[test]
-fn a_store_that_has_forgotten_a_chunk_takes_it_from_nobody_else() {
+fn store_that_forgets_a_chunk_leaves_the_shared_file_intact() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -70,7 +70,7 @@ fn a_store_that_has_forgotten_a_chunk_takes_it_from_nobody_else() {
 }
 
 #[test]
-fn neither_store_takes_parts_of_it_from_the_other() {
+fn neither_store_evicts_chunks_from_a_shared_file() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let (long, other) = (content(1, SIZE), content(2, SIZE));
@@ -106,7 +106,7 @@ fn neither_store_takes_parts_of_it_from_the_other() {
 }
 
 #[test]
-fn what_a_disk_has_spoilt_is_found_and_mended_apart() {
+fn corrupt_shared_file_is_detected_and_repaired_separately() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -122,7 +122,7 @@ fn what_a_disk_has_spoilt_is_found_and_mended_apart() {
 }
 
 #[test]
-fn what_is_not_whole_is_not_lent_and_what_does_not_fit_is_copied_in_part() {
+fn only_whole_blobs_are_lent_and_oversized_ones_are_partly_copied() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let mut content = content(1, SIZE);
@@ -151,7 +151,7 @@ fn what_is_not_whole_is_not_lent_and_what_does_not_fit_is_copied_in_part() {
 
 /// Another disk, or none that gives files a second name.
 #[test]
-fn nothing_makes_room_for_a_file_that_gets_no_name_here() {
+fn file_that_cannot_be_hard_linked_causes_no_eviction() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, SIZE);
     let store = Store::open(dir.path(), CLUSTER, taken(SIZE)).unwrap();

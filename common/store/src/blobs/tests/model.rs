@@ -494,7 +494,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_row_of_operations_does_what_the_model_does(
+    fn random_operations_match_the_model(
         chunks in 2..6_u64,
         operations in prop::collection::vec(operation(), 1..60),
     ) {
@@ -518,19 +518,19 @@ fn check(chunks: u64, operations: &[Operation]) {
 }
 
 #[test]
-fn a_stream_may_push_out_what_it_is() {
+fn stream_may_evict_its_own_blob() {
     check(3, &[Operation::Reserve(5), Operation::Pin(5, Owner::Cache), Operation::PutStream(5)]);
 }
 
 #[test]
-fn what_has_nothing_and_finds_no_room_is_forgotten() {
+fn empty_reservation_is_dropped_when_space_runs_out() {
     let pinned = Operation::Pin(3, Owner::Job(JobId(1)));
     let again = [Operation::Reopen, Operation::Put(3), pinned, Operation::Reserve(5)];
     check(2, &[&[Operation::Reserve(5)][..], &again].concat());
 }
 
 #[test]
-fn chunks_that_are_spoilt_are_found_together() {
+fn corrupt_chunks_are_detected_together() {
     let spoilt = [Operation::Spoil(5, 0), Operation::Spoil(5, 1)];
     for look in [Operation::Durable(5), Operation::Map(5, 0, 2 * CHUNK as u64)] {
         check(4, &[&[Operation::Put(5), Operation::Reopen], &spoilt[..], &[look]].concat());

@@ -22,7 +22,7 @@ impl Read for Odd<'_> {
 }
 
 #[test]
-fn streams_of_any_length_are_the_blob_of_their_bytes() {
+fn stream_of_any_length_yields_the_blob_of_its_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     for bytes in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 9 * CHUNK + 12_345] {
@@ -42,7 +42,7 @@ fn streams_of_any_length_are_the_blob_of_their_bytes() {
 }
 
 #[test]
-fn what_is_here_in_part_is_completed() {
+fn put_completes_a_partial_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 3 * CHUNK + 1);
@@ -76,7 +76,7 @@ fn a_source_that_fails_leaves_nothing() {
 }
 
 #[test]
-fn a_stream_takes_no_more_than_fits() {
+fn stream_cannot_exceed_the_quota() {
     let dir = tempfile::tempdir().unwrap();
     // Room for all of it and little more: taking space ahead must not refuse what fits.
     let content = content(1, 5 * CHUNK);

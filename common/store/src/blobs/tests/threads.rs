@@ -40,7 +40,7 @@ fn threads_write_and_map_one_blob() {
 }
 
 #[test]
-fn threads_put_read_and_evict_without_a_wrong_byte() {
+fn concurrent_put_read_and_evict_never_corrupt_data() {
     let dir = tempfile::tempdir().unwrap();
     let sizes = [5, CHUNK, CHUNK + 1, 2 * CHUNK, 3 * CHUNK - 7];
     let contents: Vec<_> = (0..).zip(sizes).map(|(seed, bytes)| content(seed, bytes)).collect();
@@ -79,7 +79,7 @@ fn threads_put_read_and_evict_without_a_wrong_byte() {
 }
 
 #[test]
-fn a_store_crosses_threads() {
+fn store_can_be_shared_between_threads() {
     fn crosses<T: Send + Sync + Clone>() {}
     crosses::<Store>();
     crosses::<Blob>();

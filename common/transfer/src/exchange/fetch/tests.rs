@@ -58,7 +58,7 @@ impl Wants {
 
 /// It had the chunk, has it no more, and may be waiting for it as well: from here.
 #[test]
-fn a_fellow_that_is_always_busy_is_left_for_the_source() {
+fn fetch_falls_back_to_the_source_when_a_peer_stays_busy() {
     let mut wants = Wants::chunks(1);
     let mut asked = wants.fellow_has(0, 1);
     wants.hears(0, Event::Holders { blob: BLOB, holders: vec![(SOURCE, true)] });
@@ -77,7 +77,7 @@ fn a_fellow_that_is_always_busy_is_left_for_the_source() {
 
 /// The store has taken its time with what came before.
 #[test]
-fn who_owed_nothing_has_not_been_silent() {
+fn peer_without_open_requests_does_not_time_out() {
     let mut wants = Wants::chunks(2);
     let [(FELLOW, Some(first))] = wants.fellow_has(0, 1)[..] else { panic!("it is asked") };
     wants.hears(10, Event::Came { request: first });
@@ -126,7 +126,7 @@ impl Asks {
 
 /// A task needs a slice while a long array comes to be kept.
 #[test]
-fn who_wants_little_does_not_wait_for_who_wants_much() {
+fn small_fetch_does_not_wait_behind_a_large_one() {
     const OTHER: BlobId = BlobId([2; 32]);
     let mut node = Asks { exchange: Exchange::new(Config::default()), open: VecDeque::new() };
     node.want(0, BLOB, 1000, 1000);
@@ -149,7 +149,7 @@ fn who_wants_little_does_not_wait_for_who_wants_much() {
 }
 
 #[test]
-fn requests_for_manifests_keep_to_the_limit_of_all_requests() {
+fn manifest_requests_count_toward_the_request_limit() {
     let mut wants = Wants(Exchange::new(Config::default()));
     let mut asked = Vec::new();
     for n in 0..100u8 {
@@ -170,7 +170,7 @@ fn requests_for_manifests_keep_to_the_limit_of_all_requests() {
 }
 
 #[test]
-fn a_node_that_trails_asks_only_its_holder_from_front_to_back() {
+fn trailing_node_fetches_sequentially_from_its_holder_only() {
     let exchange = Exchange::new(Config { place: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let known = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });

@@ -63,7 +63,7 @@ fn is_served(actions: &[Action], to: Ticket) -> bool {
 }
 
 #[test]
-fn one_number_has_one_answer() {
+fn duplicate_request_id_is_answered_once() {
     let mut asked = Asked::new();
     for round in 0..100 {
         // Beyond the time in which others are sent on.
@@ -77,7 +77,7 @@ fn one_number_has_one_answer() {
 }
 
 #[test]
-fn who_left_while_it_waited_leaves_no_line_behind() {
+fn disconnected_waiter_leaves_no_redirect_queue() {
     let mut asked = Asked::new();
     asked.wants();
     asked.is_asked(0, ticket(0, 1));
@@ -92,7 +92,7 @@ fn who_left_while_it_waited_leaves_no_line_behind() {
 }
 
 #[test]
-fn what_comes_while_it_is_looked_for_is_served() {
+fn chunk_that_arrives_during_lookup_is_served() {
     let mut asked = Asked::new();
     asked.is_asked(0, ticket(0, 1));
     asked.hears(1, Event::Stored { request: Request(5), blob: BLOB, chunk: CHUNK });
@@ -103,7 +103,7 @@ fn what_comes_while_it_is_looked_for_is_served() {
 }
 
 #[test]
-fn who_follows_twice_is_told_once() {
+fn duplicate_subscription_is_notified_once() {
     let mut asked = Asked::new();
     let follows = || Event::Followed { peer: Peer(0), blob: BLOB };
     assert!(matches!(asked.hears(0, follows())[..], [Action::LookUp { .. }]));
