@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn error_names_the_missing_setting() {
         let error = place(Some("a:1".into()), None).unwrap_err().to_string();
         assert!(error.contains("ALLHANDS_IDENTITY"), "{error}");
         for (value, says) in [
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_resolved_or_named() {
+    fn addresses_resolve_or_are_named_in_the_error() {
         let found = resolve("127.0.0.1:7001, localhost:7002", false).unwrap();
         let names: Vec<_> = found.iter().map(Place::name).collect();
         assert_eq!(names, ["127.0.0.1:7001", "localhost:7002"]);

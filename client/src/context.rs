@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outside_of_a_task_there_is_none() {
+    fn context_is_absent_outside_a_task() {
         let context = context();
         assert_eq!((context.task(), context.attempt(), context.job()), (None, None, None));
         assert_eq!(context.deadline(), None);

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_value_of_main_says_how_the_program_ends() {
+    fn return_value_of_main_sets_the_exit_status() {
         let failed = |text: &str| Exit::Failed(text.into());
         assert_eq!(Ok::<_, u8>(ExitCode::SUCCESS).exit(), Exit::Succeeded);
         assert_eq!(Ok::<_, u8>(ExitCode::from(3)).exit(), failed("it exited with status 3"));

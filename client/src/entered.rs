@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_is_named_as_its_harness_names_it() {
+    fn test_name_matches_the_harness_name() {
         let arguments = test_arguments("my_crate::tests::inner::works");
         assert_eq!(arguments[..2], ["--exact", "tests::inner::works"]);
     }
 
     #[test]
-    fn forgotten_it_is_said_before_anything_starts() {
+    fn missing_init_is_reported_with_advice() {
         let error = check().unwrap_err().to_string();
         assert!(error.contains("allhands::init() was not called"), "{error}");
         assert!(

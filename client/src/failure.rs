@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_causes_survive_the_way_out_and_back() {
+    fn error_causes_survive_serialization() {
         let inner = std::io::Error::other(Link {
             text: "outer".into(),
             source: Some(Box::new(Link { text: "inner".into(), source: None })),
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_mark_converts() {
+    fn question_mark_converts_errors_to_failures() {
         assert_eq!(parse().unwrap_err().to_string(), "invalid digit found in string");
     }
 }

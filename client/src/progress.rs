@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_takes_as_long_as_the_rate_says() {
+    fn remaining_time_is_estimated_from_the_rate() {
         let progress =
             Progress { done: 20, failed: 0, total: Some(50), elapsed: Duration::from_secs(2) };
         assert_eq!(progress.remaining(), Some(Duration::from_secs(3)));

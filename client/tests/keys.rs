@@ -84,7 +84,7 @@ fn equal_calls_have_one_key() {
 
 /// joblib's `test_memory_ignore`.
 #[test]
-fn what_is_ignored_does_not_count() {
+fn ignored_arguments_do_not_affect_the_key() {
     let one = key(&rate::delayed("EUR", 7, false));
     assert_eq!(one, key(&rate::delayed(String::from("EUR"), 7, true)));
     assert_ne!(one, key(&rate::delayed("EUR", 8, false)));
@@ -96,7 +96,7 @@ fn what_is_ignored_does_not_count() {
 
 /// joblib's `test_memory_numpy`, `test_hash_memmap`, `test_dict_hash`.
 #[test]
-fn arrays_are_what_is_in_them() {
+fn arrays_are_keyed_by_content() {
     let numbers = vec![0.5; 20_000];
     let one = key(&sum::delayed(&numbers));
     assert_eq!(one, key(&sum::delayed(numbers.clone())));
@@ -196,7 +196,7 @@ mod leaning_by_number {
 
 /// joblib's `test_memory_name_collision`, `test_memory_in_memory_function_code_change`: nothing is wiped, both are there.
 #[test]
-fn versions_of_a_function_live_side_by_side() {
+fn versions_of_a_function_are_cached_side_by_side() {
     let same = key(&first::same::delayed(1));
     assert_eq!(same, key(&again::same::delayed(1)), "comments and layout do not count");
     let others = [
@@ -254,7 +254,7 @@ fn of_this_build(x: u64) -> u64 {
 }
 
 #[test]
-fn functions_that_are_one_task_have_keys_of_their_own() {
+fn functions_sharing_a_task_have_distinct_keys() {
     assert_eq!(key(&size_of::delayed::<u8>()), key(&size_of::delayed::<u8>()));
     assert_ne!(key(&size_of::delayed::<u8>()), key(&size_of::delayed::<u16>()));
     assert!(caching(&of_this_build::delayed(1)).version.len() > 64);
@@ -262,7 +262,7 @@ fn functions_that_are_one_task_have_keys_of_their_own() {
 
 /// joblib's `test_memory_lambda`, `test_memory_warning_lambda_collisions`.
 #[allhands::test]
-fn a_memory_remembers_any_function() {
+fn memory_caches_any_function() {
     fn twice(x: u64) -> u64 {
         x * 2
     }
@@ -309,7 +309,7 @@ fn squares(first: u64, last: u64) -> u64 {
 
 /// Each way on which a call goes takes the key along, and the function does not see it.
 #[allhands::test]
-fn cached_calls_run_as_others_do() {
+fn cached_calls_run_like_uncached_ones() {
     let expected: Vec<u64> = (0..5000).map(|x| x * x).collect();
     assert_eq!(Parallel::new().run((0..5000).map(square::delayed)).unwrap(), expected);
     assert_eq!(Parallel::new().n_jobs(1).run((0..5000).map(square::delayed)).unwrap(), expected);

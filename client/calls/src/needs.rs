@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_that_map_the_same_are_one_run() {
+    fn adjacent_tasks_with_equal_chunks_form_one_run() {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_tasks_map_is_in_every_run() {
+    fn chunks_common_to_all_tasks_appear_in_every_run() {
         let mut gathering = Gathering::default();
         let common = parts(9, 0, 100);
         assert_eq!(runs(&gathering.take(7, &common).unwrap()), [(7, vec![(9, 0, 100)])]);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_runs_become_fewer_and_lose_no_chunk() {
+    fn excess_runs_are_merged_without_losing_chunks() {
         let mut gathering = Gathering::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
         (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_blobs_the_largest_count() {
+    fn only_the_largest_of_many_blobs_are_tracked() {
         let mut gathering = Gathering::default();
         let mut many = ChunkNeeds::default();
         (0..8).for_each(|blob| many.add_all(&parts(blob, 0, u32::from(blob) + 1)));

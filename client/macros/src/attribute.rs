@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_at_once() {
+    fn all_options_parse_together() {
         let read = TaskAttribute::parse(quote!(
             name = "a.b",
             retries = 3,
@@ -420,13 +420,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_stays_open() {
+    fn omitted_options_stay_unset() {
         let read = TaskAttribute::parse(Tokens::new()).unwrap();
         assert!(read.retries.is_none() && read.resources.is_none() && read.idempotent.is_none());
     }
 
     #[test]
-    fn executions_to_wait_for_are_bits() {
+    fn wait_option_parses_to_a_bit_mask() {
         let function = syn::parse_quote!(
             fn f(user: u8, product: &str, _: u8) {}
         );
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_do() {
+    fn errors_suggest_a_fix() {
         assert!(error(quote!(retry = 3)).starts_with("#[task] takes `name`, `retries`"));
         assert!(error(quote!(memo, defer)).ends_with("use only one of them"));
         assert!(error(quote!(group = "")).starts_with("a group name"));

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn whitespace_comments_and_trailing_commas_do_not_count() {
+    fn digest_ignores_whitespace_comments_and_trailing_commas() {
         same("fn f(a: u8, b: u8) { a+1 }", "fn  f ( a : u8 ,\r\n b : u8 , )\n{ a + 1 /* x */ }");
         same("fn f() { g(-1) }", "/// Doc\nfn f() { //! inner\n g( - 1) }");
         same("fn f() { struct S { a: u8 } }", "fn f() { struct S { /// nested\n a: u8 } }");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn code_counts() {
+    fn digest_changes_with_the_code() {
         other("a && b", "a & &b");
         other("a + 1", "a + 2");
         other("f(1, 2)", "f(12)");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_compiler_decides_is_mixed_in() {
+    fn digest_includes_cfg_env_and_included_files() {
         let made = digest(
             "fn f() { #[cfg(unix)] a(); if cfg!(debug_assertions) { include_str!(\"x.sql\") }
               #[cfg_attr(test, inline)] fn g() {} std::env!(\"HOME\"); option_env!(\"X\") }",
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_codec_counts() {
+    fn digest_changes_with_the_codec() {
         let of = |codec| constant(quote!(a), codec, &quote!(p)).to_string();
         assert_ne!(of("bincode"), of("cbor"));
     }

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn main_enters_first_and_keeps_its_runtime() {
+    fn main_calls_init_first_and_keeps_its_runtime() {
         let made = main(
             Tokens::new(),
             quote!(
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_enters_first_under_its_own_path() {
+    fn test_calls_init_first_with_its_own_path() {
         let made = test(
             quote!(crate = a::b),
             quote!(
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_do() {
+    fn errors_suggest_a_fix() {
         let nothing = Tokens::new;
         let runtime = text(test(
             nothing(),

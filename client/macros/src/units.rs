@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_and_a_unit() {
+    fn number_with_a_unit_parses() {
         for (text, millis) in [
             ("250ms", 250),
             ("5 m", 300_000),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn malformed_quantities_are_rejected() {
         for text in ["", "5", "s", "-1s", "5 parsecs", "99999999999999999999s", "6000000000000000h"]
         {
             assert_eq!(time(text), None, "{text}");

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pieces_make_up_what_was_named() {
+    fn executable_pieces_match_the_announced_program() {
         let executable = Executable::hashed().unwrap();
         let (id, bytes) = (executable.program.id, executable.program.bytes);
         let directory = tempfile::tempdir().unwrap();

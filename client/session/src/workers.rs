@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_two_workers_have_comes_with_the_number() {
+    fn duplicate_worker_name_is_shown_with_its_number() {
         let mut workers = Workers::default();
         let name = |workers: &Workers, id| workers.name(WorkerId(id));
         assert_eq!(name(&workers, 1), None);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_bounded() {
+    fn stored_worker_names_are_bounded() {
         let mut workers = Workers::default();
         let many = (0..WORKERS_MAX as u64 + 1).map(|id| (WorkerId(id), "oak".into()));
         workers.learn(many.collect());

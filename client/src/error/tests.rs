@@ -14,7 +14,7 @@ fn task(kind: TaskErrorKind) -> TaskError {
 }
 
 #[test]
-fn a_task_error_says_which_what_where_and_at_which_try() {
+fn task_error_shows_task_cause_location_and_attempt() {
     let cause = Cause::Panicked {
         message: "boom".into(),
         location: "src/main.rs:3:5".into(),
@@ -34,7 +34,7 @@ fn a_task_error_says_which_what_where_and_at_which_try() {
 }
 
 #[test]
-fn where_nothing_is_known_nothing_is_said() {
+fn error_omits_unknown_details() {
     let cause = Cause::QueueTimedOut { limit_ms: 50 };
     let error = task(TaskErrorKind::Ended(cause));
     assert_eq!(
@@ -44,7 +44,7 @@ fn where_nothing_is_known_nothing_is_said() {
 }
 
 #[test]
-fn long_arguments_are_shortened_at_a_character() {
+fn long_arguments_are_truncated_at_a_character_boundary() {
     let message = String::new();
     let kind = TaskErrorKind::Undecodable { message };
     let error = TaskError::new(0, "f".into(), "ä".repeat(1000), kind);
@@ -53,7 +53,7 @@ fn long_arguments_are_shortened_at_a_character() {
 }
 
 #[test]
-fn a_functions_own_error_comes_back_typed() {
+fn function_error_keeps_its_type() {
     for codec in [Codec::Bincode, Codec::Cbor] {
         let mut bytes = Vec::new();
         encode(codec, &Err::<u64, _>(("disk".to_owned(), 5u8)), &mut bytes).unwrap();
@@ -64,7 +64,7 @@ fn a_functions_own_error_comes_back_typed() {
 }
 
 #[test]
-fn a_cluster_error_names_the_thing_the_cause_and_what_to_do() {
+fn cluster_error_gives_subject_cause_and_advice() {
     let no_link = |cause: &str, retry_can_help| {
         let cause = cause.to_owned();
         Some(NoLink { cause, retry_can_help, last_words: None })
@@ -118,7 +118,7 @@ fn causes_are_chained_once() {
 }
 
 #[test]
-fn what_is_too_large_says_how_large_it_may_be() {
+fn too_large_error_states_the_limit() {
     let what = "task 3, app::heavy: its arguments".to_owned();
     let error = RunError::new(Reason::TooLarge { what, bytes: 9, limit: 8 }, Finished::default());
     assert!(

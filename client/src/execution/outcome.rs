@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_that_was_changed_since_is_an_error_that_names_both() {
+    fn changed_result_type_error_names_both_types() {
         let name = std::any::type_name::<before::Point>();
         let shape = shape_digest::<before::Point>().short();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn types_differ_only_where_their_names_say_all() {
+    fn types_are_compared_only_when_their_names_are_conclusive() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(differ("u64", "f64") && differ(vec, "alloc::vec::Vec<(u32, i8)>"));
         assert!(!differ(vec, vec));

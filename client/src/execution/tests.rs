@@ -45,7 +45,7 @@ fn stuck() -> crate::Cluster {
 }
 
 #[test]
-fn two_calls_and_their_sum() {
+fn two_executions_feed_a_third() {
     let cluster = cluster(Manner::default());
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let other = cluster.submit(delayed(add)(3, 4)).unwrap();
@@ -57,7 +57,7 @@ fn two_calls_and_their_sum() {
 }
 
 #[test]
-fn a_chain_goes_out_without_waiting_in_the_order_of_its_links() {
+fn chain_is_submitted_in_order_without_waiting() {
     let (cluster, told) = watched(Manner::default());
     let mut last = cluster.submit(delayed(add)(0, 0)).unwrap();
     // Of two functions, so that the batches take turns.
@@ -72,7 +72,7 @@ fn a_chain_goes_out_without_waiting_in_the_order_of_its_links() {
 }
 
 #[test]
-fn an_error_of_its_own_is_a_value_and_ends_who_wants_the_ok() {
+fn function_error_is_a_value_but_fails_dependants_that_need_ok() {
     let cluster = cluster(Manner::default());
     let good = cluster.submit(delayed(checked)(3)).unwrap();
     let bad = cluster.submit(delayed(checked)(30)).unwrap();
@@ -91,7 +91,7 @@ fn an_error_of_its_own_is_a_value_and_ends_who_wants_the_ok() {
 }
 
 #[test]
-fn an_error_says_what_was_called() {
+fn error_names_the_failed_call() {
     let cluster = cluster(Manner::default());
     let execution = cluster.submit(delayed(fails)(7)).unwrap();
     let error = execution.result().unwrap_err();
@@ -105,7 +105,7 @@ fn an_error_says_what_was_called() {
 }
 
 #[test]
-fn who_does_not_wait_for_ever_is_told() {
+fn timed_wait_reports_a_timeout() {
     let cluster = stuck();
     let execution = cluster.submit(delayed(add)(1, 2)).unwrap();
     assert!(execution.poll().is_none() && !execution.done());
@@ -118,7 +118,7 @@ fn who_does_not_wait_for_ever_is_told() {
 }
 
 #[test]
-fn what_an_execution_leads_to_is_had_in_all_ways() {
+fn nested_execution_resolves_in_every_supported_way() {
     fn leads(to: Execution<u64>) -> Execution<u64> {
         to
     }
@@ -167,7 +167,7 @@ fn a_batch_is_released_with_the_last_of_its_executions() {
 }
 
 #[test]
-fn several_are_waited_for() {
+fn wait_accepts_several_executions() {
     let cluster = stuck();
     let all: Vec<_> = (0..3).map(|n| cluster.submit(delayed(add)(n, n)).unwrap()).collect();
     let soon = Duration::from_millis(10);
@@ -184,7 +184,7 @@ fn several_are_waited_for() {
 }
 
 #[test]
-fn all_are_taken_as_they_end() {
+fn executions_are_yielded_as_they_complete() {
     let cluster = cluster(Manner::default());
     let all: Vec<_> = (0..100).map(|n| cluster.submit(delayed(checked)(n)).unwrap()).collect();
     let mut taken: Vec<usize> = as_completed(&all)
@@ -200,7 +200,7 @@ fn all_are_taken_as_they_end() {
 }
 
 #[test]
-fn calls_go_out_as_results_are_taken() {
+fn calls_are_submitted_as_results_are_consumed() {
     let (cluster, told) = watched(Manner::default());
     let mut results = cluster.map((0u64..).map(|n| delayed(add)(n, 1)), 5);
     for n in 0..20 {
@@ -212,7 +212,7 @@ fn calls_go_out_as_results_are_taken() {
 }
 
 #[test]
-fn async_code_awaits_them() {
+fn executions_can_be_awaited() {
     let cluster = cluster(Manner::default());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
@@ -224,7 +224,7 @@ fn async_code_awaits_them() {
 }
 
 #[test]
-fn callbacks_run_elsewhere_and_may_wait() {
+fn callbacks_run_on_another_thread_and_may_block() {
     let cluster = cluster(Manner::default());
     let (sender, receiver) = channel();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
@@ -241,7 +241,7 @@ fn callbacks_run_elsewhere_and_may_wait() {
 }
 
 #[test]
-fn batches_of_parallel_take_executions() {
+fn parallel_accepts_executions_as_arguments() {
     let (cluster, told) = watched(Manner::default());
     let base = cluster.submit(delayed(add)(1, 2)).unwrap();
     let calls = (0..1000).map(|n| call(add, (&base, n)));
@@ -259,7 +259,7 @@ fn batches_of_parallel_take_executions() {
 }
 
 #[test]
-fn a_handle_of_nowhere_says_so() {
+fn handle_without_a_cluster_returns_an_error() {
     let task = TaskId { batch: BatchId([1; 16]), index: 0 };
     let text = unknown::<u8>(task).result().unwrap_err().to_string();
     assert!(text.contains("init() was not called") || text.contains("not connected"), "{text}");
@@ -270,7 +270,7 @@ fn a_handle_of_nowhere_says_so() {
 }
 
 #[test]
-fn a_handle_that_was_written_is_found_again() {
+fn serialized_handle_resolves_to_its_execution() {
     let cluster = cluster(Manner::default());
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let text = serde_json::to_string(&one).unwrap();
@@ -287,7 +287,7 @@ fn a_handle_that_was_written_is_found_again() {
 }
 
 #[test]
-fn what_a_session_leaves_open_ends_with_it() {
+fn pending_executions_end_with_their_session() {
     let cluster = stuck();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let own = Execution::<u64>::of(Untyped::of_promise(&one.untyped.promise));
@@ -297,7 +297,7 @@ fn what_a_session_leaves_open_ends_with_it() {
 }
 
 #[test]
-fn a_long_way_of_origins_is_let_go_of_without_a_deep_stack() {
+fn dropping_a_long_promise_chain_does_not_overflow_the_stack() {
     let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: false };
     let mut origin = None;
     for _ in 0..200_000 {

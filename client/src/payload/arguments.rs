@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn one_byte_string_an_argument() {
+    fn each_argument_is_one_byte_string() {
         let arguments = written(Codec::Bincode);
         assert_eq!(arguments.ends(), [8, 8, 19]);
         let strings: Vec<&[u8]> = arguments.iter().collect();
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn thirty_two_bytes_stay_in_place_and_more_do_not() {
+    fn arguments_up_to_32_bytes_are_stored_inline() {
         for numbers in 0..=8u64 {
             let mut arguments = Arguments::new(Codec::Bincode);
             let mut writer = ArgWriter::new(&mut arguments);
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn long_and_short_arguments_follow_each_other() {
+    fn long_and_short_arguments_can_be_mixed() {
         let long: Vec<u32> = (0..5_000).collect();
         for codec in [Codec::Bincode, Codec::Cbor] {
             let mut arguments = Arguments::new(codec);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn cbor_has_the_same_shape() {
+    fn cbor_arguments_have_the_same_layout() {
         let arguments = written(Codec::Cbor);
         let strings: Vec<&[u8]> = arguments.iter().collect();
         assert_eq!(strings, [&[7][..], &[0xf6], b"\x63abc"]);

@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn honest_results_of_each_step_are_read() {
+    fn valid_values_decode_at_every_budget_step() {
         for length in [3usize, 63 << 10, 70 << 10, 17 << 20] {
             let value = "ä".repeat(length / 2);
             let mut bytes = Vec::new();

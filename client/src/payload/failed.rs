@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_err_is_failed() {
+    fn only_err_counts_as_a_failure() {
         assert!(is_failed(&Err::<u8, String>("no".into())));
         assert!(!is_failed(&Ok::<u8, String>(1)));
         assert!(!is_failed(&7u64));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_is_looked_through() {
+    fn references_are_classified_by_their_target() {
         assert!(is_failed(&&Err::<u8, u8>(1)));
         assert!(is_failed(&Box::new(Err::<u8, u8>(1))));
     }

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_their_bytes_and_nothing_else_is_a_number() {
+    fn only_numeric_types_are_encoded_as_raw_bytes() {
         let mut room = [0; 9];
         let numbers = [0x0102u16, 0x0304, 0x0506];
         assert_eq!(fill::<2, _>(&mut room, numbers.iter()).unwrap().0, 6);

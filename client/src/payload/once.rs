@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn one_value_is_written_once_while_it_is_held() {
+    fn shared_value_is_encoded_once_while_held() {
         let array = Arc::new(vec![7u64; 10_000]);
         let first = write(Codec::Bincode, &array).unwrap().unwrap();
         let again = write(Codec::Bincode, &Arc::clone(&array)).unwrap().unwrap();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_made_of_what_was_written_and_hashed_once() {
+    fn cache_key_hashes_the_encoded_value_once() {
         let array = Arc::new(vec![7u64; 10_000]);
         assert!(write(Codec::Canonical, &array).unwrap().is_none(), "nothing was written");
         let once = write(Codec::Cbor, &array).unwrap().unwrap();
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_stored_once_a_cluster_while_somebody_holds_it() {
+    fn shared_value_is_stored_once_per_cluster_while_held() {
         let array = Arc::new(vec![7u8; BYTES_MIN]);
         let once = write(Codec::Bincode, &array).unwrap().unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_used_again_is_another_value() {
+    fn reused_address_is_treated_as_a_new_value() {
         let mut last = None;
         for number in 0..50u64 {
             // As a rule the allocator gives the address that was just freed.
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_short_or_may_change_is_written_as_ever() {
+    fn short_or_mutable_values_are_not_deduplicated() {
         assert!(write(Codec::Bincode, &Arc::new(vec![1u8; 100])).unwrap().is_none());
         let inner = Arc::new(Mutex::new(vec![1u8; 100_000]));
         assert!(write(Codec::Bincode, &inner).unwrap().is_none());

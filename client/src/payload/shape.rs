@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_types_do_not() {
+    fn ordinary_types_need_no_field_names() {
         assert!(!needs_names::<u64>());
         assert!(!needs_names::<()>());
         assert!(!needs_names::<Result<Vec<(String, f64)>, String>>());
@@ -384,13 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn recursive_types_end() {
+    fn probing_recursive_types_terminates() {
         assert!(!needs_names::<List>());
         assert_eq!(digest::<List>(), digest::<List>());
     }
 
     #[test]
-    fn whatever_is_changed_in_a_type_changes_its_digest() {
+    fn any_type_change_changes_its_digest() {
         macro_rules! digest_of {
             ($item:item) => {{
                 #[derive(Deserialize)]
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_any_kind_is_found_wherever_it_is() {
+    fn self_describing_value_is_detected_at_any_depth() {
         assert!(needs_names::<serde_json::Value>());
         assert!(needs_names::<Result<u8, serde_json::Value>>(), "in the second variant");
         assert!(needs_names::<BTreeMap<u8, Vec<Option<serde_json::Value>>>>());

@@ -93,7 +93,7 @@ fn fits_cbor_only<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T,
 }
 
 #[test]
-fn ordinary_types() {
+fn ordinary_types_round_trip() {
     fits_both((1u8, -2i16, 3u32, -4i64, u128::MAX, i128::MIN, 1.5f32, -2.5f64, true, 'ß'));
     fits_both(vec![
         Shape::Unit,
@@ -109,7 +109,7 @@ fn ordinary_types() {
 }
 
 #[test]
-fn a_big_list_and_a_deep_one() {
+fn large_and_deeply_nested_lists_round_trip() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Link(u8, Option<Box<Self>>);
     fits_both((0..100_000u32).collect::<Vec<_>>());
@@ -124,12 +124,12 @@ fn an_option_inside_an_option_needs_bincode() {
 }
 
 #[test]
-fn defaults_and_skipped_fields() {
+fn defaulted_and_skipped_fields_fit_both_codecs() {
     fits_both(Defaulted { a: 3, b: 0 });
 }
 
 #[test]
-fn a_field_left_out_is_refused_while_it_is_encoded() {
+fn omitted_field_is_rejected_during_encoding() {
     let missing = Opt { id: 9, note: None, size: 0 };
     let there = Opt { id: 7, note: Some(0), size: 5 };
     fits_cbor_only((missing.clone(), there.clone()), "field `note` of `Opt` is left out");
@@ -138,7 +138,7 @@ fn a_field_left_out_is_refused_while_it_is_encoded() {
 }
 
 #[test]
-fn a_field_that_only_one_side_knows_is_found_by_reading_back() {
+fn asymmetric_field_is_detected_by_decoding_again() {
     round(Codec::Bincode, &Halved { a: 1, b: 2 }).unwrap_err();
     assert_eq!(round(Codec::Cbor, &Halved { a: 1, b: 2 }), Ok(Halved { a: 0, b: 2 }));
 }
@@ -151,7 +151,7 @@ fn flatten_is_refused_while_it_is_encoded() {
 }
 
 #[test]
-fn types_that_ask_what_comes_next_are_found_by_reading_back() {
+fn self_describing_types_are_detected_by_decoding_again() {
     assert!(needs_names::<Untagged>() && needs_names::<Vec<Tagged>>());
     fits_cbor_only(Untagged::Text("x".into()), "self-describing format");
     fits_cbor_only(vec![Untagged::Number(4)], "self-describing format");
@@ -161,7 +161,7 @@ fn types_that_ask_what_comes_next_are_found_by_reading_back() {
 }
 
 #[test]
-fn the_shape_of_an_adjacent_tag_agrees_with_reading_back() {
+fn shape_of_adjacently_tagged_enum_agrees_with_decoding() {
     for value in [Adjacent::A(1), Adjacent::B] {
         let readable = round(Codec::Bincode, &value).is_ok();
         assert_eq!(readable, !needs_names::<Adjacent>(), "{value:?}");
@@ -170,7 +170,7 @@ fn the_shape_of_an_adjacent_tag_agrees_with_reading_back() {
 }
 
 #[test]
-fn bytes_left_over_are_an_error() {
+fn trailing_bytes_are_an_error() {
     for codec in [Codec::Bincode, Codec::Cbor] {
         let mut bytes = Vec::new();
         encode(codec, &7u32, &mut bytes).unwrap();
@@ -181,7 +181,7 @@ fn bytes_left_over_are_an_error() {
 }
 
 #[test]
-fn the_guard_changes_no_byte() {
+fn encoding_guard_does_not_change_the_bytes() {
     let value = (vec![1u32, 2, 3], Shape::Struct { a: 1, b: None }, "text");
     let mut guarded = Vec::new();
     encode(Codec::Bincode, &value, &mut guarded).unwrap();
@@ -208,7 +208,7 @@ fn shapes() -> impl Strategy<Value = Shape> {
 
 proptest! {
     #[test]
-    fn any_value_comes_back(value in prop::collection::vec((shapes(), any::<f64>()), 0..20)) {
+    fn arbitrary_values_round_trip(value in prop::collection::vec((shapes(), any::<f64>()), 0..20)) {
         let bits = |values: &[(Shape, f64)]| -> Vec<(Shape, u64)> {
             values.iter().map(|(shape, number)| (shape.clone(), number.to_bits())).collect()
         };
@@ -218,7 +218,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_bytes_are_an_error_or_a_value(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+    fn arbitrary_bytes_decode_to_a_value_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
         for codec in [Codec::Bincode, Codec::Cbor] {
             let _ = decode_received::<Vec<Shape>>(codec, &bytes);
             let _ = decode_received::<HashMap<String, Opt>>(codec, &bytes);

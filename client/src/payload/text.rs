@@ -148,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn length_and_the_first_sixteen() {
+    fn bytes_are_shown_as_length_and_first_sixteen() {
         assert_eq!(bytes_text(&[]), "<0 bytes>");
         assert_eq!(bytes_text(&[1, 2, 3, 4, 255]), "<5 bytes: 01020304 ff>");
         assert_eq!(bytes_text(&[7; 40]), "<40 bytes: 07070707 07070707 07070707 07070707 …>");
     }
 
     #[test]
-    fn values_as_serde_has_them() {
+    fn values_are_formatted_through_serde() {
         let bytes = encoded("hé");
         let text = |bytes: &[u8]| value_text::<Named>(Codec::Bincode, &[bytes], 0);
         assert_eq!(text(&bytes), "Named { name: \"hé\" }");
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn long_text_is_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         let bytes = encoded(&"é".repeat(5_000));
         let text = value_text::<String>(Codec::Bincode, &[&bytes], 0);
         assert!(text.len() <= 203 && text.ends_with("é…"), "{text}");

@@ -15,7 +15,7 @@ use cluster::*;
 const MIB: usize = 1 << 20;
 
 #[test]
-fn a_blob_goes_to_one_worker_and_from_there_to_another() {
+fn blob_spreads_from_one_worker_to_another() {
     let cluster = TestCluster::start(1);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -35,7 +35,7 @@ fn a_blob_goes_to_one_worker_and_from_there_to_another() {
 }
 
 #[test]
-fn of_a_file_in_place_only_what_is_wanted_leaves_the_machine() {
+fn only_requested_parts_of_a_file_are_transferred() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker("one");
     let client = cluster.client();
@@ -61,7 +61,7 @@ fn of_a_file_in_place_only_what_is_wanted_leaves_the_machine() {
 }
 
 #[test]
-fn a_file_that_is_cut_in_mid_use_is_said_to_be_changed() {
+fn file_truncated_during_use_is_reported_as_changed() {
     let cluster = TestCluster::start(1);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -101,7 +101,7 @@ fn a_holder_that_is_killed_is_replaced() {
 }
 
 #[test]
-fn what_nobody_has_is_an_error_that_says_so() {
+fn blob_without_a_holder_is_an_error() {
     let cluster = TestCluster::start(1);
     let (worker, _other) = (cluster.worker("one"), cluster.worker("two"));
     let error = worker.fetch(BlobId([9; 32]), MIB).unwrap_err();
@@ -111,7 +111,7 @@ fn what_nobody_has_is_an_error_that_says_so() {
 }
 
 #[test]
-fn who_waits_for_a_holder_is_told_when_one_comes() {
+fn waiting_fetch_resumes_when_a_holder_appears() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker("one");
     let client = cluster.client();
@@ -126,7 +126,7 @@ fn who_waits_for_a_holder_is_told_when_one_comes() {
 }
 
 #[test]
-fn a_leader_that_is_killed_while_a_fetch_waits_is_succeeded() {
+fn waiting_fetch_survives_a_leader_change() {
     let mut cluster = TestCluster::start(3);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -149,7 +149,7 @@ fn a_leader_that_is_killed_while_a_fetch_waits_is_succeeded() {
 }
 
 #[test]
-fn a_worker_that_a_program_cannot_reach_gets_it_by_way_of_the_coordinator() {
+fn coordinator_relays_a_blob_to_an_unreachable_worker() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker_announced_at("one", vec![nobody_listens()]);
     let client = cluster.client();
@@ -162,7 +162,7 @@ fn a_worker_that_a_program_cannot_reach_gets_it_by_way_of_the_coordinator() {
 }
 
 #[test]
-fn workers_share_what_all_of_them_want() {
+fn workers_share_a_blob_that_all_of_them_need() {
     let cluster = TestCluster::start(1);
     let workers: Vec<_> = ["a", "b", "c", "d"].map(|name| cluster.worker(name)).into();
     let client = cluster.client();

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_array_is_written_and_opened_where_it_lies() {
+    fn npy_array_is_written_and_opened_in_place() {
         let folder = tempfile::tempdir().unwrap();
         let raw = folder.path().join("raw");
         let numbers: Vec<f64> = (0..24).map(f64::from).collect();
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_none_are_called_what_they_are() {
+    fn non_npy_files_are_identified_in_the_error() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("array.npy");
         let error = |path: &Path| Shared::<[f64]>::open_npy(path).unwrap_err().to_string();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_of_python_2_is_read() {
+    fn python_2_header_is_parsed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("array.npy");
         let data: Vec<u8> = [1.5f64, 2.5].iter().flat_map(|n| n.to_le_bytes()).collect();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptions_of_numbers_are_known() {
+    fn numeric_dtypes_are_recognized() {
         let integers = [<u8 as Number>::of_integer(300), u8::of_float(300.0)];
         assert_eq!(integers, [44, 255]);
         assert_eq!((f32::of_integer(-7), i16::of_float(-7.9)), (-7.0, -7));

@@ -53,12 +53,12 @@ fn a_slice_beyond_the_end_panics_as_slices_do() {
 
 #[test]
 #[should_panic(expected = "the rows 1..3 of a shared array of 2")]
-fn rows_beyond_the_end_panic_alike() {
+fn rows_out_of_bounds_panic() {
     _ = numbers(24).1.reshape(&[2, 12]).unwrap().rows(1..3);
 }
 
 #[test]
-fn what_cannot_be_an_array_is_named() {
+fn invalid_array_input_is_named_in_the_error() {
     let file = file_of(&[1u8, 2, 3, 4, 5, 6, 7, 8, 9]);
     let error = |result: Result<Shared<[u32]>>| format!("{:?}", result.unwrap_err());
     let odd = error(Shared::open(file.path()));
@@ -95,7 +95,7 @@ fn a_handle_is_small_and_finds_its_map_again() {
 }
 
 #[test]
-fn a_handle_whose_array_is_gone_says_so() {
+fn handle_of_a_removed_array_returns_an_error() {
     let (_file, all) = numbers(16);
     let bytes = encoded(&all);
     drop(all);
@@ -104,14 +104,14 @@ fn a_handle_whose_array_is_gone_says_so() {
 }
 
 #[test]
-fn a_handle_is_not_read_as_other_elements() {
+fn handle_rejects_the_wrong_element_type() {
     let (_file, all) = numbers(16);
     let error = decode::<Shared<[u16]>>(Codec::Bincode, &encoded(&all)).unwrap_err().to_string();
     assert!(error.contains("elements of 8 bytes"), "{error}");
 }
 
 #[test]
-fn a_private_copy_is_written_alone() {
+fn writes_to_a_private_copy_do_not_affect_the_original() {
     let (file, all) = numbers(2048);
     let mut own = all.slice(100..200).to_mut().unwrap();
     own[0] = 7;
@@ -124,7 +124,7 @@ fn a_private_copy_is_written_alone() {
 }
 
 #[test]
-fn a_call_keeps_what_its_arguments_name_wherever_they_name_it() {
+fn call_keeps_arrays_nested_anywhere_in_its_arguments() {
     fn total(parts: Vec<Option<Shared<[u64]>>>, _: u64) -> u64 {
         parts.iter().flatten().map(|part| part.iter().sum::<u64>()).sum()
     }
@@ -142,7 +142,7 @@ fn a_call_keeps_what_its_arguments_name_wherever_they_name_it() {
 }
 
 #[test]
-fn handles_come_and_go_on_several_threads() {
+fn handles_are_created_and_dropped_concurrently() {
     let (_file, all) = numbers(4096);
     let bytes = encoded(&all.slice(8..16));
     std::thread::scope(|scope| {

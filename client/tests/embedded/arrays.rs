@@ -19,7 +19,7 @@ fn numbers(count: u64) -> Vec<u64> {
 }
 
 #[allhands::test]
-fn slices_of_what_was_put_are_read_by_tasks() {
+fn tasks_read_slices_of_a_stored_array() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let array = numbers(1 << 20);
     let shared = cluster.put(&array).unwrap();
@@ -34,7 +34,7 @@ fn slices_of_what_was_put_are_read_by_tasks() {
 }
 
 #[allhands::test]
-fn a_call_keeps_what_its_caller_has_let_go() {
+fn call_keeps_an_array_that_its_caller_dropped() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let calls = (0..50u64).map(|n| {
         // Nobody but the call has it.
@@ -45,7 +45,7 @@ fn a_call_keeps_what_its_caller_has_let_go() {
 }
 
 #[allhands::test]
-fn a_reader_is_put_without_being_held_in_memory() {
+fn reader_is_stored_without_buffering_it_in_memory() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let bytes: Vec<u8> = (0..3_000_001u32).map(|at| at as u8).collect();
     let shared = cluster.put_reader(&bytes[..]).unwrap();
@@ -85,7 +85,7 @@ fn a_context_may_hold_shared_arrays() {
 }
 
 #[allhands::test]
-fn a_task_may_return_a_part_of_what_it_was_given() {
+fn task_can_return_a_slice_of_its_argument() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let shared = cluster.put(&numbers(100)).unwrap();
     let first_half = |all: Shared<[u64]>| all.slice(0..all.len() / 2);
@@ -237,7 +237,7 @@ fn long_results_come_back_whatever_their_number_and_their_length() {
 }
 
 #[allhands::test]
-fn an_error_that_carries_finished_results_carries_long_ones_too() {
+fn error_carries_large_finished_results() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let make = |n: u64| {
         assert!(n != 3, "three is too much");
@@ -254,7 +254,7 @@ fn an_error_that_carries_finished_results_carries_long_ones_too() {
 }
 
 #[allhands::test]
-fn a_file_in_a_context_is_looked_at_by_every_task() {
+fn every_task_checks_a_file_in_the_context() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();

@@ -62,7 +62,7 @@ async fn waits(begun: &Path, gate: Execution<u64>, n: u64) -> Result<(u32, u64, 
 }
 
 #[allhands::test]
-fn thousands_wait_in_one_process_and_have_no_thread() {
+fn thousands_of_async_tasks_wait_without_threads() {
     const TASKS: u64 = 2_000;
     let cluster = one_slot();
     let (folder, begun) = file();
@@ -95,7 +95,7 @@ async fn deep(depth: u64) -> Result<(u64, u64), Failure> {
 }
 
 #[allhands::test]
-fn a_thousand_deep_on_one_slot() {
+fn tasks_nest_a_thousand_deep_on_one_slot() {
     let (depth, most) = one_slot().submit(deep::delayed(1000)).unwrap().ok().unwrap();
     assert_eq!(depth, 1000);
     assert!(most < THREADS_MAX, "{most} threads");
@@ -134,7 +134,7 @@ fn tasks_that_block_and_tasks_that_await_call_each_other() {
 }
 
 #[allhands::test]
-fn many_lanes_of_one_process_go_on_with_each_other_s() {
+fn threads_of_one_process_run_nested_async_tasks() {
     let parallel = Parallel::new().prefer(Prefer::Threads).n_jobs(4);
     let sums = parallel.try_run((0..400).map(|n| tree::delayed(n % 4))).unwrap();
     assert_eq!(sums, [1, 3, 8, 22].repeat(100));
@@ -147,7 +147,7 @@ async fn fails(n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn a_panic_after_an_await_is_the_task_s_own() {
+fn panic_after_an_await_fails_its_own_task() {
     let cluster = one_slot();
     let all: Vec<_> = (0..20).map(|n| cluster.submit(fails::delayed(n)).unwrap()).collect();
     let fine = cluster.submit(deep::delayed(5)).unwrap();
@@ -186,7 +186,7 @@ async fn stubborn(gates: Vec<Execution<u64>>, begun: &Path) -> usize {
 }
 
 #[allhands::test]
-fn who_is_cancelled_learns_it_and_the_others_go_on() {
+fn cancelled_task_is_notified_and_others_continue() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let (open, told) = (folder.path().join("open"), folder.path().join("told"));
@@ -227,7 +227,7 @@ async fn timed(gate: Execution<u64>, begun: &Path, ends: bool) -> Result<u64, Fa
 
 #[allhands::test]
 #[expect(clippy::disallowed_methods, reason = "the task is to wait for longer than it may run")]
-fn time_that_is_waited_for_others_does_not_count() {
+fn time_awaiting_other_tasks_does_not_count_toward_timeout() {
     let cluster = one_slot();
     let run = |ends: bool| {
         let (folder, begun) = file();
@@ -266,7 +266,7 @@ async fn awaits_after_another(looked: PathBuf) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_task_awaits_what_another_thread_has_asked_for() {
+fn task_awaits_a_call_made_by_another_thread() {
     let (_folder, looked) = file();
     let sum = one_slot().submit(awaits_after_another::delayed(looked)).unwrap();
     assert_eq!(sum.result_timeout(PATIENCE).unwrap().unwrap(), 10);
@@ -294,7 +294,7 @@ async fn several(count: u64) -> Result<(u64, u64, u64), Failure> {
 }
 
 #[allhands::test]
-fn several_are_awaited_at_once() {
+fn several_executions_are_awaited_at_once() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let all: Vec<_> =
         (1..5).map(|count| cluster.submit(several::delayed(count * 20)).unwrap()).collect();
@@ -321,7 +321,7 @@ async fn looks(n: u64) -> Result<(Vec<Option<TaskId>>, Vec<Option<String>>, Vec<
 }
 
 #[allhands::test]
-fn a_task_knows_itself_in_whichever_thread_it_goes_on() {
+fn task_context_follows_the_task_across_threads() {
     let cluster = Cluster::from_env().unwrap();
     let (tell, told) = std::sync::mpsc::channel();
     cluster.listen(move |note| _ = tell.send(note)).unwrap();
@@ -438,7 +438,7 @@ async fn counts(depth: u64) -> u64 {
 }
 
 #[allhands::test]
-fn what_cannot_go_from_thread_to_thread_need_not() {
+fn futures_that_are_not_send_can_be_tasks() {
     let cluster = one_slot();
     let all: Vec<_> = (0..20).map(|n| cluster.submit(stays::delayed(n)).unwrap()).collect();
     for (n, execution) in (0..).zip(all) {
@@ -463,7 +463,7 @@ async fn dies(gate: Execution<u64>, begun: &Path, n: u64) -> Result<u64, Failure
 }
 
 #[allhands::test]
-fn the_one_that_ends_its_process_is_named_and_the_others_are_run_again() {
+fn task_that_kills_its_process_is_named_and_others_are_rerun() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let open = folder.path().join("open");
@@ -492,7 +492,7 @@ async fn hangs(gate: Execution<u64>) -> u64 {
 }
 
 #[allhands::test]
-fn the_time_of_one_that_waits_no_more_for_others_is_over_when_it_is() {
+fn timeout_applies_after_a_task_stops_awaiting_others() {
     let (cluster, (folder, _)) = (one_slot(), file());
     let gate = cluster.submit(opened::delayed(folder.path().join("never"))).unwrap();
     let error = cluster.submit(hangs::delayed(gate)).unwrap().result_timeout(PATIENCE).unwrap_err();

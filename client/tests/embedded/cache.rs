@@ -122,7 +122,7 @@ impl Place {
 const FOUND_BY_ANOTHER: &str = "ALLHANDS_TEST_FOUND_BY_ANOTHER";
 
 #[allhands::test]
-fn long_vectors_are_the_same_handed_over_or_lent() {
+fn owned_and_borrowed_vectors_share_a_cache_key() {
     let place = Place::new();
     let cluster = place.cluster();
     let numbers: Vec<f64> = (0..400_000).map(f64::from).collect();
@@ -147,7 +147,7 @@ fn long_vectors_are_the_same_handed_over_or_lent() {
 }
 
 #[allhands::test]
-fn a_result_is_computed_once_whoever_asks() {
+fn result_is_computed_once_for_all_callers() {
     let place = Place::new();
     let cluster = place.cluster();
     let call = |n| square::delayed(n, &place.counts);
@@ -168,7 +168,7 @@ fn a_result_is_computed_once_whoever_asks() {
 }
 
 #[allhands::test]
-fn calls_that_run_one_after_the_other_are_cached_too() {
+fn sequential_calls_are_cached_too() {
     let place = Place::new();
     let cluster = place.cluster();
     let one = Parallel::new().on(&cluster).n_jobs(1);
@@ -184,7 +184,7 @@ fn calls_that_run_one_after_the_other_are_cached_too() {
 }
 
 #[allhands::test]
-fn an_execution_of_a_cached_result_is_one_like_others() {
+fn cached_execution_behaves_like_any_other() {
     let place = Place::new();
     let cluster = place.cluster();
     cluster.submit(square::delayed(3, &place.counts)).unwrap().result().unwrap();
@@ -215,7 +215,7 @@ fn sum_of(numbers: Vec<u64>) -> u64 {
 }
 
 #[allhands::test]
-fn what_was_found_stays_the_same_wherever_it_is_passed_on() {
+fn cache_hit_keeps_its_value_when_passed_to_other_tasks() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -243,7 +243,7 @@ fn refreshes(counts: PathBuf) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn what_others_have_refreshed_is_what_a_program_finds() {
+fn program_sees_results_refreshed_by_others() {
     let place = Place::new();
     let cluster = place.cluster();
     let ask = || cluster.submit(times::delayed(&place.counts)).unwrap().result().unwrap();
@@ -261,7 +261,7 @@ fn what_others_have_refreshed_is_what_a_program_finds() {
 }
 
 #[allhands::test]
-fn a_cache_that_cannot_be_cleared_says_so() {
+fn failure_to_clear_the_cache_is_reported() {
     let place = Place::new();
     let folder = place.folder.join("cache");
     std::fs::create_dir(&folder).unwrap();
@@ -273,7 +273,7 @@ fn a_cache_that_cannot_be_cleared_says_so() {
 }
 
 #[allhands::test]
-fn a_timeout_is_shared_by_those_who_have_no_more_time() {
+fn timeout_is_shared_with_callers_that_allow_no_more_time() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
@@ -317,7 +317,7 @@ fn failures_are_never_cached() {
 }
 
 #[allhands::test]
-fn one_of_many_callers_computes() {
+fn only_one_of_many_callers_computes() {
     let place = Place::new();
     let cluster = place.cluster();
     std::thread::scope(|scope| {
@@ -344,7 +344,7 @@ fn one_of_many_callers_computes() {
 }
 
 #[allhands::test]
-fn old_results_are_computed_anew_and_so_is_what_is_refreshed() {
+fn expired_and_refreshed_results_are_recomputed() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -362,7 +362,7 @@ fn old_results_are_computed_anew_and_so_is_what_is_refreshed() {
 }
 
 #[allhands::test]
-fn callers_say_which_results_are_good() {
+fn callers_can_validate_cached_results() {
     let place = Place::new();
     let cluster = place.cluster();
     let ask = |is_good: bool| {
@@ -391,7 +391,7 @@ fn callers_say_which_results_are_good() {
 }
 
 #[allhands::test]
-fn of_many_calls_some_have_results_that_are_good() {
+fn only_calls_that_fail_validation_are_recomputed() {
     const CALLS: u64 = 900;
     let place = Place::new();
     let cluster = place.cluster();
@@ -423,7 +423,7 @@ fn content(file: &Path, counts: &Path, gate: &Path) -> String {
 }
 
 #[allhands::test]
-fn what_was_begun_before_a_forget_or_a_refresh_does_not_come_back() {
+fn call_started_before_forget_or_refresh_is_not_cached() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, open) = (place.folder.join("file"), place.folder.clone());
@@ -461,7 +461,7 @@ fn what_was_begun_before_a_forget_or_a_refresh_does_not_come_back() {
 }
 
 #[allhands::test]
-fn results_are_looked_at_forgotten_and_cleared() {
+fn cached_results_can_be_inspected_forgotten_and_cleared() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -497,7 +497,7 @@ fn hits_are_counted_while_the_program_runs() {
 }
 
 #[allhands::test]
-fn a_memory_remembers_functions_of_its_namespace() {
+fn memory_caches_functions_in_its_namespace() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster).namespace("fx");
@@ -544,7 +544,7 @@ fn long_results_and_arrays_outlive_their_program() {
 }
 
 #[allhands::test]
-fn a_long_result_that_the_disk_has_spoilt_is_mended_by_a_refresh() {
+fn refresh_repairs_a_corrupt_long_result() {
     let place = Place::new();
     let call = || long::delayed(7, &place.counts);
     let expected: Vec<u64> = (0..LONG).map(|at| 7 * at).collect();
@@ -566,7 +566,7 @@ fn a_long_result_that_the_disk_has_spoilt_is_mended_by_a_refresh() {
 }
 
 #[allhands::test]
-fn what_somebody_reads_stays_for_him_when_it_is_cleared() {
+fn result_being_read_survives_a_clear() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -584,7 +584,7 @@ fn what_somebody_reads_stays_for_him_when_it_is_cleared() {
 }
 
 #[allhands::test]
-fn a_result_whose_bytes_are_gone_is_computed_anew() {
+fn result_with_missing_data_is_recomputed() {
     let place = Place::new();
     let ask = || {
         let cluster = place.cluster();
@@ -618,7 +618,7 @@ fn a_result_that_holds_executions_is_not_cached() {
 }
 
 #[allhands::test]
-fn files_that_a_crash_has_left_without_a_result_are_none() {
+fn files_orphaned_by_a_crash_are_not_results() {
     let ask = |place: &Place, n| {
         let found = place.cluster().submit(long::delayed(n, &place.counts)).unwrap();
         found.result().unwrap() == (0..LONG).map(|at| n * at).collect::<Vec<u64>>()
@@ -638,7 +638,7 @@ fn files_that_a_crash_has_left_without_a_result_are_none() {
 }
 
 #[allhands::test]
-fn what_somebody_reads_stays_for_him_when_there_is_no_room_for_it() {
+fn result_being_read_survives_eviction() {
     let place = Place::new();
     // For some four results.
     let cluster = Cluster::embedded().slots(2).cache(place.folder.join("cache"));

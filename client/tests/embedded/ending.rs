@@ -72,7 +72,7 @@ fn program() -> allhands::Result<()> {
 }
 
 #[allhands::test]
-fn nothing_is_left_when_main_is_left_however_that_happens() {
+fn any_exit_from_main_leaves_nothing_behind() {
     if role().is_some() {
         let caught = std::panic::catch_unwind(program);
         assert_eq!(caught.is_ok_and(|result| result.is_ok()), role().as_deref() == Some("works"));
@@ -82,16 +82,12 @@ fn nothing_is_left_when_main_is_left_however_that_happens() {
     }
     let folder = tempfile::tempdir().unwrap();
     for role in ["works", "fails", "panics"] {
-        again(
-            "ending::nothing_is_left_when_main_is_left_however_that_happens",
-            role,
-            folder.path(),
-        );
+        again("ending::any_exit_from_main_leaves_nothing_behind", role, folder.path());
     }
 }
 
 #[allhands::test]
-fn what_a_process_has_left_is_removed_once_it_is_gone() {
+fn files_of_a_dead_process_are_removed() {
     use std::os::unix::fs::PermissionsExt;
 
     if role().is_some() {
@@ -104,7 +100,7 @@ fn what_a_process_has_left_is_removed_once_it_is_gone() {
         return; // The process ends without ending its cluster.
     }
     let folder = tempfile::tempdir().unwrap();
-    again("ending::what_a_process_has_left_is_removed_once_it_is_gone", "works", folder.path());
+    again("ending::files_of_a_dead_process_are_removed", "works", folder.path());
     wait_until_empty(folder.path());
 }
 
@@ -141,8 +137,8 @@ fn a_signal_leaves_no_file_of_an_array() {
 }
 
 #[allhands::test]
-fn a_variable_says_n_jobs_where_the_program_does_not() {
-    let test = "ending::a_variable_says_n_jobs_where_the_program_does_not";
+fn environment_variable_sets_the_default_n_jobs() {
+    let test = "ending::environment_variable_sets_the_default_n_jobs";
     let process = |parallel: Parallel| parallel.map([0], |_: u8| std::process::id());
     match role().as_deref() {
         Some("one") => {
@@ -161,7 +157,7 @@ fn a_variable_says_n_jobs_where_the_program_does_not() {
 }
 
 #[allhands::test]
-fn after_shutdown_the_next_call_starts_another() {
+fn call_after_shutdown_starts_a_new_cluster() {
     for _ in 0..2 {
         assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]);
         allhands::shutdown();
@@ -170,8 +166,8 @@ fn after_shutdown_the_next_call_starts_another() {
 }
 
 #[allhands::test]
-fn a_long_temporary_folder_does_and_a_missing_one_is_named() {
-    let test = "ending::a_long_temporary_folder_does_and_a_missing_one_is_named";
+fn long_temp_path_works_and_a_missing_one_is_named() {
+    let test = "ending::long_temp_path_works_and_a_missing_one_is_named";
     match role().as_deref() {
         Some("works") => assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]),
         Some(_) => {
@@ -213,7 +209,7 @@ fn tile(n: u8, bytes: usize) -> String {
 }
 
 #[allhands::test]
-fn results_that_are_read_one_by_one_need_no_room_for_all() {
+fn streamed_results_need_no_space_for_all_at_once() {
     if role().is_none() {
         // Some systems keep namespaces for root: nothing can be mounted there.
         if !Command::new("unshare").args(["--user", "--mount", "true"]).status().unwrap().success()
@@ -221,11 +217,7 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
             return;
         }
         let folder = tempfile::tempdir().unwrap();
-        again(
-            "ending::results_that_are_read_one_by_one_need_no_room_for_all",
-            "small",
-            folder.path(),
-        );
+        again("ending::streamed_results_need_no_space_for_all_at_once", "small", folder.path());
         return;
     }
     // The longer ones are files of their own, the others lie in the log.
@@ -241,14 +233,10 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
 }
 
 #[allhands::test]
-fn arrays_are_not_bounded_by_how_many_files_a_shell_allows() {
+fn array_count_is_not_limited_by_the_open_file_limit() {
     if role().is_none() {
         let folder = tempfile::tempdir().unwrap();
-        again(
-            "ending::arrays_are_not_bounded_by_how_many_files_a_shell_allows",
-            "few",
-            folder.path(),
-        );
+        again("ending::array_count_is_not_limited_by_the_open_file_limit", "few", folder.path());
         return;
     }
     let arrays: Vec<Shared<[u64]>> = (0..1000).map(|n| allhands::put(&[n; 10]).unwrap()).collect();
@@ -289,11 +277,11 @@ fn forgets() -> allhands::Result<()> {
 }
 
 #[allhands::test]
-fn a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves() {
+fn exiting_program_waits_for_its_tasks_or_warns_about_them() {
     if role().is_some() {
         return forgets().unwrap();
     }
-    let test = "ending::a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves";
+    let test = "ending::exiting_program_waits_for_its_tasks_or_warns_about_them";
     let folder = tempfile::tempdir().unwrap();
     let said = again(test, "leaves", folder.path());
     assert!(said.contains("allhands: unfinished executions were cancelled: 3"), "{said}");
@@ -313,8 +301,8 @@ fn double(n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn a_failure_that_another_call_has_said_is_not_said_again() {
-    let test = "ending::a_failure_that_another_call_has_said_is_not_said_again";
+fn failure_is_not_reported_twice() {
+    let test = "ending::failure_is_not_reported_twice";
     let Some(role) = role() else {
         let folder = tempfile::tempdir().unwrap();
         let said = |role| again(test, role, folder.path()).contains("never awaited: 1");

@@ -64,7 +64,7 @@ fn is_cancelled(execution: &Execution<u64>) -> bool {
 }
 
 #[allhands::test]
-fn equal_calls_of_a_memo_are_one() {
+fn equal_memoized_calls_run_once() {
     let (_directory, file) = file();
     let calls: Vec<_> = (0..4).map(|_| once::submit(&*file, 1).unwrap()).collect();
     let sum = add::submit(&calls[2], 1000).unwrap();
@@ -80,7 +80,7 @@ fn equal_calls_of_a_memo_are_one() {
 }
 
 #[allhands::test]
-fn tasks_share_what_they_call() {
+fn tasks_share_equal_child_calls() {
     let (_directory, file) = file();
     let calls: Vec<_> = (0..8).map(|who| asks::submit(&*file, who).unwrap()).collect();
     let own = once::submit(&*file, 3).unwrap();
@@ -98,7 +98,7 @@ fn a_call_that_failed_is_made_again() {
 }
 
 #[allhands::test]
-fn an_execution_that_both_return_is_one() {
+fn equal_calls_share_a_returned_execution() {
     let (_directory, file) = file();
     let [first, second] = [(); 2].map(|()| leads::submit(&*file).unwrap());
     assert_eq!(second.result().unwrap().result().unwrap(), 701);
@@ -107,7 +107,7 @@ fn an_execution_that_both_return_is_one() {
 }
 
 #[allhands::test]
-fn a_shared_call_ends_when_nobody_wants_it() {
+fn shared_call_ends_when_no_caller_wants_it() {
     let (_directory, file) = file();
     let call = || count::delayed(&*file, 1).memo().delay(Duration::from_millis(300)).submit();
     let [first, second, third] = [(); 3].map(|()| call().unwrap());
@@ -121,7 +121,7 @@ fn a_shared_call_ends_when_nobody_wants_it() {
 }
 
 #[allhands::test]
-fn of_deferred_calls_the_last_runs() {
+fn only_the_last_deferred_call_runs() {
     let (_directory, file) = file();
     let call = |n, pause| count::delayed(&*file, n).delay(pause).defer("index").submit().unwrap();
     let mut calls: Vec<_> = (1..5).map(|n| call(n, LONG)).collect();
@@ -138,7 +138,7 @@ fn of_deferred_calls_the_last_runs() {
 }
 
 #[allhands::test]
-fn a_group_is_cancelled_with_all_that_tasks_have_called_in_it() {
+fn group_cancel_includes_nested_calls() {
     let (_directory, file) = file();
     let cluster = Cluster::from_env().unwrap();
     let parent = waits::submit(&*file).unwrap();
@@ -158,7 +158,7 @@ fn a_group_is_cancelled_with_all_that_tasks_have_called_in_it() {
 }
 
 #[allhands::test]
-fn what_makes_no_sense_is_said() {
+fn invalid_options_are_reported() {
     let refused =
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {

@@ -42,7 +42,7 @@ fn sleeps(ms: u64) -> u64 {
 }
 
 #[allhands::test]
-fn two_calls_and_their_sum() {
+fn two_executions_feed_a_third() {
     let (one, other) = (add::submit(1, 2).unwrap(), add::submit(3, 4).unwrap());
     let sum = add::submit(&one, &other).unwrap();
     assert_eq!(sum.result().unwrap(), 10);
@@ -52,7 +52,7 @@ fn two_calls_and_their_sum() {
 }
 
 #[allhands::test]
-fn a_chain_of_a_thousand() {
+fn chain_of_a_thousand_tasks_completes() {
     let mut last = add::submit(0, 0).unwrap();
     for _ in 0..1000 {
         last = add::submit(&last, 1).unwrap();
@@ -61,7 +61,7 @@ fn a_chain_of_a_thousand() {
 }
 
 #[allhands::test]
-fn a_tree_and_a_fan() {
+fn tree_and_fan_out_graphs_complete() {
     let mut level: Vec<Execution<u64>> = (0..256).map(|n| add::submit(n, 0).unwrap()).collect();
     let all = call(|all: Vec<u64>| all.iter().sum::<u64>(), (&level,)).submit().unwrap();
     while level.len() > 1 {
@@ -71,7 +71,7 @@ fn a_tree_and_a_fan() {
 }
 
 #[allhands::test]
-fn errors_reach_those_who_depend() {
+fn errors_propagate_to_dependants() {
     let (good, bad) = (checked::submit(3).unwrap(), checked::submit(30).unwrap());
     assert_eq!((good.ok().unwrap(), good.result().unwrap()), (3, Ok(3)));
     assert_eq!(bad.result().unwrap(), Err("30 is too much".into()));
@@ -93,7 +93,7 @@ fn errors_reach_those_who_depend() {
 }
 
 #[allhands::test]
-fn long_values_stay_where_they_are_until_somebody_asks() {
+fn large_values_are_fetched_only_on_request() {
     let values = numbers::submit(1 << 20).unwrap();
     let expected = ((1u64 << 20) - 1) as f64 / 2.0;
     assert_eq!(mean::submit(&values).unwrap().result().unwrap(), expected);
@@ -111,7 +111,7 @@ enum Shape {
 }
 
 #[allhands::test]
-fn values_that_need_names_are_passed_with_them() {
+fn values_that_need_field_names_keep_them() {
     let shape = delayed(|side: f64| Shape::Square { side })(2.0).submit().unwrap();
     let area = call(|Shape::Square { side }: Shape| side * side, (&shape,)).submit().unwrap();
     assert_eq!(area.result().unwrap(), 4.0);
@@ -120,7 +120,7 @@ fn values_that_need_names_are_passed_with_them() {
 }
 
 #[allhands::test]
-fn handles_travel_and_lead_somewhere() {
+fn handles_can_be_passed_and_resolved() {
     let end = add::submit(1, 2).unwrap();
     let outer = call(|to: Execution<u64>| to, (&end,)).submit().unwrap();
     assert_eq!(outer.result().unwrap().id(), end.id());
@@ -141,7 +141,7 @@ fn handles_travel_and_lead_somewhere() {
 }
 
 #[allhands::test]
-fn who_does_not_wait_for_ever_is_told_and_may_cancel() {
+fn timed_wait_expires_and_the_task_can_be_cancelled() {
     let slow = sleeps::submit(60_000).unwrap();
     let after = add::submit(&slow, 1).unwrap();
     assert!(slow.poll().is_none() && !after.done());
@@ -156,7 +156,7 @@ fn who_does_not_wait_for_ever_is_told_and_may_cancel() {
 }
 
 #[allhands::test]
-fn several_at_once() {
+fn several_executions_are_awaited_together() {
     let all: Vec<_> = (0..20).map(|n| checked::submit(n).unwrap()).collect();
     let mut taken: Vec<usize> = as_completed(&all).map(|(place, _)| place).collect();
     taken.sort_unstable();
@@ -175,7 +175,7 @@ fn several_at_once() {
 }
 
 #[allhands::test]
-fn nobody_need_wait() {
+fn dropped_execution_still_runs_and_callbacks_fire() {
     let (sender, receiver) = channel();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("written");
@@ -194,7 +194,7 @@ fn nobody_need_wait() {
 }
 
 #[allhands::test]
-fn batches_of_parallel_take_executions() {
+fn parallel_accepts_executions_as_arguments() {
     let base = add::submit(1, 2).unwrap();
     let sums = Parallel::new().run((0..1000).map(|n| add::delayed(&base, n))).unwrap();
     assert_eq!(sums, (3..1003).collect::<Vec<u64>>());
@@ -212,7 +212,7 @@ fn many_calls_are_pipelined() {
 }
 
 #[allhands::test]
-fn async_code_awaits_them() {
+fn executions_can_be_awaited() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let one = add::submit(1, 2).unwrap();
@@ -234,7 +234,7 @@ fn grows(all: Vec<u8>) -> Vec<u8> {
 }
 
 #[allhands::test]
-fn a_chain_ends_where_it_has_no_value() {
+fn chain_stops_at_the_first_failure() {
     // Chains go to an executor as one once it is known that their tasks take no time.
     for n in 0..20 {
         assert_eq!(counts_to::submit(n, 100).unwrap().result().unwrap(), n + 1);

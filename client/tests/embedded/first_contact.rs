@@ -30,7 +30,7 @@ fn searches(n: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn tasks_have_the_stack_of_main_wherever_they_run() {
+fn tasks_get_the_stack_size_of_the_main_thread() {
     assert_eq!(Parallel::new().run([delayed(search)(5_000)]).unwrap(), [5_000]);
     assert_eq!(Parallel::new().run([delayed(searches)(5_000)]).unwrap(), [Ok(15_000)]);
     let threads = Parallel::new().prefer(Prefer::Threads);
@@ -42,14 +42,14 @@ fn killed_first(_: u8) -> i32 {
 }
 
 #[allhands::test]
-fn where_memory_runs_out_a_task_dies_before_its_program() {
+fn out_of_memory_kills_a_task_before_its_program() {
     let task = Parallel::new().run([delayed(killed_first)(0)]).unwrap()[0];
     assert!(task > killed_first(0) || task == 1000, "{task}");
 }
 
 /// The attribute of the other tests is enough.
 #[test]
-fn a_test_needs_no_attribute_beside_one_that_has_it() {
+fn one_test_attribute_serves_the_whole_test_binary() {
     assert_eq!(Parallel::new().map(0..3u64, |n| n + 1).unwrap(), [1, 2, 3]);
 }
 
@@ -78,7 +78,7 @@ fn clean(n: u32) -> u32 {
 }
 
 #[allhands::test]
-fn what_tasks_log_reaches_the_logger_of_the_program() {
+fn task_logs_reach_the_logger_of_the_program() {
     log::set_logger(&Keeps).unwrap();
     log::set_max_level(log::LevelFilter::Warn);
     // Others in this process listen to the shared one.
@@ -99,7 +99,7 @@ fn sleeps(_: u8) {
 }
 
 #[allhands::test]
-fn a_request_that_is_given_up_leaves_no_call_behind() {
+fn abandoned_request_leaves_no_call_behind() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let page = cluster.submit(delayed(sleeps)(0)).unwrap().cancel_on_drop();
     let execution = (*page).clone();
@@ -132,7 +132,7 @@ fn sum(disks: std::ops::Range<u64>) -> allhands::Result<f64> {
 }
 
 #[allhands::test]
-fn leaves_that_may_fail_make_a_tree_and_its_root_says_which_has() {
+fn root_of_a_task_tree_names_the_failed_leaf() {
     assert_eq!(sum(0..8).unwrap(), 28.0);
     let error = sum(8..12).unwrap_err().to_string();
     assert!(error.contains("load(disk = 9)") && error.contains("disk 9 is gone"), "{error}");
@@ -141,7 +141,7 @@ fn leaves_that_may_fail_make_a_tree_and_its_root_says_which_has() {
 }
 
 #[allhands::test]
-fn a_task_is_called_in_one_word() {
+fn call_method_submits_a_task_and_returns_its_result() {
     assert_eq!(add::call(1.0, load::submit(2).unwrap()).unwrap(), 3.0);
     assert_eq!(load::call(3).unwrap(), 3.0);
     let error = load::call(9).unwrap_err().to_string();
@@ -173,7 +173,7 @@ fn a_file_that_is_too_short_is_named_by_its_path() {
 }
 
 #[allhands::test]
-fn a_task_that_is_killed_hears_of_memory() {
+fn killed_task_error_mentions_memory() {
     use rustix::process::{Signal, getpid, kill_process};
 
     let killed = delayed(|_: u8| kill_process(getpid(), Signal::KILL).is_ok());
@@ -186,7 +186,7 @@ fn doubled(n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn results_are_combined_where_they_are_in_order() {
+fn reduce_combines_results_in_order_on_the_workers() {
     let parallel = Parallel::new();
     let texts = || (0..100u32).map(delayed(|n: u32| format!("{n} ")));
     let joined: String = (0..100).map(|n| format!("{n} ")).collect();
@@ -218,7 +218,7 @@ fn all_alone(parallel: Parallel, lock: PathBuf) -> bool {
 }
 
 #[allhands::test]
-fn reduce_keeps_to_the_options_of_its_parallel() {
+fn reduce_honours_the_parallel_options() {
     let cluster = Cluster::embedded().slots(4).start().unwrap();
     let parallel = Parallel::new().on(&cluster);
     let (_directory, file) = file();
@@ -232,7 +232,7 @@ fn reduce_keeps_to_the_options_of_its_parallel() {
 }
 
 #[allhands::test]
-fn how_far_executions_are_is_shown() {
+fn as_completed_works_with_progress_output() {
     let all: Vec<_> = (0..5).map(|n| delayed(doubled)(n).submit().unwrap()).collect();
     let results = allhands::as_completed(&all).verbose(10);
     assert_eq!(results.map(|(_, result)| result.unwrap()).sum::<u64>(), 20);

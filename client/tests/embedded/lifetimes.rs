@@ -78,7 +78,7 @@ fn passes_on(seed: u64, levels: u32) -> Result<Shared<[u64]>, Failure> {
 }
 
 #[allhands::test]
-fn an_array_of_the_program_is_read_by_calls_that_outlive_those_that_made_them() {
+fn program_array_is_readable_by_calls_that_outlive_their_caller() {
     let cluster = two_slots();
     let dir = tempfile::tempdir().unwrap();
     let put = |seed| cluster.put(&numbers(seed)).unwrap();
@@ -96,14 +96,14 @@ fn an_array_of_the_program_is_read_by_calls_that_outlive_those_that_made_them() 
 }
 
 #[allhands::test]
-fn what_a_task_has_put_for_a_call_outlives_it() {
+fn array_stored_for_a_call_outlives_the_storing_task() {
     let cluster = two_slots();
     let execution = cluster.submit(puts_and_has_summed::delayed(4)).unwrap();
     assert_eq!(execution.flatten().result().unwrap(), sum_of(4));
 }
 
 #[allhands::test]
-fn an_array_comes_to_the_program_by_way_of_several_tasks() {
+fn array_reaches_the_program_through_several_tasks() {
     let cluster = two_slots();
     for levels in 0..4 {
         let array = cluster.submit(passes_on::delayed(5, levels)).unwrap().result().unwrap();

@@ -30,7 +30,7 @@ fn next(told: &Receiver<Note>, task: TaskId) -> TaskMessage {
 }
 
 #[test]
-fn names_of_the_first_release_go_on_working() {
+fn names_from_the_first_release_still_work() {
     let _: fn(Note) -> allhands::Said = |note| note.said;
     assert_eq!(allhands::Room::NONE, allhands::CacheLimits::NONE);
     assert_eq!(allhands::Which::All, allhands::CacheSelection::All);
@@ -52,7 +52,7 @@ fn works(until: PathBuf) -> u64 {
 }
 
 #[allhands::test]
-fn lines_and_progress_come_while_the_task_runs() {
+fn log_lines_and_progress_arrive_while_the_task_runs() {
     let directory = tempfile::tempdir().unwrap();
     let until = directory.path().join("until");
     let told = listen();
@@ -89,7 +89,7 @@ fn short(n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn the_lines_of_a_task_that_is_done_in_no_time_come() {
+fn log_lines_of_a_very_short_task_arrive() {
     let told = listen();
     let all: Vec<_> = (0..20).map(|n| short::submit(n).unwrap()).collect();
     for (n, execution) in all.iter().enumerate() {
@@ -118,7 +118,7 @@ fn chats(lines: u64) -> u64 {
 }
 
 #[allhands::test]
-fn a_task_that_says_too_much_is_not_held_up_and_the_rest_is_counted() {
+fn excess_log_lines_are_counted_without_blocking_the_task() {
     // A cluster of its own: what a process may say in a second is for all of its tasks.
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let (tell, told) = channel();
@@ -158,7 +158,7 @@ fn knows(_: ()) -> (Option<u64>, Option<u64>) {
 }
 
 #[allhands::test]
-fn a_task_knows_its_job_and_when_its_time_is_over() {
+fn task_knows_its_job_and_deadline() {
     let timeless = knows::submit(()).unwrap().result().unwrap();
     assert!(timeless.0.is_some() && timeless.1.is_none(), "{timeless:?}");
     let within = Parallel::new().timeout(Duration::from_secs(600));

@@ -71,7 +71,7 @@ fn every_way() -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_task_runs_calls_in_every_way() {
+fn task_can_use_every_form_of_parallel() {
     assert_eq!(result(&one_slot(), every_way::delayed()), 0);
 }
 
@@ -91,7 +91,7 @@ async fn without_a_thread(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn an_async_task_awaits_them() {
+fn async_task_awaits_nested_calls() {
     assert_eq!(result(&one_slot(), without_a_thread::delayed(3)), 27);
 }
 
@@ -105,7 +105,7 @@ fn leaves(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn they_nest_on_one_slot() {
+fn parallel_calls_nest_on_one_slot() {
     assert_eq!(result(&one_slot(), leaves::delayed(6)), 729);
 }
 
@@ -120,7 +120,7 @@ fn many(calls: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_hundred_thousand_cost_little() {
+fn hundred_thousand_nested_calls_are_cheap() {
     let calls = 100_000;
     let expected: u64 = (0..calls).map(|n| 2 * (square(n) % 3)).sum();
     assert_eq!(result(&one_slot(), many::delayed(calls)), expected);
@@ -176,7 +176,7 @@ fn with_a_cap(file: &Path, jobs: i32) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn no_more_run_at_once_than_n_jobs_says() {
+fn nested_calls_respect_n_jobs() {
     let cluster = Cluster::embedded().slots(4).start().unwrap();
     let (folder, two) = file();
     assert!(result(&cluster, with_a_cap::delayed(two, 2)) <= 2);
@@ -216,7 +216,7 @@ fn repeated(n: usize, long: usize) -> String {
 }
 
 #[allhands::test]
-fn what_is_said_of_them_holds_or_is_refused() {
+fn nested_call_options_are_honoured_or_rejected() {
     assert_eq!(result(&one_slot(), options::delayed(1 << 20)), 6 << 20);
 }
 
@@ -235,7 +235,7 @@ fn is_run_again(calls: &Path, tries: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_task_that_is_run_again_gets_what_there_is() {
+fn rerun_task_reuses_its_finished_calls() {
     let (folder, calls) = file();
     let tries = folder.path().join("tries");
     assert_eq!(result(&one_slot(), is_run_again::delayed(&calls, &tries)), 199 * 100);
@@ -255,7 +255,7 @@ fn with_executions() -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn they_take_executions() {
+fn nested_calls_accept_executions() {
     assert_eq!(result(&one_slot(), with_executions::delayed()), 200 * 9 + 199 * 100);
 }
 
@@ -272,7 +272,7 @@ fn takes_both(calls: &Path, tries: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_task_that_is_tried_again_calls_anew_what_has_failed() {
+fn retried_task_repeats_its_failed_calls() {
     let (folder, calls) = file();
     let tries = folder.path().join("tries");
     assert_eq!(result(&one_slot(), takes_both::delayed(&calls, &tries)), 8);

@@ -17,7 +17,7 @@ fn save(path: &Path, descr: &str, by_column: bool, shape: &str, data: &[u8]) {
 }
 
 #[allhands::test]
-fn npy_that_lies_by_column_is_opened_by_row() {
+fn column_major_npy_is_opened_as_row_major() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array.npy");
     // `np.save(path, frame.values)` of pandas: element (row, column) is at `column * rows + row`.
@@ -39,7 +39,7 @@ fn npy_that_lies_by_column_is_opened_by_row() {
 }
 
 #[allhands::test]
-fn npy_of_other_numbers_and_byte_orders_is_converted_on_request() {
+fn npy_dtype_and_byte_order_are_converted_on_request() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array.npy");
     let data: Vec<u8> = [-2i16, 300, 7, 8].iter().flat_map(|n| n.to_be_bytes()).collect();

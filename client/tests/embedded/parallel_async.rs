@@ -24,7 +24,7 @@ async fn a_batch_is_a_future_and_a_stream() {
 }
 
 #[allhands::test]
-fn many_small_batches_on_their_way_at_once() {
+fn many_small_batches_run_concurrently() {
     let parallel = Parallel::new();
     let batches: Vec<_> =
         (0..500u64).map(|n| parallel.start([delayed(square)(n)]).unwrap()).collect();

@@ -45,7 +45,7 @@ fn dies(n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn results_in_order_from_other_processes() {
+fn results_from_other_processes_are_in_order() {
     // Of its own: other tests kill executors of the one that they share.
     let cluster = Cluster::embedded().start().unwrap();
     let parallel = Parallel::new().on(&cluster);
@@ -62,7 +62,7 @@ fn results_in_order_from_other_processes() {
 }
 
 #[allhands::test]
-fn a_panic_comes_back_with_its_place_and_the_rest_is_in_the_error() {
+fn panic_error_has_its_location_and_the_finished_results() {
     let error = Parallel::new().batch_size(1).run((0..9).map(delayed(panics_at_five))).unwrap_err();
     let task = error.task().unwrap();
     assert_eq!(task.index(), 5);
@@ -110,7 +110,7 @@ const LONG_MS: u64 = 600_000;
 const SOON: Duration = Duration::from_secs(60);
 
 #[allhands::test]
-fn timeout_and_deadline_are_errors_of_their_own() {
+fn timeout_and_deadline_are_distinct_errors() {
     let begun = Instant::now();
     let slow = Parallel::new().timeout(Duration::from_millis(100));
     let error = slow.run([delayed(sleeps)(LONG_MS)]).unwrap_err();
@@ -128,7 +128,7 @@ fn timeout_and_deadline_are_errors_of_their_own() {
 }
 
 #[allhands::test]
-fn an_endless_iterator_and_its_end() {
+fn endless_iterator_can_be_consumed_and_stopped() {
     let pulled = Mutex::new(0u64);
     let calls = (0u64..).inspect(|_| *pulled.lock().unwrap() += 1).map(delayed(square));
     let parallel = Parallel::new().pre_dispatch(16);
@@ -142,7 +142,7 @@ fn an_endless_iterator_and_its_end() {
 }
 
 #[allhands::test]
-fn dropping_what_runs_frees_the_slots_at_once() {
+fn dropping_a_running_call_frees_its_slots_at_once() {
     let begun = Instant::now();
     drop(Parallel::new().start((0..50).map(|_| delayed(sleeps)(LONG_MS))).unwrap());
     assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]);
@@ -150,7 +150,7 @@ fn dropping_what_runs_frees_the_slots_at_once() {
 }
 
 #[allhands::test]
-fn a_context_travels_once_and_the_environment_with_the_job() {
+fn context_is_sent_once_and_environment_with_the_job() {
     let table: Vec<u64> = (0..1000).map(square).collect();
     let found =
         Parallel::new().map_with(table.clone(), 0..1000usize, |table, at| table[at]).unwrap();
@@ -174,7 +174,7 @@ fn a_context_may_be_of_any_length_and_type() {
 }
 
 #[allhands::test]
-fn results_of_many_megabytes() {
+fn results_of_many_megabytes_are_returned() {
     let lengths = Parallel::new().map([1usize, 3 << 20, 1, 3 << 20], |n| vec![7u8; n]).unwrap();
     assert_eq!(lengths.iter().map(Vec::len).collect::<Vec<_>>(), [1, 3 << 20, 1, 3 << 20]);
     let sum: usize = Parallel::new()

@@ -94,7 +94,7 @@ fn a_delayed_call_lets_others_go_first() {
 }
 
 #[allhands::test]
-fn a_delayed_call_of_a_task_lets_it_go_on() {
+fn delayed_child_call_does_not_block_its_caller() {
     fn parent(file: std::path::PathBuf) -> u64 {
         let late = count::delayed(&*file).delay(Duration::from_millis(50)).submit().unwrap();
         late.result().unwrap()
@@ -104,7 +104,7 @@ fn a_delayed_call_of_a_task_lets_it_go_on() {
 }
 
 #[allhands::test]
-fn what_a_predicate_on_the_error_refuses_is_not_tried_again() {
+fn error_rejected_by_the_retry_predicate_is_not_retried() {
     let (_directory, file) = file();
     let error = serve::submit(&*file).unwrap().ok().unwrap_err();
     let TaskErrorKind::Failed(failed) = error.kind() else { panic!("{error}") };
@@ -114,7 +114,7 @@ fn what_a_predicate_on_the_error_refuses_is_not_tried_again() {
 }
 
 #[allhands::test]
-fn a_predicate_on_the_text_judges_panics_too() {
+fn text_retry_predicate_also_applies_to_panics() {
     let (_directory, file) = file();
     let call = words::delayed(&*file).retry_when(|text: &str| text.starts_with("busy"));
     assert_eq!(call.submit().unwrap().result().unwrap(), Err("no".into()));
@@ -134,7 +134,7 @@ fn a_predicate_on_the_text_judges_panics_too() {
 }
 
 #[allhands::test]
-fn a_predicate_that_panics_says_no() {
+fn panicking_retry_predicate_means_no_retry() {
     let (_directory, file) = file();
     let call = words::delayed(&*file).retry_when(|_: &str| -> bool { panic!("cannot say") });
     assert_eq!(call.submit().unwrap().result().unwrap(), Err("busy: come again".into()));
@@ -152,7 +152,7 @@ fn a_recurrent_task_runs_until_it_returns_some() {
 }
 
 #[allhands::test]
-fn a_round_that_fails_ends_it() {
+fn failed_round_ends_a_recurrent_task() {
     let (_directory, file) = file();
     let call = || checked::delayed(&*file, 3).delay(NOW).recurrent();
     assert_eq!(call().submit().unwrap().result().unwrap(), Ok(3));
@@ -166,7 +166,7 @@ fn a_round_that_fails_ends_it() {
 }
 
 #[allhands::test]
-fn what_a_round_calls_is_called_anew() {
+fn each_round_makes_its_calls_again() {
     let (_directory, file) = file();
     assert_eq!(asks::submit(&*file).unwrap().result().unwrap(), 3);
     assert_eq!(counted(&file), 3);
@@ -186,7 +186,7 @@ fn a_recurrent_task_can_be_cancelled_between_its_rounds() {
 }
 
 #[allhands::test]
-fn a_call_of_many_has_all_of_that_too() {
+fn policies_also_apply_to_parallel_calls() {
     for n_jobs in [1, -1] {
         let (_directory, file) = file();
         let parallel = Parallel::new().n_jobs(n_jobs);
@@ -230,7 +230,7 @@ fn until(what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[allhands::test]
-fn what_a_cancelled_task_has_called_ends_with_it_unless_it_is_detached() {
+fn cancel_reaches_child_calls_unless_detached() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (folder, begun) = file();
     let open = folder.path().join("open");
@@ -252,7 +252,7 @@ fn ends_all(group: Option<String>) -> u64 {
 }
 
 #[allhands::test]
-fn a_job_that_was_cancelled_takes_nothing_more() {
+fn cancelled_job_rejects_new_calls() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let late = |group: &str| {
         let call = add::delayed(1, 1).delay(Duration::from_secs(600)).group(group);

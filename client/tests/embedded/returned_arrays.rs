@@ -59,7 +59,7 @@ fn embedded() -> Cluster {
 }
 
 #[allhands::test]
-fn a_task_returns_handles_on_what_it_has_put_or_written() {
+fn task_returns_handles_to_arrays_it_stored_or_wrote() {
     let cluster = embedded();
     everywhere(&cluster, |parallel| {
         let arrays = parallel.run((0..8).map(delayed(made))).unwrap();
@@ -79,7 +79,7 @@ fn a_task_returns_handles_on_what_it_has_put_or_written() {
 }
 
 #[allhands::test]
-fn handles_may_stand_anywhere_in_a_result() {
+fn handles_can_appear_anywhere_in_a_result() {
     let cluster = embedded();
     everywhere(&cluster, |parallel| {
         let results: Vec<_> = parallel.run_iter((3..6).map(delayed(nested))).collect();
@@ -105,7 +105,7 @@ fn same(array: Shared<[u64]>) -> Shared<[u64]> {
 }
 
 #[allhands::test]
-fn what_a_task_was_given_may_come_back() {
+fn task_can_return_an_array_it_received() {
     let cluster = embedded();
     let file = tempfile::NamedTempFile::new().unwrap();
     let bytes: Vec<u8> = numbers(2).iter().flat_map(|n| n.to_ne_bytes()).collect();
@@ -135,7 +135,7 @@ fn a_long_result_may_hold_handles_too() {
 }
 
 #[allhands::test]
-fn what_failed_calls_leave_can_be_read() {
+fn arrays_from_failed_calls_are_readable() {
     let cluster = embedded();
     let third_fails = |n: u64| match n {
         3 => panic!("the third"),
@@ -150,7 +150,7 @@ fn what_failed_calls_leave_can_be_read() {
 }
 
 #[allhands::test]
-fn a_writer_refuses_what_is_no_whole_rows_and_leaves_nothing() {
+fn writer_rejects_partial_rows_and_leaves_nothing() {
     let cluster = embedded();
     let incomplete = |_: u64| {
         let mut writer = ArrayWriter::of_rows(&[4]).unwrap();
@@ -169,7 +169,7 @@ fn a_writer_refuses_what_is_no_whole_rows_and_leaves_nothing() {
 }
 
 #[allhands::test]
-fn bytes_are_written_as_to_a_file() {
+fn array_writer_accepts_bytes_like_a_file() {
     let cluster = embedded();
     let lines = |count: u64| -> Result<Shared<[u8]>, Failure> {
         let mut writer = ArrayWriter::<u8>::new()?;
@@ -190,7 +190,7 @@ fn bytes_are_written_as_to_a_file() {
 }
 
 #[allhands::test]
-fn too_many_writers_are_refused_and_harm_nobody() {
+fn excess_writers_are_rejected_without_affecting_others() {
     let cluster = embedded();
     let many = |seed: u64| -> Result<(String, Shared<[u64]>), Failure> {
         let mut writers = Vec::new();
@@ -213,7 +213,7 @@ fn too_many_writers_are_refused_and_harm_nobody() {
 }
 
 #[allhands::test]
-fn a_thread_without_a_task_puts_nothing() {
+fn thread_outside_a_task_cannot_store_arrays() {
     let cluster = embedded();
     let elsewhere = |_: u64| {
         std::thread::spawn(|| allhands::put(&[1u8]).unwrap_err().to_string()).join().unwrap()
@@ -223,7 +223,7 @@ fn a_thread_without_a_task_puts_nothing() {
 }
 
 #[allhands::test]
-fn a_handle_outlives_its_call_and_what_was_read_its_cluster() {
+fn handle_outlives_its_call_and_read_data_outlives_the_cluster() {
     let cluster = embedded();
     let array = Parallel::new().on(&cluster).run([delayed(made)(1)]).unwrap().remove(0);
     // The batch is long forgotten.

@@ -20,9 +20,9 @@ fn written() -> u64 {
 }
 
 #[allhands::test]
-fn a_file_in_place_is_not_written_and_an_array_behind_an_arc_once() {
+fn store_skips_in_place_files_and_writes_an_arc_array_once() {
     if role().is_none() {
-        return alone("stored::a_file_in_place_is_not_written_and_an_array_behind_an_arc_once");
+        return alone("stored::store_skips_in_place_files_and_writes_an_arc_array_once");
     }
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let parallel = Parallel::new().on(&cluster);
@@ -49,9 +49,9 @@ fn a_file_in_place_is_not_written_and_an_array_behind_an_arc_once() {
 }
 
 #[allhands::test]
-fn what_nobody_holds_any_more_leaves_the_store() {
+fn unreferenced_arrays_are_removed_from_the_store() {
     if role().is_none() {
-        return alone("stored::what_nobody_holds_any_more_leaves_the_store");
+        return alone("stored::unreferenced_arrays_are_removed_from_the_store");
     }
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let parallel = Parallel::new().on(&cluster);

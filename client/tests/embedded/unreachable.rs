@@ -59,7 +59,7 @@ fn now() -> Duration {
 }
 
 #[allhands::test]
-fn no_cluster_at_the_address() {
+fn missing_cluster_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path().join("client");
     identity(&authority(3), Role::Client, &folder);
@@ -73,7 +73,7 @@ fn no_cluster_at_the_address() {
 }
 
 #[allhands::test]
-fn a_cluster_of_another_authority() {
+fn cluster_of_another_authority_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (theirs, mine) = (directory.path().join("theirs"), directory.path().join("mine"));
     identity(&authority(3), Role::Coordinator, &theirs);
@@ -86,7 +86,7 @@ fn a_cluster_of_another_authority() {
 }
 
 #[allhands::test]
-fn an_identity_of_another_role() {
+fn identity_with_the_wrong_role_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (theirs, mine) = (directory.path().join("theirs"), directory.path().join("mine"));
     let authority = authority(3);
@@ -99,7 +99,7 @@ fn an_identity_of_another_role() {
 }
 
 #[allhands::test]
-fn no_identity_in_the_directory() {
+fn missing_identity_is_reported() {
     let error = Cluster::connect("127.0.0.1:9", "/no/such/identity").unwrap_err();
     let text = format!("{error:?}");
     assert!(text.contains("/no/such/identity") && text.contains("allhands init"), "{text}");

@@ -74,7 +74,7 @@ fn calls_many(calls: u64) -> Result<(), Failure> {
 }
 
 #[allhands::test]
-fn a_task_calls_many_while_one_does_not_end() {
+fn task_makes_many_calls_while_one_stays_pending() {
     let called = one_slot().submit(calls_many::delayed(1_200)).unwrap();
     called.result_timeout(PATIENCE).unwrap().unwrap();
 }
@@ -132,7 +132,7 @@ async fn awaits_in_vain(
 }
 
 #[allhands::test]
-fn who_has_waited_long_enough_goes_on_while_others_run() {
+fn task_resumes_after_a_wait_timeout_while_others_run() {
     const TASKS: u64 = 5;
     let cluster = one_slot();
     let (folder, begun) = file();
@@ -176,7 +176,7 @@ fn gets(begun: &Path, open: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn who_gets_what_it_waits_for_goes_on_while_others_run() {
+fn task_resumes_on_its_result_while_others_run() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let open = folder.path().join("open");
@@ -202,7 +202,7 @@ fn looks(ended: Vec<Execution<u64>>, waiting: &Path, begun: &Path) -> u64 {
 }
 
 #[allhands::test]
-fn who_looks_at_what_is_there_keeps_its_slot() {
+fn polling_finished_executions_keeps_the_slot() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let (waiting, open) = (folder.path().join("waiting"), folder.path().join("open"));
@@ -230,7 +230,7 @@ fn turns(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn who_only_looks_lets_in_what_it_looks_for() {
+fn polling_task_lets_the_polled_task_run() {
     assert_eq!(one_slot().submit(turns::delayed(4)).unwrap().ok().unwrap(), 16);
 }
 
@@ -255,7 +255,7 @@ fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_task_hears_of_what_has_ended_without_waiting() {
+fn task_sees_finished_calls_without_waiting() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (folder, heard) = file();
     let left = folder.path().join("left");
@@ -293,7 +293,7 @@ async fn for_many_at_once(calls: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_task_may_wait_for_very_many() {
+fn task_can_wait_for_very_many_executions() {
     let cluster = one_slot();
     let (first, second) = (for_many::delayed(300), for_many_at_once::delayed(300));
     let first = cluster.submit(first).unwrap();
@@ -319,7 +319,7 @@ fn wide(width: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn a_thousand_deep_and_hundreds_wide_on_one_slot() {
+fn deep_and_wide_nesting_works_on_one_slot() {
     let cluster = one_slot();
     assert_eq!(cluster.submit(deep::delayed(1_000)).unwrap().ok().unwrap(), 1_000);
     assert_eq!(cluster.submit(wide::delayed(300)).unwrap().ok().unwrap(), 300);
@@ -342,7 +342,7 @@ fn asks_elsewhere(never: Execution<u64>) -> Vec<String> {
 }
 
 #[allhands::test]
-fn who_cannot_wait_is_told_so_of_each() {
+fn waiting_off_the_task_thread_fails_for_each_execution() {
     let cluster = one_slot();
     let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
     let errors = cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap();

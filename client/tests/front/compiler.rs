@@ -99,7 +99,7 @@ fn said(output: &Output) -> String {
 }
 
 #[test]
-fn the_compiler_says_what_to_do_and_that_works() {
+fn compiler_errors_suggest_fixes_that_work() {
     let compiler = Compiler::find();
     let mut sources: Vec<PathBuf> =
         Path::new("tests/ui").read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();

@@ -103,7 +103,7 @@ fn boxed_future(n: u32) -> Pin<Box<dyn Future<Output = u32>>> {
 }
 
 #[test]
-fn functions_of_every_arity() {
+fn functions_of_every_arity_can_be_delayed() {
     run(delayed(none)());
     assert_eq!(run(delayed(square)(7)), 49);
     assert_eq!(run(delayed(|a: u8, b: u8| a * b)(3, 4)), 12);
@@ -120,13 +120,13 @@ fn a_delayed_function_is_a_plain_fn() {
 }
 
 #[test]
-fn closures_that_capture_nothing() {
+fn non_capturing_closures_can_be_delayed() {
     assert_eq!(run(delayed(|x| x + 1)(1)), 2);
     assert_eq!(run(delayed(|text: String| text.len())("abc".into())), 3);
 }
 
 #[test]
-fn generic_functions() {
+fn generic_functions_can_be_delayed() {
     fn inside<T>(n: T) -> Delayed<T>
     where
         T: std::ops::Add<Output = T> + Copy + Serialize + DeserializeOwned + 'static,
@@ -140,21 +140,21 @@ fn generic_functions() {
 }
 
 #[test]
-fn methods_by_value() {
+fn methods_taking_self_by_value_can_be_delayed() {
     let point = Point { x: 2.0, y: 3.0 };
     assert_eq!(run(delayed(Point::scale)(point, 2.0)), Point { x: 4.0, y: 6.0 });
     assert_eq!(run(delayed(<Point as Area>::area)(point)), 6.0);
 }
 
 #[test]
-fn results_with_an_error_that_is_data() {
+fn serializable_errors_are_supported() {
     assert_eq!(run_status(&delayed(serde_error)(3)), (Ok(3), false));
     let (result, failed) = run_status(&delayed(serde_error)(-3));
     assert_eq!((result, failed), (Err("-3 is negative".to_owned()), true));
 }
 
 #[test]
-fn results_with_an_error_that_is_not() {
+fn non_serializable_errors_are_supported() {
     let (result, failed) = run_status(&delayed(io_error)("/does/not/exist".into()));
     assert!(failed && result.unwrap_err().message().starts_with("No such file"));
     let (result, _): (Result<i32, Failure>, _) = run_status(&delayed(boxed_error)("7".into()));
@@ -162,7 +162,7 @@ fn results_with_an_error_that_is_not() {
 }
 
 #[test]
-fn async_functions() {
+fn async_functions_can_be_delayed() {
     assert_eq!(run(delayed(later)(1)), 2);
     assert_eq!(run(delayed(boxed_future)(2)), 3);
     assert_eq!(run(delayed(async |n: u32| later(n).await * 2)(3)), 8);
@@ -171,7 +171,7 @@ fn async_functions() {
 }
 
 #[test]
-fn recursion() {
+fn recursive_functions_are_supported() {
     fn down(n: u8) -> u8 {
         if n == 0 { 0 } else { 1 + run(delayed(down)(n - 1)) }
     }
@@ -183,7 +183,7 @@ fn recursion() {
 }
 
 #[test]
-fn what_delayed_cannot_take_goes_into_a_closure() {
+fn closure_wraps_functions_that_delayed_rejects() {
     fn count(text: &str) -> usize {
         text.len()
     }
@@ -318,13 +318,13 @@ use tasks::heavy;
 use tasks::mean as average;
 
 #[test]
-fn a_task_is_still_the_function() {
+fn task_is_still_callable_as_a_function() {
     assert_eq!(heavy(5), 6);
     assert_eq!(average(&[1.0, 3.0]), 2.0);
 }
 
 #[test]
-fn tasks_take_what_their_parameters_are_made_of() {
+fn tasks_accept_values_convertible_to_their_parameters() {
     assert_eq!(run(heavy::delayed(5)), 6);
     let numbers = vec![1.0, 2.0, 6.0];
     assert_eq!(run(average::delayed(&numbers)), 3.0);
@@ -349,7 +349,7 @@ fn references_are_owned_by_the_executor_and_lent() {
 }
 
 #[test]
-fn generic_tasks() {
+fn tasks_can_be_generic() {
     assert_eq!(run(tasks::total::delayed::<f64>(vec![1.5, 2.5])), 4.0);
     assert_eq!(run(tasks::total::delayed(vec![1u8, 2])), 3);
     assert_eq!(run(tasks::total::delayed::<u64>(&[1, 2, 3])), 6);
@@ -357,7 +357,7 @@ fn generic_tasks() {
 }
 
 #[test]
-fn tasks_of_every_shape() {
+fn tasks_support_every_signature_form() {
     let point = Point { x: 1.5, y: 0.0 };
     let call = tasks::patterns::delayed((1, 2), 0, point, vec![]);
     assert_eq!(run(call), "1 2 1.5 [9]");
@@ -370,7 +370,7 @@ fn tasks_of_every_shape() {
 }
 
 #[test]
-fn a_task_inside_a_function() {
+fn task_can_be_defined_inside_a_function() {
     #[task]
     fn local(n: &u8) -> u8 {
         n + 1
@@ -380,7 +380,7 @@ fn a_task_inside_a_function() {
 }
 
 #[test]
-fn literals_and_options_infer() {
+fn types_of_literals_and_options_are_inferred() {
     #[task]
     fn many(a: f32, b: Option<u8>, c: Vec<String>, d: (u8, f64)) -> String {
         format!("{a} {b:?} {c:?} {d:?}")
@@ -392,7 +392,7 @@ fn literals_and_options_infer() {
 }
 
 #[test]
-fn the_policy_of_a_task_holds_for_every_form() {
+fn task_policy_applies_to_every_call_form() {
     for call in [heavy::delayed(1), delayed(heavy)(1), call(heavy, (1,))] {
         let parts = parts(&call);
         assert_eq!(parts.label, "heavy.name");
@@ -414,7 +414,7 @@ fn a_task_is_named_by_its_path() {
 }
 
 #[test]
-fn a_forced_codec_holds_for_every_form() {
+fn forced_codec_applies_to_every_call_form() {
     assert_eq!(parts(&tasks::forced::delayed(1)).codec, Codec::Cbor);
     assert_eq!(parts(&delayed(tasks::forced)(1)).codec, Codec::Cbor);
     assert_eq!(parts(&heavy::delayed(1)).codec, Codec::Bincode);
@@ -436,7 +436,7 @@ fn arguments_of_a_task_are_shown() {
 }
 
 #[test]
-fn json_travels_both_ways() {
+fn json_values_round_trip() {
     use serde_json::{Value, json};
     #[task]
     fn merge(mut a: Value, b: BTreeMap<String, Value>) -> Value {

@@ -18,7 +18,7 @@ fn without_init_nothing_is_started() {
 }
 
 #[test]
-fn inline_needs_no_cluster() {
+fn inline_execution_needs_no_cluster() {
     assert_eq!(Parallel::new().n_jobs(1).run((0..3).map(delayed(one))).unwrap(), [0, 1, 2]);
     let error = Parallel::new().n_jobs(0).run([delayed(one)(1)]).unwrap_err().to_string();
     assert!(error.contains("n_jobs(0)"), "{error}");

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_goes_with_the_last_of_its_tasks() {
+    fn segment_is_dropped_with_its_last_task() {
         let mut pending = three();
         pending.finish(TaskRange::new(5, 35));
         assert_eq!(pending.bytes(1), 10 + 30);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_stored_counts_until_its_tasks_have_ended() {
+    fn stored_arguments_count_until_their_tasks_end() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
         pending.commit(2, 1);
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn a_wider_window_holds_more_arguments_but_no_more_stored_ones() {
+    fn wider_window_raises_only_the_limit_for_inline_arguments() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from(vec![0; 40]), 100);
         assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));
     }
 
     #[test]
-    fn committed_bytes_follow_in_any_order() {
+    fn committed_bytes_are_tracked_in_any_order() {
         let mut pending = three();
         pending.commit(30, 1);
         assert_eq!(pending.uncommitted_bytes(), 30);

@@ -16,7 +16,7 @@ fn outcomes(tags: &[u16]) -> Outcomes {
 }
 
 #[test]
-fn failures_are_counted_as_the_rules_say() {
+fn failures_are_counted_according_to_the_rules() {
     for (errors_count, stopped) in [(false, false), (true, true)] {
         let inbox = Inbox::new(Rules { errors_count, ..RULES }, Default::default());
         inbox.deliver(0, TaskRange::new(0, 3), outcomes(&[DONE, FAILED, ERROR]));
@@ -26,7 +26,7 @@ fn failures_are_counted_as_the_rules_say() {
 }
 
 #[test]
-fn arguments_come_along_where_a_task_has_no_value() {
+fn failed_outcome_includes_the_task_arguments() {
     let inbox = Inbox::new(RULES, Default::default());
     inbox.keep(0, 2, Bytes::from_static(b"first"), 0);
     inbox.keep(0, 2, Bytes::from_static(b"second"), 0);
@@ -39,7 +39,7 @@ fn arguments_come_along_where_a_task_has_no_value() {
 }
 
 #[test]
-fn a_call_is_over_with_its_last_part_or_at_once_in_disorder() {
+fn call_ends_with_its_last_part_or_on_an_abnormal_end() {
     let complete = || End::Complete { rest: None };
     let inbox = Inbox::new(RULES, Default::default());
     inbox.mail().parts = 2;
@@ -56,7 +56,7 @@ fn a_call_is_over_with_its_last_part_or_at_once_in_disorder() {
 }
 
 #[test]
-fn who_waits_is_woken_by_what_it_wants() {
+fn waiter_is_woken_by_the_awaited_outcome() {
     let inbox = Arc::new(Inbox::new(RULES, Default::default()));
     inbox.mail().parts = 1;
     let other = Arc::clone(&inbox);

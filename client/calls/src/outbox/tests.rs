@@ -31,7 +31,7 @@ fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Notify {
 }
 
 #[test]
-fn a_lone_task_is_told_once_with_everything() {
+fn single_task_notifies_the_session_once() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", true), Notify::Quiet);
     assert_eq!(outbox.seal(), Notify::Tell);
@@ -41,7 +41,7 @@ fn a_lone_task_is_told_once_with_everything() {
 }
 
 #[test]
-fn the_first_of_many_is_told_and_an_old_segment_goes_with_the_second_beat() {
+fn first_task_notifies_and_a_partial_segment_flushes_on_second_tick() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", false), Notify::Tell);
     assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
@@ -58,7 +58,7 @@ fn the_first_of_many_is_told_and_an_old_segment_goes_with_the_second_beat() {
 }
 
 #[test]
-fn what_tasks_map_goes_with_their_segment() {
+fn chunk_needs_are_sent_with_their_segment() {
     let parts = |blob| {
         let lifted = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
         ChunkNeeds::of(&[], [lifted])
@@ -84,7 +84,7 @@ fn what_tasks_map_goes_with_their_segment() {
 }
 
 #[test]
-fn a_full_segment_is_told() {
+fn full_segment_notifies_the_session() {
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
     outbox.take();
@@ -124,7 +124,7 @@ fn functions_are_fixed_once_the_session_has_the_batch() {
 }
 
 #[test]
-fn functions_that_do_not_fit_the_specification_go_elsewhere() {
+fn functions_that_exceed_the_batch_spec_need_another_batch() {
     let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function {
@@ -148,7 +148,7 @@ fn a_stopped_batch_takes_no_tasks() {
 }
 
 #[test]
-fn a_task_says_which_arrays_the_calls_of_a_segment_have() {
+fn outbox_lists_the_arrays_that_a_range_uses() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), b"abc").unwrap();
     // Two handles on one file are two maps of one array.

@@ -20,7 +20,7 @@ fn segment() -> Segment {
 }
 
 #[test]
-fn a_result_that_is_lost_is_an_error_of_its_task_alone() {
+fn lost_result_fails_only_its_task() {
     assert_eq!(Outcomes::names(&segment()), [named(1), named(2)]);
     let lost = vec![(named(2).id, Err("nobody has it".into()))];
     let outcomes = Outcomes::received(segment(), lost).unwrap();
@@ -38,7 +38,7 @@ fn a_result_that_is_lost_is_an_error_of_its_task_alone() {
 }
 
 #[test]
-fn a_result_that_did_not_come_is_no_value() {
+fn missing_result_is_not_a_value() {
     let outcomes = Outcomes::received(segment(), Vec::new()).unwrap();
     let Some((STORED, reference)) = outcomes.value(1) else { panic!("{outcomes:?}") };
     assert!(matches!(outcomes.stored(reference), Err(StoredError::Gone)));

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_is_told_once_and_who_is_late_at_once() {
+    fn waiters_are_notified_once_and_late_waiters_immediately() {
         let (once, told) = (Once::default(), Arc::new(AtomicU32::new(0)));
         let waiter = || {
             let told = Arc::clone(&told);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn one_waker_is_left_once() {
+    fn same_waker_is_registered_once() {
         let (once, waker) = (Once::<u8>::default(), Waker::noop());
         once.tell(Waiter::Wake(waker.clone()));
         once.tell(Waiter::Wake(waker.clone()));

@@ -83,7 +83,7 @@ fn one_batch_does_not_wait_for_another() {
 }
 
 #[test]
-fn a_result_that_many_name_is_fetched_once() {
+fn result_shared_by_many_outcomes_is_fetched_once() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1, 1]);
     add(&mut queue, A, 1, &[1, 2]);
@@ -97,7 +97,7 @@ fn a_result_that_many_name_is_fetched_once() {
 }
 
 #[test]
-fn what_cannot_be_had_delays_nobody() {
+fn unavailable_result_does_not_delay_others() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1, 2]);
     here(&mut queue, 1);
@@ -108,7 +108,7 @@ fn what_cannot_be_had_delays_nobody() {
 }
 
 #[test]
-fn so_many_bytes_are_fetched_at_a_time_and_the_others_in_turn() {
+fn bytes_fetched_concurrently_are_limited() {
     let mut queue = Queue::default();
     let fit = u8::try_from(FETCH_BYTES_MAX / (8 * MIB)).unwrap();
     for number in 0..fit + 2 {
@@ -124,7 +124,7 @@ fn so_many_bytes_are_fetched_at_a_time_and_the_others_in_turn() {
 }
 
 #[test]
-fn so_many_results_are_fetched_at_a_time() {
+fn number_of_concurrent_fetches_is_limited() {
     let mut queue = Queue::default();
     for number in 0..=FETCHES_MAX {
         let names = vec![named(u8::try_from(number).unwrap(), MIB)];
@@ -135,7 +135,7 @@ fn so_many_results_are_fetched_at_a_time() {
 }
 
 #[test]
-fn one_that_is_longer_than_all_may_be_is_fetched_alone() {
+fn oversized_result_is_fetched_alone() {
     let mut queue = Queue::default();
     let segment = || Segment::parse(SegmentBuilder::new(1).finish()).unwrap();
     queue.add(A, TaskRange::new(0, 0), (segment(), Vec::new()), vec![named(1, u64::MAX)]);
@@ -146,7 +146,7 @@ fn one_that_is_longer_than_all_may_be_is_fetched_alone() {
 }
 
 #[test]
-fn a_batch_that_is_forgotten_wants_nothing_and_gives_its_room() {
+fn forgotten_batch_drops_its_fetches_and_frees_its_budget() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     add(&mut queue, A, 1, &[2]);
@@ -163,7 +163,7 @@ fn a_batch_that_is_forgotten_wants_nothing_and_gives_its_room() {
 }
 
 #[test]
-fn the_end_comes_as_it_was_given() {
+fn batch_end_is_delivered_unchanged() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     let failed = allhands_common::failure::Failed {

@@ -39,7 +39,7 @@ fn read(holdings: &Holdings, blob: BlobId) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_is_put_is_offered_until_the_last_guard_is_dropped() {
+fn stored_blob_is_offered_until_the_last_guard_drops() {
     let (holdings, session) = holdings();
     let bytes = vec![3; MIB + 5];
     let one = holdings.put_bytes(&bytes).unwrap();
@@ -63,7 +63,7 @@ fn what_is_put_is_offered_until_the_last_guard_is_dropped() {
 }
 
 #[test]
-fn what_calls_need_stays_without_the_guards_of_handles() {
+fn blobs_that_calls_need_outlive_their_handles() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array");
@@ -84,7 +84,7 @@ fn what_calls_need_stays_without_the_guards_of_handles() {
 
 /// A put that has begun finds its bytes there already, and then the last guard of those is dropped.
 #[test]
-fn what_somebody_is_putting_is_not_removed() {
+fn blob_is_not_removed_during_a_put() {
     let (holdings, session) = holdings();
     let bytes = vec![4; 2 * MIB];
     let mut guard = Some(holdings.put_bytes(&bytes).unwrap());
@@ -97,7 +97,7 @@ fn what_somebody_is_putting_is_not_removed() {
 
 /// Somebody may put a stream that never ends.
 #[test]
-fn what_nobody_needs_goes_while_others_are_putting() {
+fn unused_blobs_are_removed_during_other_puts() {
     let (holdings, _session) = holdings();
     let mut other = Some(holdings.put_bytes(&[5; MIB]).unwrap());
     let blob = other.as_ref().unwrap().blob();
@@ -126,7 +126,7 @@ impl<F: FnMut()> io::Read for DropsAtEnd<'_, F> {
 }
 
 #[test]
-fn a_file_is_served_from_where_it_is() {
+fn file_is_served_in_place() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array");
@@ -149,7 +149,7 @@ fn a_file_is_served_from_where_it_is() {
 }
 
 #[test]
-fn a_file_that_was_changed_is_not_served_and_the_cluster_is_told() {
+fn changed_file_is_withheld_and_reported_to_the_cluster() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array");
@@ -174,7 +174,7 @@ fn a_file_that_was_changed_is_not_served_and_the_cluster_is_told() {
 }
 
 #[test]
-fn of_two_files_that_are_the_same_one_may_change() {
+fn one_of_two_identical_files_may_change() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let guards = ["one", "two"].map(|name| {
@@ -188,7 +188,7 @@ fn of_two_files_that_are_the_same_one_may_change() {
 }
 
 #[test]
-fn the_folder_goes_with_the_last_clone() {
+fn directory_is_removed_with_the_last_clone() {
     let (holdings, _session) = holdings();
     let offered = holdings.put_bytes(&[5; 100]).unwrap();
     let folder = holdings.0._folder.path().to_owned();
@@ -199,7 +199,7 @@ fn the_folder_goes_with_the_last_clone() {
 }
 
 #[test]
-fn where_there_is_no_room_is_said_and_what_to_do() {
+fn out_of_space_error_gives_the_path_and_advice() {
     let (holdings, _session) = holdings();
     let quota_bytes = holdings.0.store.usage().quota_bytes;
     let full =
@@ -224,7 +224,7 @@ fn full(error: ReserveError) -> StoreFull {
 }
 
 #[test]
-fn there_is_a_bound() {
+fn number_of_offered_blobs_is_limited() {
     let (holdings, _session) = holdings();
     let many = (0..SESSION_OFFERS_MAX).map(|number| {
         let mut id = [0; 32];
@@ -247,7 +247,7 @@ fn received(holdings: &Holdings, blob: BlobId, bytes: &[u8]) -> Received {
 }
 
 #[test]
-fn a_result_takes_no_room_once_nobody_has_it() {
+fn dropped_result_frees_its_space() {
     let (holdings, session) = holdings();
     let bytes = vec![6; MIB + 9];
     let blob = Manifest::of(&bytes).unwrap().id();
@@ -266,7 +266,7 @@ fn a_result_takes_no_room_once_nobody_has_it() {
 
 /// A task may return just what it was given.
 #[test]
-fn a_result_that_is_offered_too_stays_until_both_have_gone() {
+fn result_that_is_also_offered_stays_until_both_are_dropped() {
     let (holdings, _session) = holdings();
     let bytes = vec![7; MIB];
     for result_first in [true, false] {
@@ -286,7 +286,7 @@ fn a_result_that_is_offered_too_stays_until_both_have_gone() {
 }
 
 #[test]
-fn a_result_that_is_a_file_in_place_is_copied_from_it() {
+fn result_matching_a_local_file_is_copied_from_it() {
     let (holdings, _session) = holdings();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("array");

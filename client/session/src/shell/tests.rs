@@ -57,7 +57,7 @@ fn waited(patience: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
 const FOR_EVER: Duration = Duration::from_secs(60);
 
 #[test]
-fn who_is_refused_everywhere_does_not_wait() {
+fn connect_fails_at_once_when_all_coordinators_refuse() {
     let begun = std::time::Instant::now();
     // The first was silent before it refused, the second the other way round, and refused again.
     let events = vec![down(0, true), down(1, false), down(1, true), down(0, false), down(1, false)];
@@ -67,7 +67,7 @@ fn who_is_refused_everywhere_does_not_wait() {
 }
 
 #[test]
-fn who_is_refused_by_some_waits_for_the_others() {
+fn connect_keeps_waiting_when_only_some_coordinators_refuse() {
     let patience = Duration::from_millis(200);
     for events in [vec![down(0, false)], vec![down(0, false), down(1, true)]] {
         let begun = std::time::Instant::now();
@@ -77,7 +77,7 @@ fn who_is_refused_by_some_waits_for_the_others() {
 }
 
 #[test]
-fn a_link_that_stands_is_no_refusal() {
+fn established_link_clears_an_earlier_refusal() {
     let patience = Duration::from_millis(200);
     let begun = std::time::Instant::now();
     let (out, _heard) = unbounded_channel();
@@ -93,7 +93,7 @@ fn a_link_that_stands_is_no_refusal() {
 }
 
 #[test]
-fn why_a_coordinator_could_not_go_on_is_remembered() {
+fn coordinator_failure_reason_is_remembered() {
     let LinkEvent::Down { peer, why } = down(0, true) else { unreachable!() };
     let why = NoLink { last_words: Some("the disk is full".into()), ..why };
     // Refused by all in the end, nobody waits any more.
@@ -104,7 +104,7 @@ fn why_a_coordinator_could_not_go_on_is_remembered() {
 }
 
 #[test]
-fn who_waits_for_nothing_does_nothing() {
+fn idle_session_uses_little_cpu() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (beginning, _events) = beginning(1);
     let waits = run(Arc::default(), beginning);
@@ -122,7 +122,7 @@ fn who_waits_for_nothing_does_nothing() {
 
 /// An iterator of a `Parallel` may submit a call and pass on its execution, while the loop is between two looks.
 #[test]
-fn a_task_that_is_cut_at_a_beat_follows_the_execution_that_it_names() {
+fn task_flushed_on_a_tick_is_sent_after_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
     let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };

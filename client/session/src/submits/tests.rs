@@ -104,7 +104,7 @@ fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
 }
 
 #[test]
-fn calls_of_one_function_share_a_batch_and_nothing_is_said_before_what_it_names() {
+fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
     let session = session();
     let a = submit(&session, "one", &[]).unwrap();
     let b = submit(&session, "other", &[&a]).unwrap();
@@ -124,7 +124,7 @@ fn calls_of_one_function_share_a_batch_and_nothing_is_said_before_what_it_names(
 }
 
 #[test]
-fn a_batch_that_is_not_kept_is_joined_and_sealed_alike_and_leaves_nothing() {
+fn batch_that_is_not_kept_is_joined_and_sealed_without_leftovers() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);
@@ -149,7 +149,7 @@ fn a_batch_that_is_not_kept_is_joined_and_sealed_alike_and_leaves_nothing() {
 }
 
 #[test]
-fn a_batch_that_nobody_joins_is_sealed_and_released_with_its_last_execution() {
+fn idle_batch_is_sealed_and_released_with_its_last_execution() {
     let session = session();
     let promise = submit(&session, "one", &[]).unwrap();
     let batch = promise.of().task.batch;
@@ -174,7 +174,7 @@ fn a_batch_that_nobody_joins_is_sealed_and_released_with_its_last_execution() {
 }
 
 #[test]
-fn an_outcome_comes_into_the_slot_and_is_found_while_it_is_awaited() {
+fn outcome_settles_its_promise_which_is_found_while_awaited() {
     let session = session();
     let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let batch = promises[0].of().task.batch;
@@ -192,7 +192,7 @@ fn an_outcome_comes_into_the_slot_and_is_found_while_it_is_awaited() {
 }
 
 #[test]
-fn a_hit_is_waited_for_until_it_has_ended_for_the_cluster() {
+fn cache_hit_is_awaited_until_the_cluster_confirms_it() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));
@@ -208,7 +208,7 @@ fn a_hit_is_waited_for_until_it_has_ended_for_the_cluster() {
 }
 
 #[test]
-fn who_is_too_far_ahead_waits_until_something_is_committed() {
+fn submit_blocks_when_too_much_is_uncommitted() {
     let session = session();
     let long = vec![0; 1 << 20];
     let theirs = Arc::clone(&session);
@@ -240,7 +240,7 @@ fn who_is_too_far_ahead_waits_until_something_is_committed() {
 }
 
 #[test]
-fn with_another_stay_everything_of_the_former_one_ends() {
+fn new_session_ends_all_calls_of_the_old_one() {
     let session = session();
     let known = submit(&session, "one", &[]).unwrap();
     session.take_submits(Instant(0));
@@ -266,7 +266,7 @@ fn with_another_stay_everything_of_the_former_one_ends() {
 }
 
 #[test]
-fn a_batch_takes_so_many_calls_and_so_many_are_open() {
+fn calls_per_batch_and_open_batches_are_limited() {
     let session = session();
     let mut batches = Vec::new();
     for _ in 0..20_000 {

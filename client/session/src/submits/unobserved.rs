@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_is_said_and_the_others_are_counted() {
+    fn first_unobserved_failure_is_reported_and_the_rest_counted() {
         let failed = |cause| {
             let mut bytes = Vec::new();
             let failed = Failed { cause, worker: None, attempt: None, tries: 1 };

@@ -51,7 +51,7 @@ fn given<T: Arg>(argument: impl IntoArg<T>) -> Delayed<T> {
 }
 
 #[test]
-fn a_value_is_passed_as_it_is() {
+fn plain_value_is_passed_unchanged() {
     let (filling, needs) = filling_of(&given::<String>(&unknown::<String>(task(3))));
     assert_eq!((filling.plain, &filling.of[..]), (true, &[task(3)][..]));
     assert_eq!(needs, [(task(3), Need::Returned, 0)]);
@@ -61,7 +61,7 @@ fn a_value_is_passed_as_it_is() {
 }
 
 #[test]
-fn of_a_result_there_is_its_ok_or_all_of_it() {
+fn result_is_passed_as_its_ok_value_or_whole() {
     type Loaded = Result<u64, String>;
     let execution = unknown::<Loaded>(task(1));
     let (value, needs) = filling_of(&given::<u64>(&execution));
@@ -75,7 +75,7 @@ fn of_a_result_there_is_its_ok_or_all_of_it() {
 }
 
 #[test]
-fn what_executions_lead_to_is_passed() {
+fn nested_executions_are_passed_as_their_final_value() {
     let (filling, needs) = filling_of(&given::<u8>(&unknown::<Execution<u8>>(task(1))));
     assert_eq!((filling.plain, needs), (true, vec![(task(1), Need::Returned, 0)]));
     let fallible = &unknown::<Result<Execution<u8>, String>>(task(1));
@@ -90,7 +90,7 @@ fn what_executions_lead_to_is_passed() {
 }
 
 #[test]
-fn several_become_one_argument() {
+fn several_executions_become_one_argument() {
     let all: Vec<_> = (0..3).map(|index| unknown::<u16>(task(index))).collect();
     let (many, needs) = filling_of(&given::<Vec<u16>>(&all));
     assert_eq!((many.plain, &many.of[..]), (false, &[task(0), task(1), task(2)][..]));
@@ -106,7 +106,7 @@ fn several_become_one_argument() {
 }
 
 #[test]
-fn of_several_results_there_is_what_is_in_each_ok() {
+fn several_results_are_passed_as_their_ok_values() {
     type Loaded = Result<u16, String>;
     let all: Vec<_> = (0..2).map(|index| unknown::<Loaded>(task(index))).collect();
     let (many, needs) = filling_of(&given::<Vec<u16>>(&all));
@@ -134,7 +134,7 @@ fn a_vec_is_lent_as_a_slice() {
 }
 
 #[test]
-fn a_handle_is_an_argument_and_what_is_nested_is_named() {
+fn handle_arguments_are_dependencies_even_when_nested() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
     let needs = |call: &[named::NamedExecution]| -> Vec<(TaskId, Need)> {
@@ -150,7 +150,7 @@ fn a_handle_is_an_argument_and_what_is_nested_is_named() {
 }
 
 #[test]
-fn of_an_execution_of_executions_the_handle_follows() {
+fn handle_of_a_nested_execution_follows_the_inner_one() {
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
@@ -165,7 +165,7 @@ fn of_an_execution_of_executions_the_handle_follows() {
 }
 
 #[test]
-fn a_value_that_needs_names_has_the_call_written_with_names() {
+fn value_that_needs_field_names_switches_the_call_codec() {
     let call = given::<serde_json::Value>(&unknown::<serde_json::Value>(task(1)));
     assert_eq!(call.call.codec(), Codec::Cbor);
     assert_eq!(filling_of(&call).1.len(), 1, "what was written in vain is not named twice");

@@ -52,7 +52,7 @@ impl Serialize for Stubborn {
 fn stubborn(_: u8, _: Stubborn) {}
 
 #[test]
-fn numbers_travel_as_bincode_in_place() {
+fn numbers_are_encoded_inline_with_bincode() {
     let call = delayed(add)(2, 3);
     assert_eq!(call.call.codec(), Codec::Bincode);
     assert_eq!(call.call.arguments.ends(), [8, 16]);
@@ -60,7 +60,7 @@ fn numbers_travel_as_bincode_in_place() {
 }
 
 #[test]
-fn a_call_that_bincode_refuses_moves_its_function_to_cbor() {
+fn call_that_bincode_rejects_switches_its_function_to_cbor() {
     let first = delayed(keep)(Opt { id: 1, note: Some(1) });
     assert_eq!((first.call.codec(), run(&first)), (Codec::Bincode, 1));
     let second = delayed(keep)(Opt { id: 2, note: None });
@@ -70,14 +70,14 @@ fn a_call_that_bincode_refuses_moves_its_function_to_cbor() {
 }
 
 #[test]
-fn a_result_that_bincode_cannot_carry_is_seen_before_the_first_call() {
+fn result_type_unfit_for_bincode_is_detected_before_the_first_call() {
     let call = delayed(json)("x".into());
     assert_eq!(call.call.codec(), Codec::Cbor);
     assert_eq!(run(&call), serde_json::json!({ "text": "x" }));
 }
 
 #[test]
-fn an_argument_that_refuses_is_an_error_kept_for_run() {
+fn argument_encoding_error_is_deferred_until_run() {
     for _ in 0..2 {
         let mut call = delayed(stubborn)(1, Stubborn);
         let error = call.call.take_error().unwrap();
@@ -107,7 +107,7 @@ fn a_result_that_bincode_would_corrupt_is_refused_in_the_executor() {
 }
 
 #[test]
-fn closures_are_called_after_their_place() {
+fn closures_are_named_after_their_source_location() {
     let call = delayed(|n: u8| n)(1);
     let label = call.call.entry.label();
     assert!(label.contains("{{closure}} ("), "{label}");
@@ -120,7 +120,7 @@ fn arguments_are_shown_without_a_task_too() {
 }
 
 #[test]
-fn what_is_said_at_the_call_wins() {
+fn call_options_override_task_options() {
     let plain = delayed(add)(1, 2);
     assert_eq!(plain.call.patch(), None);
     let call = plain
@@ -147,14 +147,14 @@ fn what_is_said_at_the_call_wins() {
 }
 
 #[test]
-fn no_time_is_shorter_than_a_millisecond() {
+fn durations_are_at_least_one_millisecond() {
     let mut policy = Policy::default();
     delayed(add)(1, 2).timeout(Duration::ZERO).call.apply_policy(&mut policy);
     assert_eq!(policy.timeout_ms, Some(1));
 }
 
 #[test]
-fn the_call_is_made_where_it_runs_and_not_before() {
+fn delayed_call_is_not_evaluated_until_it_runs() {
     thread_local! { static CALLS: Cell<u8> = const { Cell::new(0) } }
     fn count() -> u8 {
         CALLS.set(CALLS.get() + 1);
@@ -166,7 +166,7 @@ fn the_call_is_made_where_it_runs_and_not_before() {
 }
 
 #[test]
-fn executions_in_arguments_that_are_waited_for_have_to_end() {
+fn waited_arguments_depend_on_their_executions_ending() {
     use allhands_common::id::{BatchId, TaskId};
 
     let [a, b] = [1, 2].map(|index| {

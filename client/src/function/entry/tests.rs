@@ -21,7 +21,7 @@ where
 }
 
 #[test]
-fn a_name_leads_back_to_its_entry() {
+fn function_name_resolves_to_its_entry() {
     let closure = entry(|n: u64| n * 3);
     for there in [entry(twin_a), entry(twin_b), closure] {
         let name = there.name().unwrap();
@@ -31,7 +31,7 @@ fn a_name_leads_back_to_its_entry() {
 }
 
 #[test]
-fn functions_of_equal_code_have_names_of_their_own() {
+fn functions_with_equal_code_have_distinct_names() {
     let (a, b) = (entry(twin_a), entry(twin_b));
     assert_ne!(a.name().unwrap(), b.name().unwrap());
     assert!(a.type_name().ends_with("twin_a") && b.type_name().ends_with("twin_b"));
@@ -85,7 +85,7 @@ fn forged_names_are_refused() {
 }
 
 #[test]
-fn the_magic_alone_is_not_believed() {
+fn magic_number_alone_is_not_a_valid_entry() {
     // A whole record's worth of bytes in the data of the program that begins with the magic.
     #[repr(align(16))]
     struct Forged([u8; size_of::<Entry>()]);
@@ -104,7 +104,7 @@ fn the_magic_alone_is_not_believed() {
 
 proptest! {
     #[test]
-    fn no_offset_crashes(offset in 0u64..(64 << 20)) {
+    fn arbitrary_offset_never_crashes(offset in 0u64..(64 << 20)) {
         let found = Entry::resolve(FunctionName { module: 0, offset });
         if let Ok(entry) = found {
             prop_assert_eq!(entry.name().unwrap().offset, offset);
@@ -113,7 +113,7 @@ proptest! {
 }
 
 #[test]
-fn a_call_reads_runs_and_writes() {
+fn entry_decodes_arguments_runs_and_encodes_the_result() {
     let entry = entry(twin_a);
     let mut out = vec![0xee];
     let status = entry.call()(Codec::Bincode, &[&41u64.to_le_bytes()], &mut out);

@@ -16,7 +16,7 @@ fn inline() -> Parallel {
 }
 
 #[test]
-fn results_in_order() {
+fn results_are_in_order() {
     assert_eq!(inline().run((0..5).map(delayed(square))).unwrap(), [0, 1, 4, 9, 16]);
     assert!(inline().run(Vec::<Delayed<u64>>::new()).unwrap().is_empty());
     assert_eq!(
@@ -28,7 +28,7 @@ fn results_in_order() {
 }
 
 #[test]
-fn options_that_make_no_sense_are_errors_of_the_call() {
+fn invalid_options_fail_the_call() {
     let calls = || (0..3).map(delayed(square));
     for (parallel, says) in [
         (Parallel::new().n_jobs(0), "n_jobs(0)"),
@@ -49,7 +49,7 @@ fn options_that_make_no_sense_are_errors_of_the_call() {
 }
 
 #[test]
-fn the_first_panic_ends_the_call_and_says_where() {
+fn first_panic_ends_the_call_and_gives_its_location() {
     let error = inline().run((0..9).map(delayed(fails_at_three))).unwrap_err();
     let task = error.task().unwrap();
     assert_eq!((task.index(), task.tries()), (3, 1));
@@ -63,7 +63,7 @@ fn the_first_panic_ends_the_call_and_says_where() {
 }
 
 #[test]
-fn collecting_runs_them_all() {
+fn collecting_errors_runs_all_tasks() {
     let outcomes = inline().run_collect((2..5).map(delayed(fails_at_three))).unwrap();
     let values: Vec<Option<u64>> = outcomes.into_iter().map(Result::ok).collect();
     assert_eq!(values, [Some(2), None, Some(4)]);
@@ -77,7 +77,7 @@ fn collecting_runs_them_all() {
 }
 
 #[test]
-fn an_err_is_a_result_but_for_try_run() {
+fn err_is_a_normal_result_except_in_try_run() {
     let all = inline().run((0..3).map(delayed(even))).unwrap();
     assert_eq!(all, [Ok(0), Err(Odd(1)), Ok(2)]);
     assert_eq!(inline().try_run([2, 4].into_iter().map(delayed(even))).unwrap(), [2, 4]);
@@ -161,7 +161,7 @@ fn a_started_batch_is_a_future_and_a_stream() {
 }
 
 #[test]
-fn an_argument_that_cannot_be_sent_is_named() {
+fn unserializable_argument_is_named() {
     #[derive(serde::Deserialize)]
     struct Never;
     impl serde::Serialize for Never {
@@ -176,7 +176,7 @@ fn an_argument_that_cannot_be_sent_is_named() {
 }
 
 #[test]
-fn progress_is_told_at_the_end_at_least() {
+fn progress_is_reported_at_least_at_the_end() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let own = Arc::clone(&seen);
     let parallel = inline().progress(move |progress| own.lock().unwrap().push(progress.clone()));

@@ -23,7 +23,7 @@ fn cube(n: u64) -> u64 {
 }
 
 #[test]
-fn results_in_order_whatever_the_order_of_outcomes() {
+fn results_are_ordered_even_if_outcomes_are_not() {
     for backwards in [false, true] {
         let cluster = cluster(Manner { backwards, ..Manner::default() });
         let parallel = Parallel::new().on(&cluster);
@@ -47,7 +47,7 @@ fn results_in_order_whatever_the_order_of_outcomes() {
 }
 
 #[test]
-fn results_one_by_one_without_a_thread() {
+fn results_are_streamed_without_a_thread() {
     let parallel = Parallel::new().on(&cluster(Manner { backwards: true, ..Manner::default() }));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -74,7 +74,7 @@ fn write_even<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Er
 }
 
 #[test]
-fn what_cannot_be_sent_is_the_last_of_the_results() {
+fn send_error_is_the_last_result() {
     let parallel = Parallel::new().on(&cluster(Manner::default()));
     let calls =
         (0..200u64).map(|n| delayed(|even: Even| even.0)(Even(2 * n + u64::from(n == 100))));
@@ -85,7 +85,7 @@ fn what_cannot_be_sent_is_the_last_of_the_results() {
 }
 
 #[test]
-fn functions_and_policies_of_all_kinds_in_one_call() {
+fn one_call_mixes_functions_and_policies() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let calls = || {
@@ -110,7 +110,7 @@ fn functions_and_policies_of_all_kinds_in_one_call() {
 }
 
 #[test]
-fn what_is_said_at_a_call_is_said_of_that_call_alone() {
+fn call_options_apply_only_to_that_call() {
     let (cluster, told) = watched(Manner::default());
     let timeout = Duration::from_millis(10);
     let plain = |n| delayed(square)(n);
@@ -124,7 +124,7 @@ fn what_is_said_at_a_call_is_said_of_that_call_alone() {
 }
 
 #[test]
-fn calls_of_one_task_share_a_batch() {
+fn single_task_calls_share_a_batch() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let started: Vec<_> =
@@ -153,7 +153,7 @@ fn calls_of_one_task_share_a_batch() {
 }
 
 #[test]
-fn a_call_of_one_task_that_says_how_long_or_where_has_a_batch_of_its_own() {
+fn single_task_call_with_deadline_or_threads_gets_its_own_batch() {
     let (cluster, told) = watched(Manner::default());
     let parallel = || Parallel::new().on(&cluster);
     let begun = Instant::now();
@@ -175,7 +175,7 @@ fn a_call_of_one_task_that_says_how_long_or_where_has_a_batch_of_its_own() {
 }
 
 #[test]
-fn calls_of_one_task_and_any_size_share_segments_that_an_entry_holds() {
+fn single_task_calls_share_segments_that_fit_a_log_entry() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
@@ -190,7 +190,7 @@ fn calls_of_one_task_and_any_size_share_segments_that_an_entry_holds() {
 }
 
 #[test]
-fn parts_of_one_task_are_no_calls_of_one_task() {
+fn one_task_part_is_not_treated_as_a_single_task_call() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
@@ -200,7 +200,7 @@ fn parts_of_one_task_are_no_calls_of_one_task() {
 }
 
 #[test]
-fn a_fixed_batch_size_is_given_whole_whatever_the_window() {
+fn fixed_batch_size_overrides_the_window() {
     let cluster = cluster(Manner { whole: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster).batch_size(1000);
     let results = parallel.run_iter((0..10_500).map(delayed(square)));
@@ -240,7 +240,7 @@ fn a_fixed_batch_size_does_not_hold_up_calls_of_several_policies() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "nothing tells when the cluster has heard")]
-fn who_drops_a_call_of_one_task_cancels_that_task_alone() {
+fn dropping_a_single_task_call_cancels_only_that_task() {
     let (cluster, told) = watched(Manner { stuck: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let calls = [1, 2, 3].map(|n| parallel.start([delayed(square)(n)]).unwrap());
@@ -259,7 +259,7 @@ fn who_drops_a_call_of_one_task_cancels_that_task_alone() {
 }
 
 #[test]
-fn a_call_goes_on_in_another_batch_when_one_is_full() {
+fn call_continues_in_a_new_batch_when_one_is_full() {
     let (cluster, told) = watched(Manner { chunk: 1000, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let most = u64::from(PART_TASKS_MAX);
@@ -272,7 +272,7 @@ fn a_call_goes_on_in_another_batch_when_one_is_full() {
 }
 
 #[test]
-fn a_failure_ends_the_call_and_what_had_finished_is_in_the_error() {
+fn failure_ends_the_call_and_carries_the_finished_results() {
     let cluster = cluster(Manner { chunk: 1, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let error = parallel.run((0..50_000).map(delayed(fails_at_three))).unwrap_err();
@@ -318,7 +318,7 @@ fn an_endless_iterator_is_consumed_as_far_as_the_window() {
 }
 
 #[test]
-fn an_iterator_that_blocks_does_not_hold_back_what_it_gave() {
+fn blocking_iterator_does_not_delay_earlier_items() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     // The third call is made only when the first two have ended, which another thread tells.
@@ -369,7 +369,7 @@ fn batches_wait_stream_and_cancel() {
 }
 
 #[test]
-fn every_kind_of_call_tells_its_progress() {
+fn every_kind_of_call_reports_progress() {
     let cluster = cluster(Manner { delay: Duration::from_millis(5), ..Manner::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for n_jobs in [1, -1] {
@@ -406,7 +406,7 @@ fn every_kind_of_call_tells_its_progress() {
 }
 
 #[test]
-fn an_async_call_leaves_the_thread_to_others_while_its_window_is_full() {
+fn async_call_yields_while_its_window_is_full() {
     let cluster = cluster(Manner { delay: Duration::from_millis(1), ..Manner::default() });
     let pulled = Cell::new(0);
     let calls = (0..100).inspect(|_| pulled.set(pulled.get() + 1)).map(delayed(square));
@@ -419,7 +419,7 @@ fn an_async_call_leaves_the_thread_to_others_while_its_window_is_full() {
 }
 
 #[test]
-fn what_cannot_be_sent_is_named_with_its_size() {
+fn oversized_call_is_reported_with_its_size() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |text: String| text.len();
@@ -448,7 +448,7 @@ fn what_cannot_be_sent_is_named_with_its_size() {
 }
 
 #[test]
-fn the_end_of_a_cluster_in_this_process_ends_its_calls_at_once() {
+fn embedded_cluster_shutdown_ends_its_calls_at_once() {
     let cluster = cluster(Manner { ends: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let begun = Instant::now();

@@ -45,7 +45,7 @@ enum Shape {
 struct Marker;
 
 #[test]
-fn the_bytes_are_these() {
+fn encoding_matches_golden_bytes() {
     assert_eq!(of(&7u8), [0x03, 7]);
     assert_eq!(of(&0x0102_0304u32), [0x05, 4, 3, 2, 1]);
     assert_eq!(of(&-2i64), [0x0b, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
@@ -72,7 +72,7 @@ fn the_bytes_are_these() {
 }
 
 #[test]
-fn numbers_in_a_row_are_the_blob_of_their_bytes() {
+fn number_sequence_hashes_as_the_blob_of_its_bytes() {
     let array = |name: &str, bytes: &[u8]| {
         let length = (bytes.len() as u64).to_le_bytes();
         let mut all = b"\x1carray\xff\x10".to_vec();
@@ -99,7 +99,7 @@ fn numbers_in_a_row_are_the_blob_of_their_bytes() {
 }
 
 #[test]
-fn an_iterator_may_have_more_or_less_than_it_says() {
+fn wrong_size_hint_does_not_change_the_hash() {
     struct Says(usize, std::ops::Range<u64>);
     impl Iterator for Says {
         type Item = u64;
@@ -165,7 +165,7 @@ fn equal_numbers_of_different_types_differ() {
 }
 
 #[test]
-fn floats_are_their_bits() {
+fn floats_are_hashed_by_their_bits() {
     assert_ne!(of(&0.0f64), of(&-0.0f64));
     assert_eq!(of(&f64::NAN), of(&f64::NAN));
     assert_ne!(of(&f64::NAN), of(&f64::from_bits(f64::NAN.to_bits() | 1)));
@@ -174,7 +174,7 @@ fn floats_are_their_bits() {
 
 /// joblib's `test_dict_hash`, `test_set_hash`, `test_string`.
 #[test]
-fn maps_and_sets_have_no_order() {
+fn map_and_set_order_does_not_affect_the_hash() {
     let names: Vec<String> = (0..300).map(|n| format!("#s{n}__c_maps.nii.gz")).collect();
     let backwards = || names.iter().rev().cloned();
     // Two of them never iterate alike: each has a hasher of its own.
@@ -196,7 +196,7 @@ fn maps_and_sets_have_no_order() {
 }
 
 #[test]
-fn what_keeps_an_order_has_one() {
+fn sequence_order_affects_the_hash() {
     assert!(has_no_order("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
     assert!(has_no_order("&hashbrown::set::HashSet<u8>") && has_no_order("HashSet"));
     assert!(!has_no_order("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));
@@ -204,7 +204,7 @@ fn what_keeps_an_order_has_one() {
 }
 
 #[test]
-fn wrappers_that_serde_does_not_see_do_not_count() {
+fn transparent_wrappers_do_not_affect_the_hash() {
     let text = of("a");
     assert_eq!(
         [of(&"a".to_owned()), of(&Box::new("a")), of(&Arc::new("a"))],
@@ -214,7 +214,7 @@ fn wrappers_that_serde_does_not_see_do_not_count() {
 }
 
 #[test]
-fn a_field_that_is_left_out_is_not_there() {
+fn skipped_field_does_not_affect_the_hash() {
     #[derive(Serialize)]
     struct Opt {
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -226,7 +226,7 @@ fn a_field_that_is_left_out_is_not_there() {
 }
 
 #[test]
-fn long_values_are_short() {
+fn long_values_have_a_short_canonical_form() {
     let text = "a".repeat(TEXT_BYTES_MAX);
     assert_eq!(of(&text).len(), 9 + text.len());
     let longer = text + "a";
@@ -247,7 +247,7 @@ fn long_values_are_short() {
 
 /// joblib's `test_hashing_pickling_error`.
 #[test]
-fn what_refuses_says_why() {
+fn serialization_error_gives_its_cause() {
     struct Stubborn;
     impl Serialize for Stubborn {
         fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {

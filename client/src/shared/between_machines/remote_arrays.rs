@@ -40,7 +40,7 @@ fn until_whole(worker: &TestWorker, blob: BlobRef) {
 }
 
 #[test]
-fn nothing_travels_before_it_is_read_and_then_only_what_is_read() {
+fn remote_array_transfers_only_the_parts_that_are_read() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker("one");
     let client = cluster.client();
@@ -77,7 +77,7 @@ fn nothing_travels_before_it_is_read_and_then_only_what_is_read() {
 }
 
 #[test]
-fn what_there_is_a_handle_on_is_kept_and_what_there_is_none_on_makes_room() {
+fn only_arrays_without_a_handle_are_evicted() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker_with("one", Vec::new(), 30 << 20);
     let client = cluster.client();
@@ -98,7 +98,7 @@ fn what_there_is_a_handle_on_is_kept_and_what_there_is_none_on_makes_room() {
 }
 
 #[test]
-fn a_second_holder_outlives_the_first_and_a_third_takes_its_place() {
+fn array_survives_holder_loss_and_is_replicated_again() {
     let cluster = TestCluster::start(1);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -113,7 +113,7 @@ fn a_second_holder_outlives_the_first_and_a_third_takes_its_place() {
 }
 
 #[test]
-fn what_was_put_is_kept_by_as_many_workers_as_are_wanted() {
+fn stored_array_gets_the_requested_replica_count() {
     let cluster = TestCluster::start(1);
     let workers = [cluster.worker("one"), cluster.worker("two"), cluster.worker("three")];
     let client = cluster.client();
@@ -135,7 +135,7 @@ fn what_was_put_is_kept_by_as_many_workers_as_are_wanted() {
 }
 
 #[test]
-fn a_new_leader_goes_on_to_keep_it() {
+fn array_is_still_kept_after_a_leader_change() {
     let mut cluster = TestCluster::start(3);
     let one = cluster.worker("one");
     let client = cluster.client();
@@ -150,7 +150,7 @@ fn a_new_leader_goes_on_to_keep_it() {
 }
 
 #[test]
-fn a_worker_that_leaves_hands_on_what_only_it_has() {
+fn draining_worker_hands_over_its_only_copies() {
     let cluster = TestCluster::start(1);
     let mut one = cluster.worker("one");
     let client = cluster.client();
@@ -166,7 +166,7 @@ fn a_worker_that_leaves_hands_on_what_only_it_has() {
 }
 
 #[test]
-fn a_worker_that_nobody_can_take_over_from_leaves_at_once() {
+fn draining_worker_without_a_successor_leaves_at_once() {
     let cluster = TestCluster::start(1);
     let mut one = cluster.worker("one");
     let client = cluster.client();
@@ -180,7 +180,7 @@ fn a_worker_that_nobody_can_take_over_from_leaves_at_once() {
 }
 
 #[test]
-fn what_is_nowhere_any_more_is_an_error_that_names_it() {
+fn lost_array_is_named_in_the_error() {
     let cluster = TestCluster::start(1);
     let one = cluster.worker("one");
     let client = cluster.client();
