@@ -540,12 +540,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_is_consistent() {
+    fn argument_definition_is_consistent() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn a_user_is_a_name_or_two_numbers() {
+    fn user_is_a_name_or_uid_and_gid() {
         assert_eq!("tasks".parse(), Ok(User::Name("tasks".into())));
         assert_eq!("1:2".parse(), Ok(User::Numbers(1, 2)));
         for wrong in ["", "1", "1:", "tasks:1", "1:tasks"] {
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_alone_is_one_of_loopback() {
+    fn bare_port_means_loopback() {
         assert_eq!(http("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
         assert_eq!(http("0.0.0.0:9100"), Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100))));
         assert!(http("host").is_err() && http("99999").is_err());

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_has_an_odd_number_of_coordinators_and_each_once() {
+    fn coordinators_must_be_distinct_and_odd_in_number() {
         let members = |given: &[(u64, &str)]| -> Vec<(CoordinatorId, String)> {
             given.iter().map(|(id, at)| (CoordinatorId(*id), (*at).to_owned())).collect()
         };

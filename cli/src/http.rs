@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_anything_in_it_is_one_label() {
+    fn special_characters_are_escaped_in_metric_labels() {
         let mut metrics = Metrics(Registry::default());
         metrics.gauge("x", "X", [(vec![("owner", "a\"b\\c\nd".into())], 1)]);
         let text = metrics.text().unwrap();

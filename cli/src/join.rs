@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn on_azure_only_the_machine_that_is_preempted_drains() {
+    async fn azure_preemption_drains_only_the_affected_machine() {
         let event = |kind: &str, names: &[&str]| {
             json!({
                 "EventType": kind, "ResourceType": "VirtualMachine", "Resources": names, "Description": "Preempt pool_1",
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn on_aws_a_machine_drains_at_its_notice() {
+    async fn aws_interruption_notice_drains_the_machine() {
         let calm = Router::new().route("/latest/api/token", put("secret"));
         let notice = get(r#"{"action": "terminate"}"#);
         assert!(
@@ -230,7 +230,7 @@ mod tests {
 
     /// `packaging/test` tests what the script does on a machine.
     #[test]
-    fn a_shell_reads_the_script_and_a_worker_the_configuration_in_it() {
+    fn join_script_and_its_worker_config_both_parse() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
         let script = script(coordinators, &token, None, Some(Spot::Aws), toml::Table::new());
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_called_what_an_identity_can_be() {
+    fn host_name_is_converted_to_a_valid_identity_name() {
         assert_eq!(identity_name("Rack-7.example.org"), "rack-7-example-org");
         assert_eq!(identity_name("_über_"), "ber");
         assert_eq!(identity_name(&"x".repeat(100)).len(), NAME_BYTES_MAX);

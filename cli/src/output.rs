@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_have_written_does_not_reach_the_terminal_as_it_is() {
+    fn untrusted_text_is_escaped_for_the_terminal() {
         assert_eq!(printable("job \u{1b}[2J7"), "job \\u{1b}[2J7");
         assert_eq!(printable("a\u{202e}txt.exe"), "a\\u{202e}txt.exe");
         assert_eq!(printable("über 7"), "über 7");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_reads_back_what_is_quoted() {
+    fn quoted_text_round_trips_through_a_shell() {
         assert_eq!(quote("/tmp/a-b_1"), "/tmp/a-b_1");
         assert_eq!(quote("/tmp/a b"), "'/tmp/a b'");
         assert_eq!(quote("it's"), r"'it'\''s'");

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_free_once() {
+    fn free_port_can_be_claimed_only_once() {
         let (address, claim) = free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
         assert!(Claim::on(address.port()).is_none(), "nobody listens there yet, but it is taken");
         drop(claim);

@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_stands_for_a_user_and_its_group() {
+    fn user_name_resolves_to_uid_and_gid() {
         assert_eq!(uid_and_gid(&User::Name("root".into())).unwrap(), (0, 0));
         let error = uid_and_gid(&User::Name("no-such-user".into())).unwrap_err().to_string();
         assert!(error.contains("no user no-such-user"), "{error}");

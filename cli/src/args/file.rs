@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_says_what_flags_say() {
+    fn config_file_is_equivalent_to_flags() {
         let file = "slots = 4\napart = true\nresource = ['gpu=2', 'disk=1']\nstore-bytes = '1GiB'";
         let worker = worker(file, &[]);
         assert_eq!((worker.coordinators.len(), worker.slots, worker.apart), (2, Some(4), true));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_typed_counts_instead() {
+    fn flags_override_the_config_file() {
         let file = "slots = 4\napart = false\nresource = ['gpu=2', 'disk=1']";
         let worker = worker(file, &["--slots=5", "--resource", "gpu=1", "--coordinators", "c:1"]);
         assert_eq!((worker.slots, worker.apart), (Some(5), false));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_in_it_is_named_with_the_file() {
+    fn config_error_names_the_file() {
         for (file, says) in [
             ("slot = 4", "--slots"),
             ("apar = false", "--apart"),

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_people_type_them() {
+    fn sizes_parse_in_common_notations() {
         assert_eq!((some_bytes("40GiB"), some_bytes("40 GiB")), (Ok(40 << 30), Ok(40 << 30)));
         assert_eq!(
             (some_bytes("40GB"), some_bytes("40G")),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_has_a_unit() {
+    fn duration_requires_a_unit() {
         assert_eq!(time("12h"), Ok(Duration::from_secs(12 * 3600)));
         assert_eq!(time("1.5h"), Ok(Duration::from_secs(5400)));
         assert_eq!((time("15m"), time("1w")), (time("15min"), time("7d")));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bytes_and_the_rest_is_counted() {
+    fn memory_parses_as_bytes_and_other_resources_as_counts() {
         assert_eq!("memory=2GiB".parse(), Ok(Resource::Memory(2 << 30)));
         assert_eq!("memory=5".parse(), Ok(Resource::Memory(5)));
         assert_eq!("memory=2GB".parse(), Ok(Resource::Memory(2_000_000_000)));

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holders_are_named_and_those_beyond_are_counted() {
+    fn first_holders_are_listed_and_the_rest_counted() {
         let view = BlobsView::new(admin::Blobs {
             blobs: vec![admin::BlobView {
                 blob: BlobId([0xab; 32]),

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_are_nodes_and_what_joins_them_edges() {
+    fn tasks_are_nodes_and_dependencies_are_edges() {
         let text = Graph(&record()).to_string();
         let (b, c) = ("bb".repeat(16), "cc".repeat(16));
         for line in [

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_a_line() {
+    fn log_entry_is_escaped_to_a_single_line() {
         let task = TaskId { batch: BatchId([0xab; 16]), index: 3 };
         let attempt = AttemptId { term: Term(1), number: 2 };
         let said = TaskMessage::Line(Line::new(Level::Warn, "read\n\u{1b}[1m", &[("rows", &7)]));

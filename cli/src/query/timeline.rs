@@ -204,7 +204,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn bars_show_what_was_when() {
+    fn timeline_bars_show_task_phases() {
         let text = Timeline { record: &record(), columns: 0, rows: 10 }.to_string();
         let bars: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(
@@ -220,7 +220,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn lines_fit_and_rows_are_the_last_ones() {
+    fn timeline_fits_the_width_and_shows_the_latest_rows() {
         let text = Timeline { record: &record(), columns: 90, rows: 2 }.to_string();
         assert!(text.lines().all(|line| line.chars().count() <= 90), "{text}");
         assert!(!text.contains("survey") && text.contains("and 6 earlier"), "{text}");
@@ -229,7 +229,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_history_is_in_order_of_assignment_and_in_cluster_time() {
+    fn history_is_ordered_by_assignment_and_uses_cluster_time() {
         let Run { mut spans, functions, .. } = record().run;
         spans.truncate(2);
         spans.reverse();
@@ -242,7 +242,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn json_has_all_of_it() {
+    fn json_output_is_complete() {
         let json = serde_json::to_value(record()).unwrap();
         let first = &json["attempts"][0];
         assert_eq!((&first["state"], &first["worker"]), (&"done".into(), &"host".into()));

@@ -139,14 +139,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn coordinators_on_loopback_are_reached_from_there() {
+    fn loopback_coordinators_are_dialled_from_loopback() {
         let coordinator = (Ipv4Addr::LOCALHOST, 7100).into();
         assert_eq!(source_ip(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
         assert_eq!(source_ip(&[]), None);
     }
 
     #[test]
-    fn what_is_announced_can_be_dialled() {
+    fn announced_address_is_dialable() {
         let local_ip = IpAddr::from([10, 0, 0, 7]);
         let bound = |text: &str| text.parse().unwrap();
         let one = announced(&[], bound("10.0.0.5:71"), local_ip).unwrap();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_store_has_taken_counts_as_free() {
+    fn space_used_by_the_store_counts_as_available() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let mut file = std::fs::File::create(dir.path().join("blobs/one")).unwrap();

@@ -23,7 +23,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "slow"]
-fn a_thousand_that_dial_at_once_are_all_admitted_and_the_leader_stays() {
+fn thousand_simultaneous_dials_are_admitted_without_failover() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "1"]);
     let leadership = || {
         let status = eventually("a leader", || dev.status());

@@ -70,7 +70,7 @@ fn until_said(log: &Path, what: &str) {
 }
 
 #[test]
-fn a_coordinator_says_for_whom_it_waits_and_whom_it_follows() {
+fn coordinator_logs_missing_peers_and_its_leader() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
     // It was there before, for everybody to read.
@@ -99,7 +99,7 @@ fn a_coordinator_says_for_whom_it_waits_and_whom_it_follows() {
 }
 
 #[test]
-fn a_coordinator_that_does_not_answer_is_named_now_and_then() {
+fn unresponsive_coordinator_is_logged_periodically() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
     let (_first, _second) = (three.start(1), three.start(2));
@@ -146,7 +146,7 @@ impl Manager {
 }
 
 #[test]
-fn systemd_is_told_how_daemons_stand() {
+fn daemons_report_their_status_to_systemd() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
     let dir = &three.dir;
@@ -182,7 +182,7 @@ fn systemd_is_told_how_daemons_stand() {
 }
 
 #[test]
-fn a_cluster_is_founded_once() {
+fn cluster_is_bootstrapped_only_once() {
     let temporary = tempfile::tempdir().unwrap();
     let alone = Coordinators::new(temporary.path().join("x"), 1);
     let command = || alone.command(1);
@@ -219,7 +219,7 @@ fn a_cluster_is_founded_once() {
 }
 
 #[test]
-fn a_worker_that_reaches_nobody_says_so_once() {
+fn worker_logs_unreachable_coordinators_once() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("x");
     output(allhands(["init"]).arg(&dir));

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use crate::support::{Dev, allhands, eventually, kill_9, output, processes_of, run};
 
 #[test]
-fn three_and_two_survive_their_leader_and_end_with_ctrl_c() {
+fn dev_cluster_survives_leader_loss_and_stops_on_ctrl_c() {
     let mut dev = Dev::start(&["--coordinators", "3", "--workers", "2", "--slots", "1"]);
     let status = eventually("a leader with both workers", || {
         let status = dev.status()?;
@@ -67,7 +67,7 @@ fn three_and_two_survive_their_leader_and_end_with_ctrl_c() {
 }
 
 #[test]
-fn nothing_outlives_a_parent_that_is_killed() {
+fn no_process_outlives_a_killed_parent() {
     let mut dev = Dev::start(&["--coordinators", "1", "--workers", "1"]);
     dev.signal(Signal::KILL);
     dev.ended();
@@ -75,7 +75,7 @@ fn nothing_outlives_a_parent_that_is_killed() {
 }
 
 #[test]
-fn a_second_run_is_the_same_cluster() {
+fn second_run_reuses_the_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("dev");
     let mut first = Dev::start_in(&dir, &["--coordinators", "1", "--workers", "1"]);
@@ -110,7 +110,7 @@ fn a_second_run_is_the_same_cluster() {
 }
 
 #[test]
-fn a_directory_of_somebody_else_is_left_alone() {
+fn foreign_directory_is_left_untouched() {
     let temporary = tempfile::tempdir().unwrap();
     std::fs::write(temporary.path().join("thesis.txt"), "chapter one").unwrap();
     let (code, _, error) = run(allhands(["dev", "--dir"]).arg(temporary.path()));
@@ -123,7 +123,7 @@ fn a_directory_of_somebody_else_is_left_alone() {
 const IDLE: Duration = Duration::from_millis(1_500);
 
 #[test]
-fn a_lone_coordinator_leads_though_nobody_answers_it() {
+fn single_coordinator_leads_without_peers() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     let start = Instant::now();
     while start.elapsed() < IDLE {

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::{allhands, output, run};
 
 #[test]
-fn it_makes_an_authority_and_a_folder_for_each_process() {
+fn init_creates_an_authority_and_a_folder_per_process() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("new/cluster");
     let mut command = allhands(["init"]);
@@ -26,7 +26,7 @@ fn it_makes_an_authority_and_a_folder_for_each_process() {
 }
 
 #[test]
-fn it_says_what_to_copy_and_to_start() {
+fn init_prints_copy_and_start_instructions() {
     let temporary = tempfile::tempdir().unwrap();
     let said = output(allhands(["init"]).arg(temporary.path()).args(["--coordinators", "1"]));
     for part in ["coordinator-1", "allhands worker --coordinators", "ca.key", "ALLHANDS_CLUSTER"] {
@@ -35,7 +35,7 @@ fn it_says_what_to_copy_and_to_start() {
 }
 
 #[test]
-fn it_refuses_a_directory_with_something_in_it() {
+fn init_refuses_a_non_empty_directory() {
     let temporary = tempfile::tempdir().unwrap();
     std::fs::write(temporary.path().join("thesis.txt"), "chapter one").unwrap();
     let (code, out, error) = run(allhands(["init"]).arg(temporary.path()));
@@ -46,7 +46,7 @@ fn it_refuses_a_directory_with_something_in_it() {
 }
 
 #[test]
-fn it_adds_an_identity_once() {
+fn init_adds_an_identity_only_once() {
     let temporary = tempfile::tempdir().unwrap();
     output(allhands(["init"]).arg(temporary.path()));
     let mut add = allhands(["init"]);
@@ -58,7 +58,7 @@ fn it_adds_an_identity_once() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_and_leaves_nothing_behind() {
+fn invalid_init_is_refused_and_leaves_no_files() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("cluster");
     for (words, says) in [
@@ -77,7 +77,7 @@ fn what_cannot_work_is_refused_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn numbers_that_make_no_cluster_are_refused() {
+fn invalid_node_counts_are_refused() {
     let (code, _, error) = run(&mut allhands(["init", "x", "--coordinators", "2"]));
     assert_eq!(code, Some(2));
     assert!(error.contains("1, 3 or 5"), "{error}");

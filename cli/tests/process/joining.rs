@@ -29,7 +29,7 @@ fn names(dev: &Dev, state: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_worker_joins_with_a_line_starts_again_with_it_and_is_revoked() {
+fn worker_joins_and_restarts_with_one_command_and_is_revoked() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
     let temporary = tempfile::tempdir().unwrap();
     let (dir, log) = (temporary.path().join("new/data"), temporary.path().join("log"));
@@ -61,7 +61,7 @@ fn a_worker_joins_with_a_line_starts_again_with_it_and_is_revoked() {
 }
 
 #[test]
-fn what_lets_nobody_in_changes_nothing_and_says_what_to_do() {
+fn failed_join_changes_nothing_and_gives_advice() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1"]);
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("data");
@@ -90,7 +90,7 @@ fn what_lets_nobody_in_changes_nothing_and_says_what_to_do() {
 }
 
 #[test]
-fn who_cannot_be_revoked_or_get_a_token_is_told_why() {
+fn refused_revoke_or_token_request_gives_the_reason() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     for (words, code, says) in [
         (&["identity", "revoke", "admin"][..], 1, "another admin"),

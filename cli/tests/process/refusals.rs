@@ -23,7 +23,7 @@ fn coordinator(dir: &Path, id: &str, listen: &str, members: &str) -> (Option<i32
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
+fn error_names_a_port_in_use() {
     let cluster = cluster_of_one();
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -41,7 +41,7 @@ fn a_coordinator_needs_its_own_identity() {
 }
 
 #[test]
-fn a_coordinator_is_one_of_the_members() {
+fn coordinator_must_be_in_the_member_list() {
     let cluster = cluster_of_one();
     let (code, error) = coordinator(cluster.path(), "1", "127.0.0.1:0", "2=127.0.0.1:1");
     assert_eq!(code, Some(1));
@@ -49,7 +49,7 @@ fn a_coordinator_is_one_of_the_members() {
 }
 
 #[test]
-fn members_that_make_no_cluster_are_refused() {
+fn invalid_member_list_is_refused() {
     let cluster = cluster_of_one();
     for (members, says) in [
         ("1=127.0.0.1:1,2=127.0.0.1:2", "2 coordinators"),
@@ -63,7 +63,7 @@ fn members_that_make_no_cluster_are_refused() {
 }
 
 #[test]
-fn a_worker_of_another_cluster_ends_and_says_why() {
+fn worker_of_another_cluster_exits_with_the_reason() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
     let other = cluster_of_one();
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
@@ -76,7 +76,7 @@ fn a_worker_of_another_cluster_ends_and_says_why() {
 }
 
 #[test]
-fn a_folder_that_is_no_identity_is_named() {
+fn error_names_an_invalid_identity_folder() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path().join("nothing");
     let mut status = allhands(["status", "--cluster", "127.0.0.1:1", "--identity"]);
@@ -86,7 +86,7 @@ fn a_folder_that_is_no_identity_is_named() {
 }
 
 #[test]
-fn a_question_needs_a_cluster_and_an_identity() {
+fn query_needs_a_cluster_and_an_identity() {
     let (code, _, error) = run(&mut allhands(["status"]));
     assert_eq!(code, Some(2));
     assert!(error.contains("--cluster"), "{error}");
@@ -102,7 +102,7 @@ fn a_question_needs_a_cluster_and_an_identity() {
 }
 
 #[test]
-fn a_client_may_not_ask_what_an_admin_may() {
+fn client_may_not_make_admin_queries() {
     let cluster = cluster_of_one();
     let mut status = allhands(["status", "--cluster", "127.0.0.1:1", "--identity"]);
     let (code, _, error) = run(status.arg(cluster.path().join("client")));
@@ -111,7 +111,7 @@ fn a_client_may_not_ask_what_an_admin_may() {
 }
 
 #[test]
-fn an_address_where_nobody_listens_is_named() {
+fn error_names_an_unreachable_address() {
     let cluster = cluster_of_one();
     // Bound and never read: nobody else gets the port.
     let deaf = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -123,7 +123,7 @@ fn an_address_where_nobody_listens_is_named() {
 }
 
 #[test]
-fn the_sibling_of_a_programs_identity_asks() {
+fn query_uses_the_admin_identity_beside_a_client_identity() {
     let cluster = cluster_of_one();
     let deaf = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = deaf.local_addr().unwrap().to_string();
@@ -135,7 +135,7 @@ fn the_sibling_of_a_programs_identity_asks() {
 }
 
 #[test]
-fn a_live_cluster_refuses_strangers_and_knows_what_it_does_not_know() {
+fn cluster_rejects_foreign_identities_and_unknown_jobs() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
 

@@ -57,7 +57,7 @@ pub(crate) fn arrays_travel_to_workers() {
 }
 
 /// The leader ends, then a worker that others fetch from.
-pub(crate) fn arrays_survive_a_leader_and_a_worker() {
+pub(crate) fn arrays_survive_leader_and_worker_loss() {
     let dev = cluster();
     let cluster = connect(&dev);
     let numbers = numbers();
@@ -83,7 +83,7 @@ pub(crate) fn arrays_survive_a_leader_and_a_worker() {
 }
 
 /// What a handle names is what the file was when it was opened, or an error.
-pub(crate) fn a_file_that_changes_before_it_travels_is_noticed() {
+pub(crate) fn file_changed_before_transfer_is_detected() {
     let dev = cluster();
     let cluster = connect(&dev);
     let path = dev.dir().join("array");
@@ -108,7 +108,7 @@ fn sum_when_cut(part: Shared<[u64]>, marks: PathBuf) -> u64 {
 }
 
 /// Tasks that have their bytes end well, and those that have not learn why they cannot.
-pub(crate) fn a_file_that_is_cut_while_tasks_use_it_ends_those_that_lack_it() {
+pub(crate) fn truncating_a_file_fails_only_tasks_that_lack_its_data() {
     let dev = cluster();
     let cluster = connect(&dev);
     let (path, marks) = (dev.dir().join("array"), dev.dir().to_owned());
@@ -185,7 +185,7 @@ pub(crate) fn a_worker_needs_room_for_the_slices_that_it_uses() {
 }
 
 /// Nobody can dial the only worker: its data comes, and goes, by way of the coordinator.
-pub(crate) fn a_coordinator_passes_on_what_others_cannot_reach() {
+pub(crate) fn coordinator_relays_arrays_for_an_unreachable_worker() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
     eventually("it is gone", || (dev.workers_ready() == 0).then_some(()));

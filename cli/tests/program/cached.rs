@@ -78,7 +78,7 @@ pub(crate) fn a_result_is_computed_once_for_all_programs() {
 }
 
 /// The same while the leader is killed: another computation at the most, and no error.
-pub(crate) fn a_leader_is_killed_while_a_thousand_wait_for_one_result() {
+pub(crate) fn thousand_waiters_for_one_result_survive_a_leader_kill() {
     let dev = cluster();
     let folder = tempfile::tempdir().unwrap();
     let tally = folder.path().join("tally");
@@ -147,7 +147,7 @@ fn all_are_kept_twice(dev: &Dev, blobs: usize) {
 
 /// Workers keep what long results and arrays are, for programs that come later, through the loss of a leader and of a
 /// worker. When it is cleared, or all who had it are lost, it is computed again.
-pub(crate) fn long_results_are_served_from_those_who_keep_them() {
+pub(crate) fn long_cached_results_are_served_by_workers() {
     let dev = cluster();
     let folder = tempfile::tempdir().unwrap();
     let tally = folder.path().join("tally");
@@ -228,7 +228,7 @@ pub(crate) fn cached_results_leave_room_for_tasks() {
 }
 
 /// Programs without a cluster leave results in a directory, which the command reads and clears itself.
-pub(crate) fn results_of_programs_without_a_cluster_are_seen_and_cleared() {
+pub(crate) fn local_cache_can_be_listed_and_cleared() {
     let folder = tempfile::tempdir().unwrap();
     let (directory, tally) = (folder.path().join("cache"), folder.path().join("tally"));
     let embedded = || Cluster::embedded().slots(1).cache(&directory).start().unwrap();
@@ -274,7 +274,7 @@ const BEYOND_THE_LOG: usize = 340;
 
 /// Results that were cached while a coordinator was away, for longer than the log goes back, are copied when it is there again.
 /// When it leads, nothing is computed twice.
-pub(crate) fn a_coordinator_that_was_away_has_what_was_cached_meanwhile() {
+pub(crate) fn returning_coordinator_catches_up_on_cached_results() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "2", "--slots", "1", "--http"]);
     let number = |id: u64, name: &str| -> u64 {
         let (_, text) = get(&dev, id, "/metrics");

@@ -150,7 +150,7 @@ pub(crate) fn a_job_outlives_its_program_and_its_leader() {
 }
 
 /// One that is cancelled ends, and one that is over is forgotten after its time: both are said.
-pub(crate) fn a_job_is_cancelled_and_forgotten() {
+pub(crate) fn detached_job_can_be_cancelled_and_expires() {
     let dev = cluster();
     let cluster = connect(&dev);
     let id = opened(&dev, Duration::from_secs(2));
@@ -221,7 +221,7 @@ fn kept_by_two(dev: &Dev) -> usize {
 
 /// What its program has put, opened and given by value is there when its tasks run, although that program, the leader and a
 /// worker have ended; and so are their results when the other worker has ended.
-pub(crate) fn what_a_job_needs_outlives_its_program_a_leader_and_a_worker() {
+pub(crate) fn job_data_survives_loss_of_program_leader_and_worker() {
     let dev = cluster();
     let gate = dev.dir().join("gate");
     let id = opened_as(AS_GIVER, &dev, gate.to_str().unwrap());
@@ -250,7 +250,7 @@ pub(crate) fn what_a_job_needs_outlives_its_program_a_leader_and_a_worker() {
 }
 
 /// Whoever leaves a job learns what of it no worker has room for, and why.
-pub(crate) fn what_no_worker_can_keep_is_said_to_who_leaves() {
+pub(crate) fn detach_reports_data_that_no_worker_can_keep() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
     eventually("it is gone", || (dev.workers_ready() == 0).then_some(()));

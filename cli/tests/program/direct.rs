@@ -104,7 +104,7 @@ pub(crate) fn a_worker_of_the_last_release_gets_its_arguments() {
     run_on_both_workers(&dev);
 }
 
-pub(crate) fn segments_survive_a_worker_and_a_leader() {
+pub(crate) fn segments_survive_worker_and_leader_loss() {
     let dev = cluster();
     run(&connect(&dev), 6 * CALLS, |n| {
         if n == 2 * CALLS {

@@ -19,7 +19,7 @@ fn leader(dev: &Dev) -> String {
     format!("coordinator-{}", eventually("a leader", || dev.leader()))
 }
 
-pub(crate) fn the_leader_is_killed() {
+pub(crate) fn job_survives_a_killed_leader() {
     let dev = cluster();
     let leader = leader(&dev);
     let came = all_results_come(&dev, || kill_9(dev.pid(&leader)));
@@ -28,7 +28,7 @@ pub(crate) fn the_leader_is_killed() {
 }
 
 /// It hands over before it ends.
-pub(crate) fn the_leader_is_stopped() {
+pub(crate) fn stopped_leader_hands_over() {
     let dev = cluster();
     let leader = leader(&dev);
     let came = all_results_come(&dev, || {
@@ -42,7 +42,7 @@ pub(crate) fn the_leader_is_stopped() {
 }
 
 /// A program that is cut off hears that, and has an outcome of each of its calls.
-pub(crate) fn a_program_is_cut_off() {
+pub(crate) fn disconnected_program_gets_an_outcome_for_every_call() {
     const CALLS: usize = 2_000;
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
@@ -71,7 +71,7 @@ fn short_nap(n: u64) -> u64 {
 }
 
 /// Another leads; the old one finds out when it wakes, and nothing of it is believed.
-pub(crate) fn the_leader_is_paused() {
+pub(crate) fn paused_leader_is_replaced() {
     let dev = cluster();
     let leader = leader(&dev);
     let pid = dev.pid(&leader);
@@ -87,7 +87,7 @@ pub(crate) fn the_leader_is_paused() {
 }
 
 /// Acknowledged calls come back with the coordinators, and running tasks go on.
-pub(crate) fn all_coordinators_are_killed() {
+pub(crate) fn job_survives_killing_all_coordinators() {
     let dev = cluster();
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let mut again = Vec::new();
@@ -122,7 +122,7 @@ fn identity(n: u64) -> u64 {
 }
 
 /// The other worker goes on meanwhile.
-pub(crate) fn a_worker_is_killed() {
+pub(crate) fn job_survives_a_killed_worker() {
     let dev = cluster();
     let executors = || executors(&dev, "worker-1");
     let came = all_results_come(&dev, || {
@@ -135,7 +135,7 @@ pub(crate) fn a_worker_is_killed() {
 }
 
 /// It gives back what it has not started, and ends.
-pub(crate) fn a_worker_is_drained() {
+pub(crate) fn drained_worker_returns_unstarted_tasks_and_exits() {
     let dev = cluster();
     let came = all_results_come(&dev, || {
         kill_process(dev.pid("worker-1"), Signal::TERM).unwrap();
@@ -154,7 +154,7 @@ fn begin(file: PathBuf) {
 }
 
 /// It ends without a leader as well, and says what it leaves behind.
-pub(crate) fn a_worker_is_drained_without_a_leader() {
+pub(crate) fn worker_drains_without_a_leader() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
     let (mut worker, log) = dev.start_again_as("worker-1", |mut command| {
@@ -190,7 +190,7 @@ pub(crate) fn be_client(directory: &str) {
 }
 
 /// What it left is cancelled when its lease is over, which begins anew with each leader.
-pub(crate) fn a_client_is_killed() {
+pub(crate) fn calls_of_a_killed_client_are_cancelled_after_its_lease() {
     let dev = cluster();
     let mut client = Client(
         Command::new(std::env::current_exe().unwrap())
@@ -242,7 +242,7 @@ pub(crate) fn be_paused(folder: &str) {
 
 /// As with Ctrl-Z and `fg`, for longer than a worker may be silent: it was its leader that did not hear.
 #[expect(clippy::disallowed_methods, reason = "the program is to be away for a while")]
-pub(crate) fn a_program_with_its_own_cluster_is_paused() {
+pub(crate) fn embedded_cluster_survives_a_paused_program() {
     let folder = tempfile::tempdir().unwrap();
     let mut program = Command::new(std::env::current_exe().unwrap());
     let mut program = Client(program.arg(AS_PAUSED).arg(folder.path()).spawn().unwrap());

@@ -66,11 +66,11 @@ fn a_coordinator_ends(bytes: u32, names: &str) {
     assert_eq!(sums.len() as u64, TASKS);
 }
 
-pub(crate) fn the_disk_of_the_segments_is_full() {
+pub(crate) fn coordinator_exits_when_its_segment_disk_is_full() {
     a_coordinator_ends(STOPS_THE_SEGMENTS, "segments/");
 }
 
-pub(crate) fn the_disk_of_the_log_is_full() {
+pub(crate) fn coordinator_exits_when_its_log_disk_is_full() {
     a_coordinator_ends(STOPS_THE_LOG, "raft");
 }
 
@@ -81,7 +81,7 @@ fn nap(n: u64) -> u64 {
 }
 
 /// The other one does its work, and an operator sees why.
-pub(crate) fn a_worker_whose_disk_is_full_says_so() {
+pub(crate) fn worker_reports_a_full_disk() {
     let workers = ["--coordinators", "1", "--workers", "2", "--slots", "1", "--http"];
     let dev = Dev::start(&workers);
     kill_9(dev.pid("worker-1"));
@@ -106,7 +106,7 @@ pub(crate) fn a_worker_whose_disk_is_full_says_so() {
 }
 
 /// Whoever called is told, at once.
-pub(crate) fn the_disk_of_an_embedded_cluster_is_full() {
+pub(crate) fn embedded_cluster_reports_a_full_disk_at_once() {
     let mut own = Command::new(std::env::current_exe().unwrap());
     own.arg(AS_EMBEDDED);
     let mut command = limited(&own, STOPS_THE_SEGMENTS);

@@ -128,7 +128,7 @@ fn no_attempt_ran_twice(folder: &Path) -> usize {
 }
 
 /// Every outcome is what a serial evaluation says, whoever leads.
-pub(crate) fn a_graph_survives_its_leaders() {
+pub(crate) fn graph_survives_leader_changes() {
     let dev = cluster();
     let cluster = connect(&dev);
     let folder = dev.dir().join("graph");
@@ -198,7 +198,7 @@ async fn awaits(folder: PathBuf, number: usize) -> Result<u64, Failure> {
 }
 
 /// The parents that waited there run again, and get the children that they had: these are submitted once.
-pub(crate) fn a_worker_with_blocked_parents_is_killed() {
+pub(crate) fn blocked_parents_of_a_killed_worker_reuse_their_children() {
     let dev = cluster();
     let cluster = connect(&dev);
     let folder = dev.dir().join("family");

@@ -24,7 +24,7 @@ pub(crate) fn get(dev: &Dev, id: u64, path: &str) -> (u16, String) {
 }
 
 /// The leader has the numbers of the cluster, and who has lost his majority says so.
-pub(crate) fn coordinators_are_watched_over_http() {
+pub(crate) fn coordinators_expose_health_and_metrics_over_http() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "2", "--slots", "1", "--http"]);
     let cluster = connect(&dev);
     let first = eventually("a leader", || dev.leader());

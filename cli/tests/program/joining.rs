@@ -11,7 +11,7 @@ fn double(n: u64) -> u64 {
     2 * n
 }
 
-pub(crate) fn a_program_runs_for_a_token_until_it_is_revoked() {
+pub(crate) fn program_runs_with_a_token_until_revoked() {
     let dev = cluster();
     let made = json(&dev, &["token", "create", "--role", "client", "--name", "ann"]);
     let command = made["command"].as_str().unwrap();

@@ -83,14 +83,14 @@ fn sum_many(cluster: &Cluster, tasks: u64) {
     assert!((0..).zip(sums).all(|(seed, sum)| sum == sum_of(&numbers(seed))));
 }
 
-pub(crate) fn arrays_for_calls_go_when_these_are_over() {
+pub(crate) fn argument_arrays_are_freed_when_their_calls_end() {
     let (dev, _worker) = with_small_store("1");
     let cluster = connect(&dev);
     sum_many(&cluster, 300);
 }
 
 /// What a task has put for a call that has not begun stays, though its leader is killed and others need the room.
-pub(crate) fn an_array_waits_for_a_call_that_outlives_its_maker_and_its_leader() {
+pub(crate) fn array_for_a_pending_call_survives_its_creator_and_leader() {
     let (dev, _worker) = with_small_store("3");
     let cluster = connect(&dev);
     let later = cluster.submit(delayed(sum_later)(1000)).unwrap();

@@ -16,7 +16,7 @@ fn open_files_max(_: u64) -> Option<u64> {
 }
 
 /// The worker may have as many files open as the system allows: what runs in its tasks may use `select()`.
-pub(crate) fn tasks_have_the_limit_that_their_worker_was_started_with() {
+pub(crate) fn tasks_keep_the_original_open_file_limit_of_their_worker() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
     let (worker, _) = dev.start_again_as("worker-1", |command| {
@@ -34,7 +34,7 @@ pub(crate) fn tasks_have_the_limit_that_their_worker_was_started_with() {
 }
 
 /// Relative paths, dates and numbers mean there what they mean here.
-pub(crate) fn tasks_find_the_directory_of_the_program() {
+pub(crate) fn tasks_use_the_working_directory_of_the_program() {
     let dev = cluster();
     let cluster = connect(&dev);
     let directory = |_: u8| std::env::current_dir().unwrap();

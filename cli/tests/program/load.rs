@@ -31,7 +31,7 @@ fn counted_long(n: u64, tally: PathBuf) -> String {
 }
 
 /// The results wait for a late reader, who gets them all. Other programs are served meanwhile.
-pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
+pub(crate) fn results_larger_than_memory_wait_for_a_slow_reader() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     for (name, mebibytes) in MEMORY {
         let limit = Rlimit { current: Some(mebibytes << 20), maximum: Some(mebibytes << 20) };
@@ -56,7 +56,7 @@ pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
     }
 }
 
-pub(crate) fn a_program_beyond_the_limit_is_told_so_and_comes_in_later() {
+pub(crate) fn program_over_the_limit_is_notified_and_admitted_later() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("coordinator-1"));
     let _coordinator = dev.start_again_as("coordinator-1", |mut command| {

@@ -26,7 +26,7 @@ pub(crate) fn results(dev: &Dev, job: JobId) -> Vec<u64> {
 
 /// One follower was away while a job was acknowledged, the other one loses its directory, and the leader ends: the two
 /// must not agree that there was no job.
-pub(crate) fn who_has_forgotten_does_not_vote() {
+pub(crate) fn coordinator_that_lost_its_data_does_not_vote() {
     let dev = cluster();
     let leader = eventually("a leader", || dev.leader());
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();

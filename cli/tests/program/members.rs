@@ -114,7 +114,7 @@ pub(crate) fn member<const N: usize>(dev: &Dev, words: [&str; N]) -> String {
 }
 
 /// From three to five, and on until three others are left.
-pub(crate) fn all_first_coordinators_are_replaced_under_load() {
+pub(crate) fn all_initial_coordinators_are_replaced_under_load() {
     let dev = cluster();
     let mut newcomers = Newcomers::new(&dev);
     let load = Load::start(&dev);
@@ -176,7 +176,7 @@ pub(crate) fn all_first_coordinators_are_replaced_under_load() {
     drop((five, six));
 }
 
-pub(crate) fn what_would_stop_the_cluster_is_refused() {
+pub(crate) fn member_change_that_would_stop_the_cluster_is_refused() {
     let dev = cluster();
     let safe = |names: &[&str]| run(dev.ask(["safe-to-stop"]).args(names));
     assert_eq!(safe(&["coordinator-1", "worker-1"]).0, Some(0));

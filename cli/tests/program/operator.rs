@@ -28,7 +28,7 @@ fn panics(n: u64) -> u64 {
 }
 
 /// As `allhands dev` calls them.
-pub(crate) fn a_worker_is_called_by_its_name() {
+pub(crate) fn worker_is_addressed_by_its_name() {
     let dev = cluster();
     let cluster = connect(&dev);
     let error = Parallel::new().on(&cluster).run((0..9).map(delayed(panics))).unwrap_err();
@@ -51,7 +51,7 @@ pub(crate) fn a_worker_is_called_by_its_name() {
     batch.wait().unwrap();
 }
 
-pub(crate) fn an_operator_sees_and_cancels() {
+pub(crate) fn operator_lists_and_cancels_jobs() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster).name("naps");
@@ -105,7 +105,7 @@ fn load(disk: u64) -> Result<u64, std::io::Error> {
 }
 
 /// Whoever has only the number in an error of yesterday.
-pub(crate) fn an_operator_learns_why_a_call_failed_whose_program_has_ended() {
+pub(crate) fn operator_sees_why_a_call_failed_after_its_program_ended() {
     let dev = cluster();
     let program = connect(&dev);
     let failed = program.submit(load::delayed(7)).unwrap();

@@ -117,7 +117,7 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
     assert!(answer(&ann, &explain).contains("a secret"));
 }
 
-pub(crate) fn a_user_may_ask_nothing_about_the_cluster() {
+pub(crate) fn user_may_not_query_cluster_state() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     let ann = join(&dev, "ann");
     let (code, _, error) = ask(&ann, "status");

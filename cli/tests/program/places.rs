@@ -45,7 +45,7 @@ fn moved(dev: &Dev, cluster: &Cluster, seed: u64) -> [[usize; 2]; 2] {
 }
 
 /// Each half of an array comes to another worker, and is used there again.
-pub(crate) fn tasks_run_where_their_bytes_are() {
+pub(crate) fn tasks_run_on_the_worker_that_holds_their_data() {
     let dev = cluster();
     let cluster = connect(&dev);
     warm_up(&dev, &cluster);

@@ -70,7 +70,7 @@ pub(crate) fn be_printer(directory: &str) {
 }
 
 /// If it wants that. Else it has only its own lines.
-pub(crate) fn what_tasks_print_appears_where_their_program_prints() {
+pub(crate) fn task_output_is_forwarded_to_the_program() {
     let dev = cluster();
     let printed = |echo: &str| {
         let mut printer = Command::new(std::env::current_exe().unwrap());
@@ -92,7 +92,7 @@ pub(crate) fn what_tasks_print_appears_where_their_program_prints() {
 }
 
 /// What a task logs, and how far it is, is seen while it runs; the lines also after that.
-pub(crate) fn an_operator_hears_what_tasks_say() {
+pub(crate) fn operator_sees_task_logs_and_progress() {
     let dev = cluster();
     let until = dev.dir().join("until");
     let (task, heard, [shown, logs, over, left], [people, lines]) = under_one_leader(&dev, || {
@@ -226,7 +226,7 @@ fn run_a_few(cluster: &Cluster) {
     hopeless.result().unwrap_err();
 }
 
-pub(crate) fn an_operator_sees_what_happened_when() {
+pub(crate) fn operator_sees_the_job_timeline() {
     let dev = cluster();
     let (cluster, job, [record, drawn, dot]) = under_one_leader(&dev, || {
         let cluster = connect(&dev);

@@ -17,7 +17,7 @@ fn kept(dev: &Dev) -> JobId {
     job.leave().unwrap()
 }
 
-pub(crate) fn a_cluster_goes_on_from_one_coordinator() {
+pub(crate) fn cluster_recovers_from_one_coordinator() {
     let dev = cluster();
     let program = connect(&dev);
     let squares: Vec<u64> = (0..10).map(square).collect();

@@ -63,7 +63,7 @@ pub(crate) fn holders(dev: &Dev) -> Vec<Vec<String>> {
 }
 
 /// They come back as handles, from processes and from threads, go on to other tasks, and are read here.
-pub(crate) fn arrays_that_tasks_leave_are_read_from_workers() {
+pub(crate) fn returned_arrays_are_read_from_workers() {
     let dev = cluster();
     let cluster = connect(&dev);
     for prefer in [Prefer::Processes, Prefer::Threads] {
@@ -91,7 +91,7 @@ pub(crate) fn arrays_that_tasks_leave_are_read_from_workers() {
 }
 
 /// Handles hold what they name, however long their call is over and whoever leads; without them it goes.
-pub(crate) fn arrays_that_tasks_leave_outlive_their_call_and_a_leader() {
+pub(crate) fn returned_arrays_outlive_their_call_and_a_leader() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
@@ -113,7 +113,7 @@ pub(crate) fn arrays_that_tasks_leave_outlive_their_call_and_a_leader() {
 }
 
 /// Of two holders one is killed, and then the other's place is taken as well.
-pub(crate) fn an_array_with_two_holders_survives_one() {
+pub(crate) fn array_with_two_replicas_survives_losing_one() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "3", "--slots", "1"]);
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster).replicas(2);
@@ -137,7 +137,7 @@ pub(crate) fn an_array_with_two_holders_survives_one() {
 }
 
 /// The only holder is told to stop: the other worker has its arrays before it is gone.
-pub(crate) fn a_worker_that_is_drained_hands_its_arrays_on() {
+pub(crate) fn drained_worker_hands_over_its_arrays() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
@@ -157,7 +157,7 @@ fn squares(of: Shared<[u64]>) -> Shared<[u64]> {
 
 /// A worker is lost with all that it had: what a caller reads of it, and what a task needs, is made again, with what that
 /// was made of.
-pub(crate) fn arrays_that_are_lost_are_made_again() {
+pub(crate) fn lost_arrays_are_recomputed() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
@@ -185,7 +185,7 @@ fn stamped() -> Shared<[u64]> {
 }
 
 /// Where nobody has it any more and it cannot be made again, reading it is an error that says so, and not a wait.
-pub(crate) fn an_array_that_cannot_be_made_again_is_an_error() {
+pub(crate) fn unrecoverable_array_is_an_error() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
@@ -214,7 +214,7 @@ const MANY: u64 = 48;
 const STORE_BYTES: &str = "50331648";
 
 /// A call whose results are longer than the worker's store, taken slowly in the beginning.
-pub(crate) fn results_longer_than_the_store_come() {
+pub(crate) fn results_larger_than_the_store_are_delivered() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
     eventually("it is gone", || (dev.workers_ready() == 0).then_some(()));

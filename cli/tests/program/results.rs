@@ -50,7 +50,7 @@ pub(crate) fn long_results_come_from_workers() {
 }
 
 /// The leader ends while results come.
-pub(crate) fn long_results_survive_a_leader() {
+pub(crate) fn long_results_survive_leader_loss() {
     let dev = cluster();
     let cluster = connect(&dev);
     let results = Parallel::new().on(&cluster).run_iter((0..16).map(delayed(numbers)));
@@ -116,7 +116,7 @@ fn with_a_result_held_back(
 }
 
 /// Nobody has read it: it need not be the same.
-pub(crate) fn a_result_whose_worker_is_lost_is_made_again() {
+pub(crate) fn result_of_a_lost_worker_is_recomputed() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
@@ -128,7 +128,7 @@ pub(crate) fn a_result_whose_worker_is_lost_is_made_again() {
     assert!(results[SHORT][4..] == vec![7; 8 << 20]);
 }
 
-pub(crate) fn a_result_that_may_not_be_made_again_is_an_error() {
+pub(crate) fn lost_result_that_may_not_be_recomputed_is_an_error() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster).idempotent(false);
@@ -151,7 +151,7 @@ pub(crate) fn a_result_that_may_not_be_made_again_is_an_error() {
     assert!(Parallel::new().on(&cluster).run([delayed(numbers)(3)]).unwrap() == [numbers(3)]);
 }
 
-pub(crate) fn a_result_outlives_its_workers_process() {
+pub(crate) fn result_survives_a_worker_restart() {
     let dev = cluster();
     let cluster = connect(&dev);
     let mut again = None;

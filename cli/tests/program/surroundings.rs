@@ -36,7 +36,7 @@ pub(crate) fn be_reporter(directory: &str) {
 }
 
 /// Language, time zone, stack and logger follow the program. Other variables stay behind. A normal end is silent.
-pub(crate) fn tasks_find_what_their_program_has() {
+pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
     let _worker = dev.start_again_as("worker-1", |mut command| {

@@ -32,7 +32,7 @@ fn upgrade(dev: &Dev, name: &str) -> Again {
     dev.start_again_as(name, claim).0
 }
 
-pub(crate) fn releases_that_follow_each_other_run_together() {
+pub(crate) fn consecutive_releases_run_together() {
     let dev = cluster();
     eventually("the first protocol", || protocol(&dev).filter(|now| *now == NEXT - 1));
     let load = Load::start(&dev);
