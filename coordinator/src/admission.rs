@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_founded_by_all_or_not_at_all() {
+    fn bootstrap_requires_all_coordinators() {
         assert_eq!(step_of_3(&[], ""), Step::Found);
         assert_eq!(step_of_3(&[NEW, NEW], ""), Step::Found);
         assert_eq!(step_of_3(&[NEW, None], ""), Step::Wait { answering: 2, of: 3 });
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_forgotten_copies_from_the_leader_of_the_latest_term() {
+    fn wiped_coordinator_copies_from_the_leader_of_the_latest_term() {
         let founders = "1* 2* 3*";
         let copy = Step::Copy { term: 7, to: 90 };
         assert_eq!(step_of_3(&[old(7, Some(90)), old(7, None)], founders), copy);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn those_count_who_are_members_now() {
+    fn admission_counts_only_current_members() {
         let two_was_removed = [old(7, Some(90)), None, old(7, None)];
         assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), Step::Copy { term: 7, to: 90 });
         assert_eq!(
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_new_to_a_cluster_is_added_first_and_then_needs_its_leader_alone() {
+    fn new_coordinator_must_be_added_and_then_needs_only_the_leader() {
         let one_is_lost = [old(7, Some(90)), None];
         assert_eq!(step_of_3(&one_is_lost, "1* 2*"), Step::AwaitOperator);
         assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), Step::Copy { term: 7, to: 90 });

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_directory_that_was_used_last_will_do() {
+    fn only_the_last_used_directory_is_accepted() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
         used(&first, &identity, false).unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_only_tried_counts_for_nothing() {
+    fn directory_that_was_opened_but_never_used_is_not_recorded() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
         Directory::open(&second, &identity, true).unwrap();

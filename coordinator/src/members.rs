@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_gone_for_good_is_replaced_in_one_step() {
+    fn dead_member_is_replaced_in_one_step() {
         assert_eq!(step(4, 2, "1 2 3", &[1, 3]), Ok(Step::AddLearner));
         assert_eq!(step(4, 2, "1 2 3, 4", &[1, 3, 4]), vote(&[1, 3, 4]));
         assert_eq!(step(4, 2, "1 3 4", &[1, 3, 4]), Ok(Step::Done));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_hands_over_before_it_goes() {
+    fn leader_hands_over_before_its_removal() {
         assert_eq!(step(0, 1, "1 2 3", &[1, 2, 3]), Ok(Step::HandOver));
         assert_eq!(step(2, 1, "1, 2", &[1, 2]), vote(&[1, 2]), "there is nobody yet");
         assert_eq!(step(2, 1, "1 2", &[1, 2]), Ok(Step::HandOver));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_cost_the_majority_is_refused() {
+    fn change_that_would_lose_the_majority_is_refused() {
         let silent = |all: &[u64], silent: &[u64]| {
             let set = |ids: &[u64]| ids.iter().copied().collect();
             Err(Refusal::Majority { all: set(all), silent: set(silent) })
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn an_even_number_is_said_to_be_of_no_use() {
+    fn even_member_count_gets_a_warning() {
         let said = |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(
             said(&[1, 3]),

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newcomers_that_dial_at_once_get_turns_and_a_single_one_does_not_wait() {
+    fn simultaneous_dials_are_paced_and_a_single_one_is_not() {
         let now = Instant::now();
         let mut pace = Pace::new(now);
         let turns: Vec<Turn> = (0..1000).filter_map(|_| pace.turn(now)).collect();

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_redeemed_once_and_not_when_its_time_is_over() {
+    fn secret_is_single_use_and_expires() {
         let secrets = Secrets::default();
         let ann = || Asker::Owner("ann".into());
         let issue = |hours| secrets.issue(ann(), Duration::from_hours(hours)).unwrap();

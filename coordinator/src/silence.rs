@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_is_no_silence() {
+    fn late_answer_does_not_count_as_silence() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         for second in 0..100 {
             for ms in [0, 100, 900] {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_said_after_a_second_once_in_a_while_and_so_is_its_end() {
+    fn silent_peer_is_logged_periodically_and_on_recovery() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let every = |silence: &mut Silence, from: u64, to: u64| -> Vec<u64> {
             let calls = (from..to).step_by(100);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn one_lane_may_be_silent_while_another_is_not() {
+    fn silence_is_tracked_per_message_stream() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let mut said = Vec::new();
         for ms in (0..3000).step_by(100) {

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_few_connections_at_a_time_share_the_thread_of_raft() {
+    async fn connections_on_the_raft_thread_are_limited() {
         let (threads, _second) = Threads::start().unwrap();
         let mut open = Vec::new();
         for before in 0..2 * FIRST_CONNECTIONS_MAX {

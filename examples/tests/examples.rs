@@ -3,7 +3,7 @@
 use allhands_examples::{run, run_to_its_end};
 
 #[test]
-fn quickstart_prints_the_first_five_factorials_and_who_made_them() {
+fn quickstart_prints_five_factorials_and_their_workers() {
     let text = run("quickstart");
     assert!(text.starts_with("[1, 1, 2, 6, 24]\n"), "{text}");
     assert!(text.contains("10000 factorials in "), "{text}");
@@ -43,14 +43,14 @@ fn one_model_serves_all_tasks() {
 }
 
 #[test]
-fn walks_stay_with_their_workers_until_they_are_read() {
+fn random_walks_stay_on_workers_until_read() {
     let text = run("walks");
     assert!(text.starts_with("16 walks of 8 MiB, the longest way: "), "{text}");
     assert!(text.contains("its last steps: ["), "{text}");
 }
 
 #[test]
-fn two_tasks_gives_both_results() {
+fn two_tasks_example_prints_both_results() {
     let text = run("two_tasks");
     assert_eq!(text, "9592 primes below 100000\na Collatz sequence of 350 steps\n");
 }
@@ -70,7 +70,7 @@ fn orders_are_made_in_three_ways() {
 }
 
 #[test]
-fn a_pipeline_fans_out_and_in_and_is_called_off() {
+fn pipeline_fans_out_and_in_and_is_cancelled() {
     let text = run("pipeline");
     let rest = text.strip_prefix("127995 letters in 8 books, the e 12798 times\n").unwrap();
     let (called_off, why) = rest.split_once(' ').unwrap();

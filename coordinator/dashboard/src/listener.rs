@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_falls_silent_is_closed_in_every_phase() {
+    async fn silent_peer_is_disconnected_in_every_phase() {
         let address = start(Limits { request: SOON, ..NO_LIMITS }).await;
         for text in [
             "",
@@ -177,13 +177,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_that_never_ends_is_cut() {
+    async fn endless_response_is_aborted() {
         let address = start(Limits { life: SOON, ..NO_LIMITS }).await;
         until_closed(send(address, "GET /endless HTTP/1.1\r\n\r\n").await).await;
     }
 
     #[tokio::test]
-    async fn a_connection_beyond_the_limit_is_served_in_the_place_of_the_oldest() {
+    async fn connection_over_the_limit_replaces_the_oldest() {
         let address = start(Limits { connections_max: 2, ..NO_LIMITS }).await;
         let (begun, rest) = ("GET / HTTP/1.1\r\n", "Connection: close\r\n\r\n");
         let (oldest, mut second) = (send(address, begun).await, send(address, begun).await);

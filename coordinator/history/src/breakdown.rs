@@ -337,12 +337,12 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_starts_slowly() {
+    fn breakdown_identifies_a_slow_program_start() {
         assert_eq!(percent_of(&late(), &[]), [(Cause::Starting, 80), (Cause::Work, 20)]);
     }
 
     #[test]
-    fn another_job_that_has_the_slots() {
+    fn breakdown_identifies_slots_used_by_another_job() {
         let (mut run, mut other) = (late(), run(details(vec![ran(0, 1, 0..9), ran(1, 2, 0..9)])));
         (run.summary.started_ms, other.summary.name) = (2000, "sweep".into());
         let neighbours = [Neighbour::of(&other, &run)];
@@ -353,14 +353,14 @@ mod tests {
     }
 
     #[test]
-    fn another_job_is_not_blamed_for_slots_that_this_one_has_no_tasks_for() {
+    fn other_job_is_not_blamed_for_unneeded_slots() {
         let run = run(details(vec![ran(0, 1, 0..10)]));
         let neighbours = [Neighbour::unread(&run.summary, &run)];
         assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::Tail, 50)]);
     }
 
     #[test]
-    fn very_short_tasks() {
+    fn breakdown_identifies_very_short_tasks() {
         let mut spans: Vec<_> = (0..10).map(|n| ran(n, 1, n.into()..n.into())).collect();
         spans.iter_mut().for_each(|span| {
             span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50))
@@ -369,13 +369,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_task_at_the_end() {
+    fn breakdown_identifies_a_straggler() {
         let found = percent(vec![ran(0, 1, 0..2), ran(1, 2, 0..9)], vec![]);
         assert_eq!(found, [(Cause::Work, 55), (Cause::Tail, 35), (Cause::Program, 10)]);
     }
 
     #[test]
-    fn tasks_that_wait_for_each_other() {
+    fn breakdown_identifies_waits_between_tasks() {
         let (first, mut next) = (ran(0, 1, 0..9), ran(1, 2, 9..10));
         next.stretch.edges.push(Mention { index: 1, on: first.stretch.first(), need: Need::Value });
         next.stretch.ready = Some(at(9));
@@ -383,13 +383,13 @@ mod tests {
     }
 
     #[test]
-    fn too_little_memory() {
+    fn breakdown_identifies_a_memory_shortage() {
         let queued = Span { queued_for: QueuedFor::Memory, ..ran(1, 1, 8..10) };
         assert_eq!(percent(vec![ran(0, 1, 0..8), queued], vec![])[1], (Cause::Memory, 40));
     }
 
     #[test]
-    fn a_lost_worker() {
+    fn breakdown_identifies_a_lost_worker() {
         let mut lost = ran(1, 2, 0..3);
         lost.stretch.end = Some(End::GivenUp);
         let loss = (at(3), Event::WorkerLost { worker: WorkerId(2) });
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_without_the_data() {
+    fn breakdown_identifies_a_worker_without_the_data() {
         let late = ran(1, 2, 0..10);
         let (attempt, what) = (late.stretch.attempt.unwrap().0, Observation::Fetch { us: at(8).0 });
         let fetch = (at(8), Event::Observed { attempt, what });

@@ -39,14 +39,14 @@ mod tests {
     }
 
     #[test]
-    fn the_time_that_is_left_needs_a_total_and_a_program() {
+    fn time_estimate_needs_a_total_and_a_program() {
         assert_eq!(left_us(&job(Some(5000), None), 1000), Some(49_000_000));
         assert_eq!(left_us(&job(None, None), 1000), None);
         assert_eq!(left_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);
     }
 
     #[test]
-    fn the_state_says_how_the_program_has_ended() {
+    fn job_state_shows_how_the_program_ended() {
         let state = |exit| {
             let counts = Counts { tasks: 2, done: 1, failed: 1, ..Counts::default() };
             Summary { ended_ms: Some(1), counts, ..job(None, exit) }.state()

@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn each_leader_has_its_clock() {
+    fn each_leader_has_its_own_clock() {
         let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_people_read_them() {
+    fn values_are_formatted_for_humans() {
         let durations = [7, 1500, 12_345_678, 125_000_000, 7_260_000_000].map(duration);
         assert_eq!(durations, ["7 µs", "1.5 ms", "12.3 s", "2 min 5 s", "2 h 1 min"]);
         assert_eq!([999, 10_000_007].map(count), ["999", "10,000,007"]);

@@ -42,7 +42,7 @@ async fn answer(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicUs
 
 /// To open another link takes a way there and back, which a heartbeat may not have time for.
 #[tokio::test]
-async fn a_call_that_is_answered_late_leaves_its_link_to_the_next() {
+async fn link_is_reused_after_a_late_answer() {
     let authority = Authority::create(ClusterId([1; 16])).unwrap();
     let (one, two) = (bind(&authority, 1), bind(&authority, 2));
     let place = Place::new(&two.local_address().unwrap().to_string()).unwrap();

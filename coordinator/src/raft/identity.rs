@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_has_one_owner_for_ever() {
+    fn directory_owner_never_changes() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = ClusterId([1; 16]);
         let claim = Claim::take(dir.path(), cluster, 1).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_something_else_is_refused() {
+    fn foreign_directory_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
         let claim = Claim::take(dir.path(), ClusterId([1; 16]), 1);

@@ -218,7 +218,7 @@ mod tests {
     use crate::raft::types::LeaderId;
 
     #[test]
-    fn entries_come_back_from_heads_and_bulk_and_nothing_else_does() {
+    fn entries_round_trip_and_malformed_ones_are_rejected() {
         let id = |index| LogId { leader_id: LeaderId { term: 1, node_id: 2 }, index };
         let entries = vec![
             Entry { log_id: id(1), payload: Payload::Blank },

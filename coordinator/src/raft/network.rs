@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn news_of_a_commit_go_with_the_next_append_and_alone_if_there_is_none() {
+    async fn commit_index_is_sent_with_the_next_append_or_alone() {
         let said = vec![append(0, 1, 0), append(1, 0, 1), append(1, 2, 1), append(3, 0, 3)];
         assert_eq!(heard(Lane::Append, said).await, [(1, 0), (2, 1), (0, 3)]);
     }

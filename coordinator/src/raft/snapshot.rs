@@ -205,7 +205,7 @@ mod tests {
 
     /// Simulates a power loss at each byte of the state file, and between any two steps of publishing.
     #[test]
-    fn a_snapshot_is_there_whole_or_not_at_all_wherever_the_power_goes() {
+    fn snapshot_is_atomic_under_power_loss() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Snapshots::open(dir.path(), Durability::Disk).unwrap();
         let publish = |snapshots: &Snapshots, index: u64| {

@@ -18,7 +18,7 @@ use bytes::Bytes;
 const SHORT_LOG: Compaction = Compaction { snapshot_log_bytes: 64 << 20, snapshot_log_entries: 20 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_is_replaced_and_its_proposals_are_unknown_or_refused() {
+async fn partitioned_leader_is_replaced_and_confirms_no_proposals() {
     let cluster = Cluster::start(3).await;
     let first = cluster.write("one").await;
     let (old, fence) = cluster.leader().await;
@@ -141,7 +141,7 @@ async fn a_newcomer_that_answers_slowly_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_gets_a_snapshot_with_the_segments_it_misses() {
+async fn lagging_node_gets_a_snapshot_with_its_missing_segments() {
     let mut cluster = Cluster::start_with(3, SHORT_LOG).await;
     let early = cluster.write("+early").await;
     cluster.applied(3, early).await;
@@ -178,7 +178,7 @@ async fn a_node_that_was_away_gets_a_snapshot_with_the_segments_it_misses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_in_the_newest_snapshot_costs_a_lone_node_nothing() {
+async fn single_node_survives_a_bit_flip_in_the_newest_snapshot() {
     let mut cluster = Cluster::start_with(1, SHORT_LOG).await;
     let snapshots = cluster.node_dir(1).join("raft/snapshots");
     let published = || -> BTreeSet<_> {
@@ -314,7 +314,7 @@ async fn leadership_is_handed_over_when_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_learns_votes_and_takes_over() {
+async fn new_node_catches_up_votes_and_takes_over() {
     let mut cluster = Cluster::start(1).await;
     cluster.write("one").await;
     cluster.start_node(2).await;
@@ -373,7 +373,7 @@ async fn a_read_index_comes_from_a_leader_with_a_quorum_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_meant_for_another_node_or_is_malformed_is_refused() {
+async fn misaddressed_or_malformed_messages_are_refused() {
     let cluster = Cluster::start(1).await;
     let (_, fence) = cluster.leader().await;
     let node = cluster.node(1);

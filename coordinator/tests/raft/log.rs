@@ -102,7 +102,7 @@ async fn said(log: &mut LogStore) -> (Option<Vote>, Vec<Entry>) {
 
 /// The power goes at each byte that is written, by a vote, by entries, by what removes some at either end.
 #[tokio::test]
-async fn what_was_acknowledged_is_there_wherever_the_power_goes() {
+async fn acknowledged_entries_survive_power_loss_at_any_point() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     let path = chunks(dir.path()).pop().unwrap();
@@ -138,7 +138,7 @@ async fn what_was_acknowledged_is_there_wherever_the_power_goes() {
 /// A write to the log fails, once. Whether it is a write or a sync that fails, the writer of `raft-log` does the
 /// same: it says so to everybody who waits, and ends.
 #[tokio::test]
-async fn after_a_write_that_failed_nothing_is_acknowledged_any_more() {
+async fn nothing_is_acknowledged_after_a_failed_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     append(&mut log, (0..3).map(|index| entry(index, 50))).await;
@@ -175,7 +175,7 @@ async fn after_a_write_that_failed_nothing_is_acknowledged_any_more() {
 }
 
 #[tokio::test]
-async fn any_flipped_bit_refuses_to_open_or_changes_nothing() {
+async fn any_bit_flip_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     log.save_vote(&Vote { leader_id: LEADER, committed: true }).await.unwrap();

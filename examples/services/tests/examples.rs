@@ -17,7 +17,7 @@ fn no_update_of_the_database_is_lost() {
 
 #[test]
 #[ignore = "slow"]
-fn a_rate_is_asked_for_once() {
+fn exchange_rate_is_requested_once() {
     let text = run("rates");
     let requests = text.lines().filter_map(|line| line.strip_prefix("  requests so far: "));
     assert_eq!(requests.collect::<Vec<_>>(), ["1", "1", "2"], "{text}");

@@ -13,7 +13,7 @@ const UNABLE: i32 = 77;
 
 #[test]
 #[ignore = "slow"]
-fn a_program_has_each_result_once_whatever_fails() {
+fn each_result_is_delivered_once_despite_faults() {
     let mut chaos = Command::new(env!("CARGO_BIN_EXE_chaos"));
     chaos.args(["--faults", FAULTS, "--seconds", "2"]);
     chaos.args(["--dir", concat!(env!("CARGO_TARGET_TMPDIR"), "/chaos")]);

@@ -12,7 +12,7 @@ fn tries(name: &str) -> u64 {
 }
 
 #[test]
-fn nothing_panics_on_bytes_that_are_almost_right() {
+fn mutated_input_never_panics() {
     let corpora = fuzz::corpus();
     for (name, read) in fuzz::ALL {
         let corpus: Vec<&Vec<u8>> = corpora[name].iter().collect();
@@ -38,7 +38,7 @@ fn a_segment_whose_length_overflows_is_refused() {
 
 /// `cargo fuzz` needs a compiler of its own, so no other test builds its targets.
 #[test]
-fn each_function_has_a_target() {
+fn each_fuzz_function_has_a_target() {
     let read = |path: &str| std::fs::read_to_string(format!("fuzz/{path}")).unwrap();
     for (name, _) in fuzz::ALL {
         let path = format!("fuzz_targets/{name}.rs");

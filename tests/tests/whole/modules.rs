@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn no_modules_import_each_other_in_a_circle() {
+fn module_imports_have_no_cycles() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let parts = entries(root).into_iter().filter(|path| path.join("Cargo.toml").exists());
     let crates = parts.flat_map(|part| entries(&part).into_iter().chain([part]));

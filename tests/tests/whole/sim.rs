@@ -9,7 +9,7 @@ const SEEDS: u64 = 200;
 const THREADS: usize = 4;
 
 #[test]
-fn no_seed_breaks_a_rule_and_each_runs_twice_alike() {
+fn every_seed_keeps_the_invariants_and_is_deterministic() {
     let of_thread = |first: u64| {
         let mut stats = sim::Stats::default();
         for seed in (first..SEEDS).step_by(THREADS) {
@@ -75,6 +75,6 @@ fn no_seed_breaks_a_rule_and_each_runs_twice_alike() {
 }
 
 #[test]
-fn another_seed_is_another_cluster() {
+fn different_seeds_give_different_runs() {
     assert_ne!(sim::run(1, false).trace, sim::run(2, false).trace);
 }

@@ -407,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wait_behind_other_loads_is_no_run_time() {
+    fn queueing_behind_other_loads_is_not_run_time() {
         let now = Instant::now();
         let mut load =
             LoadOutcomes::new(0, TaskRange::new(0, 1), Clock::Since(now - Duration::from_secs(1)));
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_one_with_what_they_name() {
+    fn adjacent_outcomes_merge_with_their_references() {
         let part = |start: u32, strings: &[&'static [u8]]| {
             let mut builder = SegmentBuilder::new(1);
             builder.push(0, strings.iter().copied());

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn outside_and_inside_of_a_runtime() {
+    fn block_on_works_inside_and_outside_a_runtime() {
         assert_eq!(block_on(not_send()), 10);
         for flavor in [Builder::new_current_thread, Builder::new_multi_thread] {
             let outer = flavor().enable_all().build().unwrap();

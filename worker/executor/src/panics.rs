@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backtrace_is_what_lies_between_the_panic_and_the_executor() {
+    fn backtrace_shows_only_frames_between_panic_and_executor() {
         let full = "   0: std::backtrace::Backtrace::create\n   1: rust_begin_unwind\n   1: core::panicking::panic_fmt\n   \
                     2: app::inner\n             at src/main.rs:7:5\n   3: app::task\n   4: \
                     allhands_executor::run::call::run\n   5: main\n";
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_cut_at_a_character() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         let text = cut("ä".repeat(TEXT_BYTES_MAX));
         assert!(text.len() <= TEXT_BYTES_MAX + 3 && text.ends_with('…'));
     }

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_not_utf8_travels() {
+    fn non_utf8_directory_is_transferred() {
         let name = OsStr::from_bytes(b"/old/caf\xe9");
         assert_eq!(of_hex(&hex(name)).as_deref(), Some(name));
     }

@@ -111,9 +111,9 @@ fn call(
 }
 
 #[test]
-fn a_program_and_its_tasks_call_functions_that_no_type_is_known_of() {
+fn program_and_tasks_call_untyped_functions_with_bytes() {
     enter_if_executor(&Functions);
-    let name = "a_program_and_its_tasks_call_functions_that_no_type_is_known_of";
+    let name = "program_and_tasks_call_untyped_functions_with_bytes";
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
     let cache = tempfile::tempdir().unwrap();
     let cluster = EmbeddedConfig {

@@ -291,7 +291,7 @@ mod tests {
     use crate::blobs::StorePlace;
 
     #[test]
-    fn what_no_leader_says_again_goes_after_a_while() {
+    fn claims_that_no_leader_renews_expire() {
         let dir = tempfile::tempdir().unwrap();
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let blobs = Blobs::embedded(StorePlace { dir: path, cluster, quota_bytes: 64 << 20 });
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_job_needs_outlives_the_worker_until_a_leader_has_spoken() {
+    async fn job_blobs_survive_a_worker_restart_until_a_leader_decides() {
         let dir = tempfile::tempdir().unwrap();
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let start = || {
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_here_has_no_more_is_kept_while_calls_need_it() {
+    fn blob_dropped_by_a_local_client_is_kept_while_calls_need_it() {
         let dir = tempfile::tempdir().unwrap();
         let (store, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let blobs = Blobs::embedded(StorePlace { dir: store, cluster, quota_bytes: 64 << 20 });

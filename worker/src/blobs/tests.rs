@@ -15,7 +15,7 @@ fn blobs(dir: &tempfile::TempDir) -> Blobs {
 }
 
 #[test]
-fn the_store_is_there_once_it_is_needed() {
+fn store_is_created_on_first_use() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     assert!(!dir.path().join("blobs").exists());
@@ -27,7 +27,7 @@ fn the_store_is_there_once_it_is_needed() {
 }
 
 #[test]
-fn of_a_blob_that_is_here_in_part_just_what_is_wanted_is_lent() {
+fn partial_blob_lends_only_the_requested_range() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let bytes: Vec<u8> = (0..3u32 << 20).map(|at| (at >> 12) as u8).collect();
@@ -46,7 +46,7 @@ fn of_a_blob_that_is_here_in_part_just_what_is_wanted_is_lent() {
 }
 
 #[test]
-fn what_is_nowhere_is_lost_and_says_so() {
+fn blob_without_a_holder_is_reported_lost() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let id = allhands_common::blob::Manifest::of(b"elsewhere").unwrap().id();
@@ -56,7 +56,7 @@ fn what_is_nowhere_is_lost_and_says_so() {
 }
 
 #[test]
-fn a_file_is_lent_while_its_client_has_it_and_it_is_what_it_was() {
+fn file_is_lent_only_while_registered_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let path = dir.path().join("array");
@@ -77,7 +77,7 @@ fn a_file_is_lent_while_its_client_has_it_and_it_is_what_it_was() {
 }
 
 #[test]
-fn a_file_goes_by_the_name_of_its_blob_and_stays_a_file() {
+fn file_requested_by_blob_id_is_lent_in_place() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let path = dir.path().join("array");

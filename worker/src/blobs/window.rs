@@ -37,7 +37,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_window_has_the_range_and_ends_with_the_content() {
+    fn window_covers_the_range_and_ends_with_the_content() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_range_of_the_content_stays_what_it_is() {
+    fn empty_or_out_of_bounds_range_is_not_widened() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(3..3, 9), 3..3);
         assert_eq!(around(3..10, 9), 3..10);

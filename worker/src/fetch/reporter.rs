@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_said() {
+    fn only_changes_are_reported() {
         let reporter = BlobReporter::default();
         let messages = reporter.compare(vec![info(1, 1, 1), info(2, 2, 2), info(3, 0, 3)]);
         assert_eq!(messages, [have(&[(id(1), false), (id(2), true)], &[])], "3 has nothing yet");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_for_somebody_comes_first() {
+    fn pinned_blobs_are_reported_first() {
         let reporter = BlobReporter::default();
         let kept = BlobInfo { owners: vec![Owner::Lease(0)], ..info(1, 2, 1) };
         reporter.compare(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_wanted_is_said_in_any_case() {
+    fn requested_blobs_are_always_reported() {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1)]);
         reporter.report_now(id(1));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_changed_while_a_registration_was_on_its_way_is_said_after_it() {
+    fn changes_during_registration_are_reported_afterwards() {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]);
         reporter.register();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_in_messages_of_bounded_length() {
+    fn reports_are_split_into_bounded_messages() {
         let reporter = BlobReporter::default();
         let many: Vec<BlobInfo> = (0..WORKER_BLOBS_MAX + 100)
             .map(|number| {

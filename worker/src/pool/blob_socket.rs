@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_writes_arrays_keeps_nobody_from_the_disk() {
+    fn array_writer_does_not_occupy_the_blocking_pool() {
         let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let (mut pipe, writer) = io::pipe().unwrap();

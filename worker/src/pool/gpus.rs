@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_those_of_what_the_worker_sees() {
+    fn gpu_indices_map_to_the_devices_visible_to_the_worker() {
         let there = ["4", "GPU-8932"].map(String::from);
         assert_eq!(named(&[1], 2, &there).as_deref(), Some("GPU-8932"));
         assert_eq!(named(&[0, 1], 2, &there).as_deref(), Some("4,GPU-8932"));

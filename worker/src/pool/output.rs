@@ -202,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_kept_whole_but_not_for_ever() {
+    fn partial_lines_are_buffered_up_to_a_limit() {
         assert_eq!(whole_lines(b"one\ntwo\nthr"), 8);
         assert_eq!(whole_lines(b"thr"), 0);
         assert_eq!(whole_lines(&[b'x'; LINE_BYTES_MAX]), LINE_BYTES_MAX);
     }
 
     #[test]
-    fn a_flood_is_counted_beyond_the_budget() {
+    fn output_beyond_the_budget_is_counted() {
         let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
         assert!(budget.takes(LOG_BYTES_PER_SECOND_MAX));
         assert!(!budget.takes(1));

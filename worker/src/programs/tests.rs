@@ -70,7 +70,7 @@ fn long() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_program_is_fetched_once_and_of_the_next_build_what_has_changed() {
+async fn program_is_fetched_once_and_rebuilds_fetch_only_changes() {
     let directory = tempfile::tempdir().unwrap();
     let mut bytes = long();
     let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;
@@ -85,7 +85,7 @@ async fn a_program_is_fetched_once_and_of_the_next_build_what_has_changed() {
 }
 
 #[tokio::test]
-async fn a_part_is_gone_on_with_after_a_restart() {
+async fn partial_download_resumes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let bytes = &long()[..3 * CHUNK];
     let wanted = program(bytes);
@@ -132,7 +132,7 @@ async fn a_damaged_piece_is_asked_for_once_more_and_then_refused() {
 }
 
 #[tokio::test]
-async fn longer_ones_than_announced_and_other_platforms_are_refused() {
+async fn oversized_or_wrong_platform_programs_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let mut programs = store(directory.path());
     let shorter = Program { bytes: 3, ..program(b"0123") };
@@ -146,13 +146,13 @@ async fn longer_ones_than_announced_and_other_platforms_are_refused() {
 }
 
 #[tokio::test]
-async fn the_own_program_is_always_there() {
+async fn own_executable_is_always_available() {
     let mut programs = Programs::open(None, here(), None).unwrap();
     assert!(matches!(programs.fetch(program(b"x")), Step::Ready(_)));
 }
 
 #[tokio::test]
-async fn a_new_leader_gets_the_open_question_and_may_not_know_the_program() {
+async fn pending_request_is_resent_to_a_new_leader_that_may_refuse_it() {
     let directory = tempfile::tempdir().unwrap();
     let (mut programs, wanted) = (store(directory.path()), program(b"abc"));
     programs.fetch(wanted.clone());

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn it_registers_with_the_leader_of_the_highest_term() {
+    fn worker_registers_with_the_leader_of_the_highest_term() {
         let mut tracker = LeaderTracker::default();
         assert_eq!(tracker.up(Peer(0), Some(id(1))), None);
         assert_eq!(tracker.leader(Term(3), id(2)), None, "no link to it yet");
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_link_is_noticed_and_a_new_one_taken() {
+    fn lost_link_is_detected_and_replaced() {
         let mut tracker = LeaderTracker::default();
         tracker.up(Peer(0), Some(id(1)));
         tracker.up(Peer(1), Some(id(2)));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_cannot_be_reached_is_no_reason_to_keep_the_old_one() {
+    fn old_leader_is_dropped_even_if_the_new_one_is_unreachable() {
         let mut tracker = LeaderTracker::default();
         tracker.up(Peer(0), Some(id(1)));
         tracker.leader(Term(1), id(1));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn in_one_process_whoever_leads_is_at_the_other_end() {
+    fn in_process_link_always_leads_to_the_leader() {
         let mut tracker = LeaderTracker::default();
         tracker.up(Peer(0), None);
         assert_eq!(tracker.leader(Term(1), id(1)), Some(LeaderChange::Connected(Term(1))));

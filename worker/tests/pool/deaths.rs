@@ -70,8 +70,8 @@ async fn is_replaced(rig: &mut Rig, dead: ExecutorId) {
 }
 
 #[test]
-fn exit_is_named_with_its_code_and_last_words() {
-    death_by("deaths::exit_is_named_with_its_code_and_last_words", "exit", |cause| {
+fn exit_is_reported_with_its_code_and_stderr() {
+    death_by("deaths::exit_is_reported_with_its_code_and_stderr", "exit", |cause| {
         let Cause::ExecutorDied { signal: None, exit: Some(3), stderr_tail, deaths: 1 } = cause
         else {
             panic!("{cause}")
@@ -81,22 +81,22 @@ fn exit_is_named_with_its_code_and_last_words() {
 }
 
 #[test]
-fn abort_is_named() {
-    death_by("deaths::abort_is_named", "abort", |cause| {
+fn abort_is_reported() {
+    death_by("deaths::abort_is_reported", "abort", |cause| {
         assert!(matches!(cause, Cause::ExecutorDied { signal: Some(6), .. }), "{cause}");
     });
 }
 
 #[test]
-fn a_fault_is_named() {
-    death_by("deaths::a_fault_is_named", "fault", |cause| {
+fn segfault_is_reported() {
+    death_by("deaths::segfault_is_reported", "fault", |cause| {
         assert!(matches!(cause, Cause::ExecutorDied { signal: Some(11), .. }), "{cause}");
     });
 }
 
 #[test]
-fn a_stack_overflow_is_named_and_says_so() {
-    death_by("deaths::a_stack_overflow_is_named_and_says_so", "overflow", |cause| {
+fn stack_overflow_is_reported_as_such() {
+    death_by("deaths::stack_overflow_is_reported_as_such", "overflow", |cause| {
         assert!(cause.to_string().contains("overflowed its stack"), "{cause}");
     });
 }
@@ -136,7 +136,7 @@ fn a_cancelled_executor_is_killed_with_that_cause() {
 }
 
 #[test]
-fn a_program_that_never_enters_is_refused_with_its_exit() {
+fn program_that_never_calls_init_is_refused_with_its_exit_status() {
     let environment = Environment::Inherited;
     let exe = "/bin/false".into();
     let command = ExecutorCommand { exe, args: Vec::new(), environment };
@@ -155,7 +155,7 @@ fn a_program_that_never_enters_is_refused_with_its_exit() {
 }
 
 #[test]
-fn a_program_that_is_not_there_is_named() {
+fn error_names_a_missing_program() {
     let environment = Environment::Cleared(Vec::new());
     let command = ExecutorCommand { exe: "/no/such/program".into(), args: Vec::new(), environment };
     with_launch(Launch::Own(command), async |rig| {

@@ -43,14 +43,14 @@ fn settled(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_killed_executor_takes_what_it_has_started_with_it() {
-    const NAME: &str = "orphans::a_killed_executor_takes_what_it_has_started_with_it";
+fn killing_an_executor_kills_its_children() {
+    const NAME: &str = "orphans::killing_an_executor_kills_its_children";
     is_taken_along(NAME, |directory| calls([delayed(settle)(directory)]));
 }
 
 #[test]
-fn a_killed_executor_takes_what_has_left_its_group_with_it() {
-    const NAME: &str = "orphans::a_killed_executor_takes_what_has_left_its_group_with_it";
+fn killing_an_executor_kills_children_outside_its_process_group() {
+    const NAME: &str = "orphans::killing_an_executor_kills_children_outside_its_process_group";
     is_taken_along(NAME, |directory| calls([delayed(settle_apart)(directory)]));
 }
 

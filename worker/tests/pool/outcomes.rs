@@ -65,8 +65,8 @@ fn values_come_back_in_order() {
 }
 
 #[test]
-fn a_load_of_several_segments_and_the_next_one_behind_it() {
-    with_pool("outcomes::a_load_of_several_segments_and_the_next_one_behind_it", async |rig| {
+fn multi_segment_load_and_the_next_load_both_run() {
+    with_pool("outcomes::multi_segment_load_and_the_next_load_both_run", async |rig| {
         let executor = rig.executor(1).await;
         let (first, second) =
             (calls((0..10).map(delayed(square))), calls((10..30).map(delayed(square))));
@@ -108,8 +108,8 @@ fn an_err_is_a_failed_outcome_that_holds_the_result() {
 }
 
 #[test]
-fn a_panic_is_caught_with_its_place_and_its_way() {
-    with_pool("outcomes::a_panic_is_caught_with_its_place_and_its_way", async |rig| {
+fn panic_is_caught_with_location_and_backtrace() {
+    with_pool("outcomes::panic_is_caught_with_location_and_backtrace", async |rig| {
         let executor = rig.executor(1).await;
         rig.load(executor, 1, &calls((0..6).map(delayed(shout))));
         let outcomes = rig.finish(1).await;
@@ -126,32 +126,29 @@ fn a_panic_is_caught_with_its_place_and_its_way() {
 }
 
 #[test]
-fn an_unknown_function_and_a_bad_argument_are_causes_of_their_own() {
-    with_pool(
-        "outcomes::an_unknown_function_and_a_bad_argument_are_causes_of_their_own",
-        async |rig| {
-            let executor = rig.executor(1).await;
-            let mut unknown = calls((0..2).map(delayed(square)));
-            let shared = Arc::make_mut(&mut unknown.shared);
-            Arc::make_mut(&mut shared.spec).functions[0].name.offset += 8;
-            rig.load(executor, 1, &unknown);
-            let outcomes = rig.finish(1).await;
-            assert!(matches!(cause(&outcomes[&1]), Cause::Program { .. }));
-            // As a text it would be seven bytes long, and nothing follows.
-            let mut short = calls((7..8).map(delayed(square)));
-            short.shared = calls([delayed(variable)("x".into())]).shared;
-            rig.load(executor, 2, &short);
-            let Cause::BadArgument { position: 0, .. } = cause(&rig.finish(2).await[&0]) else {
-                panic!("another cause")
-            };
-        },
-    );
+fn unknown_function_and_bad_argument_have_distinct_causes() {
+    with_pool("outcomes::unknown_function_and_bad_argument_have_distinct_causes", async |rig| {
+        let executor = rig.executor(1).await;
+        let mut unknown = calls((0..2).map(delayed(square)));
+        let shared = Arc::make_mut(&mut unknown.shared);
+        Arc::make_mut(&mut shared.spec).functions[0].name.offset += 8;
+        rig.load(executor, 1, &unknown);
+        let outcomes = rig.finish(1).await;
+        assert!(matches!(cause(&outcomes[&1]), Cause::Program { .. }));
+        // As a text it would be seven bytes long, and nothing follows.
+        let mut short = calls((7..8).map(delayed(square)));
+        short.shared = calls([delayed(variable)("x".into())]).shared;
+        rig.load(executor, 2, &short);
+        let Cause::BadArgument { position: 0, .. } = cause(&rig.finish(2).await[&0]) else {
+            panic!("another cause")
+        };
+    });
 }
 
 #[test]
-fn executors_see_their_job_s_variables_and_their_share_of_the_machine() {
+fn executors_see_job_variables_and_their_share_of_the_machine() {
     with_pool(
-        "outcomes::executors_see_their_job_s_variables_and_their_share_of_the_machine",
+        "outcomes::executors_see_job_variables_and_their_share_of_the_machine",
         async |rig| {
             let executor = rig.executor(1).await;
             let names = ["ALLHANDS_TEST_VARIABLE", "RAYON_NUM_THREADS"].map(str::to_owned);
@@ -176,8 +173,8 @@ fn an_outcome_does_not_wait_for_a_long_task_behind_it() {
 }
 
 #[test]
-fn what_must_not_run_twice_is_reported_at_once() {
-    with_pool("outcomes::what_must_not_run_twice_is_reported_at_once", async |rig| {
+fn non_idempotent_outcome_is_reported_at_once() {
+    with_pool("outcomes::non_idempotent_outcome_is_reported_at_once", async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let policy = Policy { idempotent: false, ..Policy::default() };
         early_outcome(rig, &directory.path().join("gate"), policy).await;
@@ -199,29 +196,26 @@ async fn early_outcome(rig: &mut crate::support::Rig, gate: &Path, policy: Polic
 }
 
 #[test]
-fn a_cancel_in_the_name_of_a_task_that_has_ended_does_no_harm() {
-    with_pool(
-        "outcomes::a_cancel_in_the_name_of_a_task_that_has_ended_does_no_harm",
-        async |rig| {
-            let directory = tempfile::tempdir().unwrap();
-            let gate = directory.path().join("gate");
-            let executor = rig.executor(1).await;
-            rig.load(executor, 1, &calls([delayed(cancels_late)(gate.clone())]));
-            rig.finish(1).await;
-            std::fs::write(&gate, "").unwrap();
-            until("the job is cancelled", || !gate.exists()).await;
-            // The first comes behind the cancel; the second needs an executor that has outlived it.
-            for number in 2..4 {
-                rig.load(executor, number, &calls((0..3).map(delayed(square))));
-                assert_eq!(rig.finish(number).await.len(), 3);
-            }
-        },
-    );
+fn cancelling_a_finished_task_is_harmless() {
+    with_pool("outcomes::cancelling_a_finished_task_is_harmless", async |rig| {
+        let directory = tempfile::tempdir().unwrap();
+        let gate = directory.path().join("gate");
+        let executor = rig.executor(1).await;
+        rig.load(executor, 1, &calls([delayed(cancels_late)(gate.clone())]));
+        rig.finish(1).await;
+        std::fs::write(&gate, "").unwrap();
+        until("the job is cancelled", || !gate.exists()).await;
+        // The first comes behind the cancel; the second needs an executor that has outlived it.
+        for number in 2..4 {
+            rig.load(executor, number, &calls((0..3).map(delayed(square))));
+            assert_eq!(rig.finish(number).await.len(), 3);
+        }
+    });
 }
 
 #[test]
-fn an_executor_that_is_told_to_stop_does_and_charges_nobody() {
-    with_pool("outcomes::an_executor_that_is_told_to_stop_does_and_charges_nobody", async |rig| {
+fn stopped_executor_exits_without_blaming_a_task() {
+    with_pool("outcomes::stopped_executor_exits_without_blaming_a_task", async |rig| {
         let executor = rig.executor(1).await;
         rig.load(executor, 1, &calls((0..3).map(delayed(square))));
         rig.finish(1).await;

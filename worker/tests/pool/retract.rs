@@ -60,8 +60,8 @@ fn every_task_runs_exactly_once_while_tails_move_between_executors() {
 }
 
 #[test]
-fn a_load_that_has_not_begun_is_taken_back_whole() {
-    with_pool("retract::a_load_that_has_not_begun_is_taken_back_whole", async |rig| {
+fn unstarted_load_is_retracted_whole() {
+    with_pool("retract::unstarted_load_is_retracted_whole", async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let gate = directory.path().join("gate");
         let executor = rig.executor(1).await;

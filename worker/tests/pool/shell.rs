@@ -119,8 +119,8 @@ async fn outcomes(link: &mut Leader, tasks: u32) -> Outcomes {
 }
 
 #[test]
-fn orders_become_outcomes_which_are_owed_until_they_are_committed() {
-    const NAME: &str = "shell::orders_become_outcomes_which_are_owed_until_they_are_committed";
+fn worker_holds_outcomes_until_they_are_committed() {
+    const NAME: &str = "shell::worker_holds_outcomes_until_they_are_committed";
     with_worker(NAME, pending(), async |mut link, _| {
         assert!(register(&mut link, 1).await.is_empty());
         let calls = calls((0..1000).map(delayed(triple)));
@@ -143,8 +143,8 @@ fn orders_become_outcomes_which_are_owed_until_they_are_committed() {
 }
 
 #[test]
-fn a_worker_that_is_told_to_end_gives_back_what_is_owed_first() {
-    const NAME: &str = "shell::a_worker_that_is_told_to_end_gives_back_what_is_owed_first";
+fn stopping_worker_reports_pending_outcomes_first() {
+    const NAME: &str = "shell::stopping_worker_reports_pending_outcomes_first";
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let shutdown = async {
         _ = stopped.await;

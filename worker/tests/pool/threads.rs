@@ -85,8 +85,8 @@ fn many_short_tasks_in_many_loads_come_back_once_each() {
 }
 
 #[test]
-fn all_that_ran_when_the_process_died_are_named() {
-    with_pool("threads::all_that_ran_when_the_process_died_are_named", async |rig| {
+fn all_tasks_running_at_process_death_are_reported() {
+    with_pool("threads::all_tasks_running_at_process_death_are_reported", async |rig| {
         let executor = rig.executor_of(1, 2).await;
         rig.load(executor, 3, &calls([1, 0].map(delayed(stuck))));
         let Death { mut running, cause, .. } = rig.death().await;

@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_are_round_and_differ() {
+    fn axis_ticks_are_round_and_distinct() {
         let texts = |window| ticks(&window).into_iter().map(|(_, text)| text).collect::<Vec<_>>();
         assert_eq!(texts(0..1), ["0 µs"]);
         assert_eq!(texts(0..9_000_000), ["0 s", "2 s", "4 s", "6 s", "8 s"]);

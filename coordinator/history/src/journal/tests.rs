@@ -39,7 +39,7 @@ fn copy(from: &Journal, to: &mut Journal) -> usize {
 }
 
 #[test]
-fn a_file_that_is_cut_or_spoilt_anywhere_is_mended_by_another_coordinator() {
+fn damaged_journal_is_repaired_from_another_coordinator() {
     let dir = tempfile::tempdir().unwrap();
     let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
     (0..3).for_each(|job| one.add_summary(&summary(job, NOW_MS)).unwrap());
@@ -60,7 +60,7 @@ fn a_file_that_is_cut_or_spoilt_anywhere_is_mended_by_another_coordinator() {
 }
 
 #[test]
-fn old_jobs_go_and_a_log_that_is_read_again_brings_none_back() {
+fn expired_jobs_are_not_restored_by_log_replay() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = open(dir.path(), 1, 1 << 20);
     let all = [0, 10, 31].map(|day| summary(day, NOW_MS + day * DAY_MS));
@@ -75,7 +75,7 @@ fn old_jobs_go_and_a_log_that_is_read_again_brings_none_back() {
 }
 
 #[test]
-fn a_coordinator_with_less_room_keeps_the_newest_and_copies_nothing_twice() {
+fn smaller_journal_keeps_the_newest_jobs_and_copies_them_once() {
     let dir = tempfile::tempdir().unwrap();
     let (mut large, mut small) = (open(dir.path(), 1, 16_000), open(dir.path(), 2, 2000));
     for job in 0..1000 {
@@ -92,7 +92,7 @@ fn a_coordinator_with_less_room_keeps_the_newest_and_copies_nothing_twice() {
 }
 
 #[test]
-fn a_long_job_is_cut_and_pushes_no_other_out() {
+fn long_job_is_truncated_without_evicting_others() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = open(dir.path(), 1, 100_000);
     journal.add_summary(&summary(7, NOW_MS)).unwrap();
@@ -107,7 +107,7 @@ fn a_long_job_is_cut_and_pushes_no_other_out() {
 
 /// A change of these checksums is a new kind of frame.
 #[test]
-fn the_format_stays() {
+fn journal_format_is_stable() {
     let summary = frame::write(SUMMARY, JobId(7), NOW_MS, &summary(7, NOW_MS));
     let details = frame::write(DETAILS, JobId(0), NOW_MS, &details(vec![ran(0, 1, 0..1)]));
     let checksum = |frame: Vec<u8>| u64::from_le_bytes(*frame.first_chunk().unwrap());
@@ -118,7 +118,7 @@ fn the_format_stays() {
 }
 
 #[test]
-fn the_latest_report_joins_a_summary_in_any_order() {
+fn summary_gets_the_latest_report_in_any_arrival_order() {
     use allhands_common::wire::report::Exit;
 
     let dir = tempfile::tempdir().unwrap();

@@ -142,7 +142,7 @@ mod tests {
     const OUTCOME: Outcome<'_> = Outcome { tag: 3, codec: 1, value: b"value", names: b"names!" };
 
     #[test]
-    fn these_bytes_are_the_format() {
+    fn entry_matches_golden_bytes() {
         let key = CacheKey([7; 32]);
         let bytes = encode(&key, &HEAD, OUTCOME);
         let head = [
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spoilt_is_no_result() {
+    fn corrupt_entry_is_not_a_result() {
         let key = CacheKey([7; 32]);
         let bytes = encode(&key, &HEAD, OUTCOME);
         for bit in 24 * 8..bytes.len() * 8 {

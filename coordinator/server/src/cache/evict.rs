@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_used_last_stays() {
+    fn most_recently_used_entries_are_kept() {
         let there = [(3, 10), (1, 10), (2, 10), (3, 10), (2, 10)];
         let room = |results, bytes| CacheLimits { results, bytes, age_ms: None };
         assert_eq!(kept(&there, room(Some(3), None)), [(3, 10), (2, 10), (3, 10)]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_old_goes_whenever_it_was_used() {
+    fn expired_entries_are_evicted_even_if_recently_used() {
         let mut plan = Hours::default()
             .plan(CacheLimits { age_ms: Some(100), ..CacheLimits::default() }, 1000);
         assert!(!plan.keeps(&head(9, 899), 1) && plan.keeps(&head(0, 900), 1));
@@ -151,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_stays_fits_and_nothing_newer_has_gone(
+        fn eviction_fits_the_limit_and_keeps_the_newest(
             there in prop::collection::vec((0u32..5, 1u64..20), 0..60),
             results in prop::option::of(0u64..60),
             bytes in prop::option::of(0u64..600),

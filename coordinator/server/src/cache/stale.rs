@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_calls_that_were_made_since_count() {
+    fn calls_made_before_an_invalidation_are_stale() {
         let key = |number: usize| {
             let mut key = CacheKey([0; 32]);
             key.0[..8].copy_from_slice(&number.to_le_bytes());

@@ -120,7 +120,7 @@ fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
 }
 
 #[test]
-fn what_is_published_is_found_at_once_and_after_a_restart() {
+fn published_result_is_found_at_once_and_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2, 5], 9, 100);
@@ -137,7 +137,7 @@ fn what_is_published_is_found_at_once_and_after_a_restart() {
 }
 
 #[test]
-fn a_result_is_too_old_when_its_call_says_so_and_when_clocks_were_set_back() {
+fn result_expires_by_call_limit_or_when_the_clock_goes_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 50_000);
@@ -150,7 +150,7 @@ fn a_result_is_too_old_when_its_call_says_so_and_when_clocks_were_set_back() {
 }
 
 #[test]
-fn of_much_a_part_is_found_at_a_time() {
+fn large_lookup_is_answered_in_parts() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     let numbers: Vec<u32> = (0..10).collect();
@@ -171,7 +171,7 @@ fn of_much_a_part_is_found_at_a_time() {
 }
 
 #[test]
-fn arguments_that_are_gone_move_no_others() {
+fn missing_arguments_do_not_shift_other_results() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2], 1, 0);
@@ -237,7 +237,7 @@ fn needed(cache: &mut Cache) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn workers_keep_long_results_as_long_as_they_are_there() {
+fn workers_keep_long_results_while_they_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), 800 << 20));
     let publish = |cache: &mut Cache, key: u32, blob: u8, at_ms: u64| {
@@ -284,7 +284,7 @@ fn workers_keep_long_results_as_long_as_they_are_there() {
 }
 
 #[test]
-fn what_was_used_longest_ago_goes_when_there_is_no_room() {
+fn full_cache_evicts_the_least_recently_used() {
     const HOUR: u64 = 3_600_000;
     let dir = tempfile::tempdir().unwrap();
     // Room for some fifteen of a thousand bytes.
@@ -305,7 +305,7 @@ fn what_was_used_longest_ago_goes_when_there_is_no_room() {
 }
 
 #[test]
-fn results_leave_as_asked() {
+fn selected_results_are_removed_on_request() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2, 3], 1, 0);
@@ -363,7 +363,7 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
 }
 
 #[test]
-fn a_program_reads_nothing_older_than_what_is_about_to_be_written() {
+fn lookup_never_returns_a_result_that_is_being_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let local_store = LocalStore::new(|| None);
     let config = Config { local_store: Some(local_store.clone()), ..config(dir.path(), u64::MAX) };
@@ -385,7 +385,7 @@ fn a_program_reads_nothing_older_than_what_is_about_to_be_written() {
 }
 
 #[test]
-fn what_was_computed_anew_and_cannot_be_kept_leaves_nothing_older() {
+fn unstorable_new_result_removes_the_old_one() {
     let (_, too_long) = long(1, 790 << 20);
     for lost in ["by the disk", "by the disk, which goes on refusing", "too long", "too much"] {
         let dir = tempfile::tempdir().unwrap();
@@ -417,7 +417,7 @@ fn what_was_computed_anew_and_cannot_be_kept_leaves_nothing_older() {
 }
 
 #[test]
-fn what_the_disk_does_not_remove_is_no_success() {
+fn failed_disk_removal_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
@@ -438,7 +438,7 @@ fn what_the_disk_does_not_remove_is_no_success() {
 }
 
 #[test]
-fn who_looks_for_results_does_not_wait_while_others_leave() {
+fn lookups_do_not_block_during_removal() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &(0..100).collect::<Vec<_>>(), 1, 0);
@@ -468,7 +468,7 @@ fn who_looks_for_results_does_not_wait_while_others_leave() {
 }
 
 #[test]
-fn namespaces_have_what_all_their_functions_have() {
+fn namespace_totals_include_all_functions() {
     const FUNCTIONS: u64 = FUNCTIONS_SHOWN_MAX as u64 + 50;
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
@@ -508,7 +508,7 @@ fn namespaces_have_what_all_their_functions_have() {
 }
 
 #[test]
-fn a_fault_ends_no_more_than_its_question() {
+fn fault_fails_only_its_own_request() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
@@ -534,7 +534,7 @@ fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
 }
 
 #[test]
-fn what_others_have_is_copied_page_by_page() {
+fn results_of_other_coordinators_are_copied_in_pages() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let open = |place: usize| Cache::new(config(dirs[place].path(), u64::MAX));
     let (mut one, mut other) = (open(0), open(1));
@@ -578,7 +578,7 @@ fn what_others_have_is_copied_page_by_page() {
 }
 
 #[test]
-fn a_table_that_is_none_is_set_aside() {
+fn invalid_table_is_moved_aside() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("cache");
     std::fs::create_dir_all(place.join("results")).unwrap();

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_budget_holds_and_the_least_used_goes() {
+    fn cache_evicts_the_least_used_to_stay_in_budget() {
         let mut cache = Cache::new(10);
         for id in 1..=3 {
             cache.insert(SegmentId(id), Bytes::from(vec![0; 3]));

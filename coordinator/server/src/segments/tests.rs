@@ -68,7 +68,7 @@ fn damage(dir: &TempDir, at: usize) {
 }
 
 #[test]
-fn what_is_appended_is_read_again_also_after_a_restart() {
+fn appended_segments_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..10);
@@ -84,7 +84,7 @@ fn what_is_appended_is_read_again_also_after_a_restart() {
 }
 
 #[test]
-fn an_id_keeps_its_bytes() {
+fn segment_id_keeps_its_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, [1]);
@@ -148,7 +148,7 @@ fn a_flipped_bit_in_any_header_loses_that_segment_only() {
 }
 
 #[test]
-fn a_damaged_file_header_refuses_and_an_unwritten_one_is_nothing() {
+fn damaged_file_header_fails_and_an_unwritten_one_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     stored(&dir, 0..4);
     damage(&dir, 20);
@@ -164,7 +164,7 @@ fn a_damaged_file_header_refuses_and_an_unwritten_one_is_nothing() {
 }
 
 #[test]
-fn a_file_goes_with_its_last_segment() {
+fn file_is_deleted_with_its_last_segment() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);
@@ -183,7 +183,7 @@ fn a_file_goes_with_its_last_segment() {
 }
 
 #[test]
-fn a_mostly_dead_file_is_moved_and_unlinked_only_after_a_sync() {
+fn compacted_file_is_unlinked_only_after_a_sync() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);
@@ -202,7 +202,7 @@ fn a_mostly_dead_file_is_moved_and_unlinked_only_after_a_sync() {
 }
 
 #[test]
-fn a_file_that_was_half_moved_also_waits_for_the_sync() {
+fn half_compacted_file_also_waits_for_the_sync() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);
@@ -217,7 +217,7 @@ fn a_file_that_was_half_moved_also_waits_for_the_sync() {
 }
 
 #[test]
-fn a_link_keeps_what_the_store_discards() {
+fn hard_link_preserves_discarded_segments() {
     let dir = tempfile::tempdir().unwrap();
     let copy = tempfile::tempdir().unwrap();
     let segments = small(&dir);
@@ -328,7 +328,7 @@ impl DiskFile for FailingFile {
 }
 
 #[test]
-fn a_disk_that_fails_at_any_step_latches_and_loses_nothing_that_was_synced() {
+fn disk_failure_is_permanent_and_loses_no_synced_data() {
     for fails_at in 0..35 {
         let dir = tempfile::tempdir().unwrap();
         let left = Arc::new(AtomicI64::new(fails_at));

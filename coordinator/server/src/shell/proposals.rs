@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_comes_back_with_its_bulk() {
+    fn entry_round_trips_with_its_bulk_data() {
         let commands = vec![append(5), Command::Seal { batch: BatchId([1; 16]), tasks: 1 }];
         let entry = Entry { at: ClusterTime(9), commands };
         let bytes = encode(entry.clone()).unwrap();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_waits_for_waits_for_company() {
+    fn non_urgent_proposals_are_batched() {
         let mut proposals = Proposals::default();
         let acknowledge = Command::Acknowledge(vec![(BatchId([1; 16]), 1)]);
         proposals.push(Instant(0), acknowledge, false).unwrap();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn words_count_and_what_no_entry_can_hold_is_given_back() {
+    fn entry_size_includes_text_and_oversized_commands_are_refused() {
         let open = |context: usize, env: usize| Command::OpenBatch {
             session: SessionId([1; 16]),
             batch: BatchId([1; 16]),

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_thread_of_raft_is_free_while_a_snapshot_is_taken_or_installed() {
+    fn snapshots_do_not_block_the_raft_thread() {
         let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let (mut from, mut to) = (rig(), rig());

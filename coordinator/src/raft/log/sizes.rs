@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_bounded_by_bytes_but_never_empty() {
+    fn entry_range_is_bounded_by_bytes_but_never_empty() {
         let sizes = of(5, &[10, 10, 10, 100]);
         assert_eq!(sizes.run(5, 9, 20), 7);
         assert_eq!(sizes.run(8, 9, 20), 9);

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_file_comes_back_and_any_flipped_bit_is_noticed() {
+    fn state_file_round_trips_and_detects_any_bit_flip() {
         let head = SegmentHead::of(SegmentId(4), b"segment");
         let places = vec![SegmentPlace { head, file: 1, offset: 96 }];
         let meta = SnapshotMeta::default();

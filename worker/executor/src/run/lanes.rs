@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn all_who_go_on_have_a_lane_whoever_looks_at_the_clock() {
+    fn concurrently_resuming_tasks_get_distinct_slots() {
         let (lanes, _) = taken();
         let all: Vec<_> = (0..LANES_BEYOND)
             .map(|_| {
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_while_all_lanes_are_taken_has_one_beyond_them() {
+    fn resuming_task_gets_an_extra_slot_when_all_are_taken() {
         let (lanes, lane) = taken();
         let beyond: Vec<u32> = (0..LANES_BEYOND).map(|_| lanes.resume()).collect();
         assert!(lanes.must_yield() && !beyond.contains(&lane));

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_is_counted_and_of_progress_the_last_is_said() {
+    fn excess_log_lines_are_counted_and_the_last_progress_is_sent() {
         let mut state = State::default();
         let allowed = (0..=LINES_PER_SECOND_MAX).filter(|_| state.may_say()).count();
         assert!(allowed >= LINES_PER_SECOND_MAX as usize, "{allowed}");

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_allowed_and_then_a_rate() {
+    fn rate_limit_allows_a_burst_then_a_steady_rate() {
         let (rate_limit, start) = (RateLimit::default(), Instant::now());
         let taken = |now| (0..1000).filter(|_| rate_limit.take(now)).count() as u32;
         assert_eq!([0, 3, 1000].map(|times| taken(start + EVERY * times)), [BURST, 3, BURST]);

@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_ask_any_more_leaves_the_questions_of_others() {
+    fn removing_a_waiter_keeps_the_other_waiters() {
         let (waiters, told) = (Waiters::default(), Arc::new(AtomicUsize::new(0)));
         let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: true };
         let ask = |by| {

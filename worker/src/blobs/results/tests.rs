@@ -48,7 +48,7 @@ fn is_there(blobs: &Blobs, id: &BlobId) -> bool {
 }
 
 #[test]
-fn a_result_stays_until_its_batch_is_forgotten_and_none_comes_after_that() {
+fn results_are_kept_only_until_their_batch_is_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
@@ -70,7 +70,7 @@ fn a_result_stays_until_its_batch_is_forgotten_and_none_comes_after_that() {
 }
 
 #[test]
-fn what_was_fetched_goes_before_its_batch() {
+fn fetched_result_is_removed_before_its_batch() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let [a, b, c] = [b"a", b"b", b"c"].map(|text| sealed(text));
@@ -88,7 +88,7 @@ fn what_was_fetched_goes_before_its_batch() {
 }
 
 #[test]
-fn what_is_claimed_stays_with_whoever_has_claimed_it() {
+fn claimed_result_lives_until_the_claim_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
@@ -131,7 +131,7 @@ fn a_read_only_file_becomes_the_blob_without_a_copy() {
 }
 
 #[test]
-fn what_can_still_be_written_is_no_result() {
+fn writable_file_is_rejected_as_a_result() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     for seals in [SealFlags::empty(), SealFlags::WRITE, SealFlags::SHRINK] {
@@ -204,7 +204,7 @@ fn outcome(long: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
 }
 
 #[test]
-fn what_an_outcome_does_not_name_goes_when_it_is_decided_on() {
+fn arrays_not_in_the_outcome_are_removed_on_commit() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let put = |of, text: &[u8]| blobs.keep(of, sealed(text), text.len() as u64).unwrap();
@@ -221,7 +221,7 @@ fn what_an_outcome_does_not_name_goes_when_it_is_decided_on() {
 }
 
 #[test]
-fn what_an_outcome_names_stays_for_it_whoever_has_left_it() {
+fn arrays_in_an_outcome_are_kept_whichever_task_stored_them() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let called = Producer { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };

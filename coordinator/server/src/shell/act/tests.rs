@@ -58,7 +58,7 @@ fn too_long() -> Action {
 }
 
 #[test]
-fn who_appends_too_much_is_refused_and_knows_that_its_batch_is_there() {
+fn oversized_append_is_refused_after_acknowledging_the_batch() {
     let mut rig = rig();
     let entry = Entry { at: ClusterTime(1), commands: opened() };
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
@@ -74,7 +74,7 @@ fn who_appends_too_much_is_refused_and_knows_that_its_batch_is_there() {
 }
 
 #[test]
-fn a_batch_that_is_being_opened_is_stopped_when_too_much_is_appended() {
+fn oversized_append_stops_a_batch_that_is_being_opened() {
     let mut rig = rig();
     opened().into_iter().for_each(|command| rig.shell.act(Action::Propose(command)));
     rig.shell.act(too_long());

@@ -164,7 +164,7 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn a_program_comes_from_whom_it_was_asked_of_and_is_served_once_it_is_on_disk() {
+async fn program_is_accepted_from_its_uploader_and_served_once_stored() {
     let mut rig = rig();
     rig.shell.want_program(FIRST, program(BYTES));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
@@ -185,7 +185,7 @@ async fn a_program_comes_from_whom_it_was_asked_of_and_is_served_once_it_is_on_d
 }
 
 #[tokio::test]
-async fn of_a_program_that_was_built_again_only_what_has_changed_is_asked_for() {
+async fn rebuilt_program_uploads_only_changed_chunks() {
     let mut rig = rig();
     let mut bytes = ten_chunks();
     rig.shell.want_program(FIRST, program(&bytes));
@@ -198,7 +198,7 @@ async fn of_a_program_that_was_built_again_only_what_has_changed_is_asked_for() 
 }
 
 #[tokio::test]
-async fn who_comes_back_over_another_link_is_asked_again() {
+async fn reconnected_uploader_is_asked_again() {
     for is_looked_at in [false, true] {
         let mut rig = rig();
         rig.shell.want_program(FIRST, program(BYTES));
@@ -220,7 +220,7 @@ async fn who_comes_back_over_another_link_is_asked_again() {
 }
 
 #[tokio::test]
-async fn what_was_there_before_is_served_only_if_it_is_what_its_name_says() {
+async fn existing_program_is_served_only_if_its_hash_matches() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(programs(dir.path())).unwrap();
     let torn = id_of(b"another program");
@@ -241,7 +241,7 @@ async fn what_was_there_before_is_served_only_if_it_is_what_its_name_says() {
 }
 
 #[tokio::test]
-async fn what_is_too_long_is_refused() {
+async fn oversized_program_is_refused() {
     let mut rig = rig();
     let bytes = PROGRAM_BYTES_MAX + 1;
     rig.shell.want_program(FIRST, Program { bytes, ..program(BYTES) });
@@ -257,7 +257,7 @@ async fn what_is_too_long_is_refused() {
 }
 
 #[test]
-fn what_was_not_used_for_longest_makes_room_unless_a_job_uses_it() {
+fn least_recently_used_program_is_evicted_unless_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::open(dir.path().to_owned(), 25).unwrap();
     let ids = [1, 2, 3, 4].map(|n| {
@@ -276,7 +276,7 @@ fn what_was_not_used_for_longest_makes_room_unless_a_job_uses_it() {
 }
 
 #[tokio::test]
-async fn who_gives_its_program_to_all_is_told_when_it_is_on_the_disk() {
+async fn uploader_is_notified_when_its_program_is_on_disk() {
     let mut rig = rig();
     // Whoever leads.
     rig.shell.dispatcher = None;
@@ -319,7 +319,7 @@ fn ten_chunks() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_upload_has_several_chunks_under_way_and_ends_at_a_damaged_one() {
+async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
     let (mut rig, bytes) = (rig(), ten_chunks());
     rig.shell.want_program(FIRST, program(&bytes));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
@@ -338,7 +338,7 @@ async fn an_upload_has_several_chunks_under_way_and_ends_at_a_damaged_one() {
 }
 
 #[tokio::test]
-async fn a_worker_is_sent_to_an_earlier_one_that_is_still_there_unless_its_release_is_old() {
+async fn worker_is_redirected_to_a_live_earlier_one_unless_outdated() {
     let (mut rig, id) = with_long_program().await;
     let first_answer = |rig: &mut Rig, worker, version| {
         let mut heard = register(&mut rig.shell, WorkerId(worker), version);
