@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_name_matches_the_harness_name() {
+    fn harness_name_of_a_test_is_derived_from_its_path() {
         let arguments = test_arguments("my_crate::tests::inner::works");
         assert_eq!(arguments[..2], ["--exact", "tests::inner::works"]);
     }

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_coordinators_must_leave_a_majority() {
+    fn maintenance_check_requires_a_remaining_majority() {
         assert!(judged(3, &[2, 3], &[], "coordinator-2").is_ok());
         assert!(judged(3, &[2, 3], &[], "coordinator-1").is_ok(), "another one leads then");
         assert!(judged(3, &[2], &[], "coordinator-3").is_ok(), "it is gone already");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn at_least_one_worker_must_remain() {
+    fn maintenance_check_requires_a_remaining_worker() {
         assert!(judged(1, &[], &["a", "b"], "a").is_ok());
         assert!(judged(1, &[], &["a"], "a").unwrap_err().contains("no other worker"));
         assert!(judged(3, &[2, 3], &["a", "b"], "a coordinator-3").is_ok());

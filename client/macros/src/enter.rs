@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn test_calls_init_first_with_its_own_path() {
+    fn generated_test_calls_init_first_with_its_own_path() {
         let made = test(
             quote!(crate = a::b),
             quote!(

@@ -94,7 +94,7 @@ fn a_delayed_call_lets_others_go_first() {
 }
 
 #[allhands::test]
-fn delayed_child_call_does_not_block_its_caller() {
+fn task_can_wait_for_a_delayed_child_call() {
     fn parent(file: std::path::PathBuf) -> u64 {
         let late = count::delayed(&*file).delay(Duration::from_millis(50)).submit().unwrap();
         late.result().unwrap()

@@ -136,7 +136,7 @@ fn a_cancelled_executor_is_killed_with_that_cause() {
 }
 
 #[test]
-fn program_that_never_calls_init_is_refused_with_its_exit_status() {
+fn program_that_never_calls_init_is_refused() {
     let environment = Environment::Inherited;
     let exe = "/bin/false".into();
     let command = ExecutorCommand { exe, args: Vec::new(), environment };

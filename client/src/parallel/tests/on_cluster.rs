@@ -153,7 +153,7 @@ fn single_task_calls_share_a_batch() {
 }
 
 #[test]
-fn single_task_call_with_deadline_or_threads_gets_its_own_batch() {
+fn single_task_with_deadline_or_threads_gets_its_own_batch() {
     let (cluster, told) = watched(Manner::default());
     let parallel = || Parallel::new().on(&cluster);
     let begun = Instant::now();

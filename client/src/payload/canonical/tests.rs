@@ -196,7 +196,7 @@ fn map_and_set_order_does_not_affect_the_hash() {
 }
 
 #[test]
-fn sequence_order_affects_the_hash() {
+fn only_hash_maps_and_sets_count_as_unordered() {
     assert!(has_no_order("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
     assert!(has_no_order("&hashbrown::set::HashSet<u8>") && has_no_order("HashSet"));
     assert!(!has_no_order("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));

@@ -127,7 +127,7 @@ fn waiting_duplicate_runs_when_the_original_is_cancelled() {
 }
 
 #[test]
-fn slot_wait_starts_after_the_wait_for_an_equal_call() {
+fn queue_timeout_excludes_the_wait_for_an_equal_call() {
     let mut leader = Leader::with_workers(1, 8);
     leader.submit(0, 1, cached());
     leader.answer(0, vec![key(7)], None);

@@ -251,7 +251,7 @@ fn snapshot_includes_dependency_links() {
 }
 
 #[test]
-fn client_can_await_a_task_it_did_not_submit() {
+fn client_can_await_arbitrary_tasks() {
     let mut leader = waiting(&[]);
     let awaited = vec![of(task(0, 0)), of(task(9, 0))];
     assert_eq!(given_to_client(&leader.client(FromClient::Await(awaited.clone()))), []);
@@ -265,7 +265,7 @@ fn client_can_await_a_task_it_did_not_submit() {
 }
 
 #[test]
-fn released_batch_sends_no_outcomes_while_others_reference_it() {
+fn end_of_a_released_batch_is_not_sent_again() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     let mut leader = leader.succeed();

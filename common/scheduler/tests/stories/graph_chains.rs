@@ -130,7 +130,7 @@ fn chain_can_be_reported_in_parts() {
 }
 
 #[test]
-fn task_with_other_dependencies_is_not_chained() {
+fn chain_stops_before_a_task_with_another_dependency() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));
