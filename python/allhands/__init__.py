@@ -1,6 +1,8 @@
-"""joblib's programs on every core of every machine.
+"""Run Python functions in parallel, on one machine or on a cluster, with joblib's interface.
 
-Calls run on the cluster that `ALLHANDS_CLUSTER` names, or on this machine if it names none.
+Calls run on the cluster that `ALLHANDS_CLUSTER` names, or on this machine if it is not set.
+Start with `Parallel` and `delayed` for many calls, `task` for single calls, `Executor` for
+futures, or `Memory` for caching. `with allhands.joblib():` runs existing joblib code unchanged.
 """
 
 from allhands import _native, _plugin

@@ -13,7 +13,19 @@ T = TypeVar("T", covariant=True)
 
 
 class Execution(Generic[T]):
-    """A call that was submitted. It may be anywhere in the arguments or the result of another."""
+    """A handle on a submitted call, like a future. `Task.submit` returns it.
+
+    It can be awaited, and can appear anywhere in the arguments or the result of another task.
+    There it is still an execution: call its `result` to get the value.
+
+    Examples
+    --------
+    >>> import asyncio, allhands
+    >>> async def main():
+    ...     return await allhands.task(pow).submit(2, 3)
+    >>> asyncio.run(main())
+    8
+    """
 
     def __init__(self, handle: _native.Execution) -> None:
         self._handle = handle
@@ -23,7 +35,7 @@ class Execution(Generic[T]):
         return Execution, (self._handle,)
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Like `result`, without blocking the event loop. To cancel the wait cancels no task."""
+        """Like `result`, without blocking the event loop. Cancelling the wait leaves the task."""
         if self._ended is None:
             yield from _coroutines.ended(self._handle).__await__()
         return self.result()
@@ -33,19 +45,64 @@ class Execution(Generic[T]):
 
     @property
     def id(self) -> str:
-        """Its task, as `allhands job` prints it."""
+        """The task's id, as `allhands job` prints it and `allhands explain` takes it."""
         return self._handle.id()
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait for its value, or raise its exception. A task has no slot while it waits.
+        """Wait for the task and return its result. A task that waits here frees its slot.
 
-        After `timeout` seconds `TimeoutError` is raised, and the execution goes on.
+        Parameters
+        ----------
+        timeout : float, optional
+            The longest wait, in seconds. The default is no limit.
+
+        Returns
+        -------
+        object
+            The function's result.
+
+        Raises
+        ------
+        Exception
+            The function's own exception.
+        TaskError
+            If the task timed out, crashed or was cancelled.
+        TimeoutError
+            If `timeout` expires. The task keeps running.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> allhands.task(pow).submit(2, 3).result()
+        8
         """
         value: T = self._wait(timeout).get()
         return value
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Like `result`, but returns its exception, or `None` if it has a value."""
+        """Wait for the task and return its exception.
+
+        Parameters
+        ----------
+        timeout : float, optional
+            The longest wait, in seconds. The default is no limit.
+
+        Returns
+        -------
+        BaseException or None
+            The exception that `result` would raise, or `None` if the task succeeded.
+
+        Raises
+        ------
+        TimeoutError
+            If `timeout` expires. The task keeps running.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> allhands.task(int).submit("x").exception()
+        ValueError("invalid literal for int() with base 10: 'x'")
+        """
         return self._wait(timeout).error
 
     def _wait(self, timeout: float | None) -> Outcome:
@@ -56,11 +113,35 @@ class Execution(Generic[T]):
         return self._ended
 
     def done(self) -> bool:
-        """Whether it has ended, in whatever way."""
+        """Check, without waiting, whether the task has succeeded, failed or been cancelled.
+
+        Returns
+        -------
+        bool
+
+        Examples
+        --------
+        >>> import allhands
+        >>> execution = allhands.task(pow).submit(2, 3)
+        >>> execution.result(), execution.done()
+        (8, True)
+        """
         return self._handle.done()
 
     def cancel(self) -> bool:
-        """Cancel the task and its children, even if they are running. False if it had ended."""
+        """Cancel the task and its children, even if they are running.
+
+        Returns
+        -------
+        bool
+            `False` if the task had already finished.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> allhands.task(pow, delay=60).submit(2, 3).cancel()
+        True
+        """
         return self._handle.cancel()
 
 
@@ -74,7 +155,36 @@ def wait(
     timeout: float | None = None,
     return_when: str = futures.ALL_COMPLETED,
 ) -> Waited:
-    """Like `concurrent.futures.wait`, whose constants `return_when` takes."""
+    """Wait for several executions, like `concurrent.futures.wait`.
+
+    Parameters
+    ----------
+    executions : iterable of Execution
+        The executions to wait for.
+    timeout : float, optional
+        The longest wait, in seconds. When it expires, the function returns without an error.
+    return_when : str
+        `ALL_COMPLETED`, `FIRST_COMPLETED` or `FIRST_EXCEPTION`, from `concurrent.futures`.
+
+    Returns
+    -------
+    (done, not_done)
+        A named tuple of two sets of executions.
+
+    Raises
+    ------
+    TypeError
+        If an item is not an `Execution`.
+    ValueError
+        If `return_when` is unknown.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> done, not_done = allhands.wait([allhands.task(pow).submit(2, n) for n in range(3)])
+    >>> len(done), len(not_done)
+    (3, 0)
+    """
     conditions = futures.ALL_COMPLETED, futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION
     if return_when not in conditions:
         raise ValueError(f"return_when must be one of {conditions}, not {return_when!r}")
@@ -93,7 +203,34 @@ def wait(
 def as_completed(
     executions: Iterable[Execution[T]], timeout: float | None = None
 ) -> Iterator[Execution[T]]:
-    """The executions as they end. `TimeoutError` if not all have after `timeout` seconds."""
+    """Yield executions as they finish, like `concurrent.futures.as_completed`.
+
+    Parameters
+    ----------
+    executions : iterable of Execution
+        The executions to wait for.
+    timeout : float, optional
+        The time limit for all of them, in seconds.
+
+    Yields
+    ------
+    Execution
+        The next one that has succeeded, failed or been cancelled.
+
+    Raises
+    ------
+    TimeoutError
+        If `timeout` expires. The remaining tasks keep running.
+    TypeError
+        If an item is not an `Execution`.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> executions = [allhands.task(pow).submit(2, n) for n in range(3)]
+    >>> sorted(execution.result() for execution in allhands.as_completed(executions))
+    [1, 2, 4]
+    """
     deadline = None if timeout is None else time.monotonic() + timeout
     left, watch = dict(enumerate(executions)), _native.Watch()
     for number, execution in left.items():

@@ -39,14 +39,41 @@ def _finish() -> None:
 
 
 class Executor(futures.Executor):
-    """Takes the place of `ProcessPoolExecutor`. A process that dies fails its own future alone.
+    """A replacement for `concurrent.futures.ProcessPoolExecutor` that runs on the cluster.
 
-    At most `max_workers` calls run at once, by default as many as the cluster has slots.
-    `initializer(*initargs)` runs once in each process, before its first call.
-    A process ends after `max_tasks_per_child` calls, and a new one takes its place.
-    Workers start the processes. If `mp_context` would fork them, they get the program's filters of
-    warnings, and what it has assigned in its own modules.
-    `policy` are `resources`, `retries`, `timeout` and the others of `allhands.task`, for each call.
+    If a process dies, only its own future fails, and the executor stays usable.
+
+    Parameters
+    ----------
+    max_workers : int, optional
+        The maximum number of calls that run at once. The default is all slots of the cluster.
+    mp_context : multiprocessing context, optional
+        Does not start the processes: workers do. If its start method is "fork", tasks get the
+        program's warning filters and the values that it has assigned in its own modules.
+    initializer : callable, optional
+        Runs once in each process, before its first call. If it raises an exception, the futures
+        fail with `BrokenProcessPool`.
+    initargs : tuple
+        The arguments of `initializer`.
+    max_tasks_per_child : int, optional
+        Replace each process after this many calls.
+    **policy
+        `resources`, `retries`, `timeout` and the other policy options of `allhands.task`. They
+        apply to each call.
+
+    Raises
+    ------
+    TypeError, ValueError
+        If an option is unknown or invalid.
+    ClusterError
+        If it is created inside a task. Use `Parallel` or `allhands.task` there.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> with allhands.Executor(max_workers=2) as executor:
+    ...     executor.submit(pow, 2, 10).result(), list(executor.map(abs, [-1, -2]))
+    (1024, [1, 2])
     """
 
     def __init__(
@@ -111,6 +138,34 @@ class Executor(futures.Executor):
         return self._limit or max(_session.slots(), 1)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
+        """Schedule `fn(*args, **kwargs)` without waiting for it.
+
+        Parameters
+        ----------
+        fn : callable
+            The function to run.
+        *args, **kwargs
+            Its arguments.
+
+        Returns
+        -------
+        concurrent.futures.Future
+            It counts as running, and cannot be cancelled, once it has been sent to the cluster.
+
+        Raises
+        ------
+        RuntimeError
+            If the executor was shut down.
+        BrokenProcessPool
+            If the initializer has failed.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.Executor() as executor:
+        ...     executor.submit(int, "ff", base=16).result()
+        255
+        """
         with self._lock:
             self._check_open()
             try:
@@ -148,7 +203,42 @@ class Executor(futures.Executor):
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[T]:
-        """Results in order. At most `buffersize` chunks are submitted and not yet taken."""
+        """Apply `fn` to each item in parallel, like the built-in `map`.
+
+        Parameters
+        ----------
+        fn : callable
+            The function to run.
+        *iterables
+            One iterable for each argument of `fn`.
+        timeout : float, optional
+            The time limit for all results, in seconds from this call.
+        chunksize : int
+            How many calls a process gets at a time.
+        buffersize : int, optional
+            The maximum number of submitted chunks whose results have not been taken. By default
+            all items are submitted at once.
+
+        Returns
+        -------
+        iterator
+            The results, in order. It raises a call's exception in place of its result, and
+            `TimeoutError` when `timeout` expires.
+
+        Raises
+        ------
+        ValueError
+            If `chunksize` or `buffersize` is less than 1.
+        RuntimeError
+            If the executor was shut down.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.Executor() as executor:
+        ...     list(executor.map(pow, [2, 3, 4], [2, 2, 2], chunksize=2))
+        [4, 9, 16]
+        """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         if buffersize is not None and buffersize < 1:
@@ -184,6 +274,24 @@ class Executor(futures.Executor):
         return results()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Stop accepting calls. Leaving a `with` block does this too.
+
+        Parameters
+        ----------
+        wait : bool
+            Whether to wait until the submitted calls have finished.
+        cancel_futures : bool
+            Whether to cancel the calls that have not been sent to the cluster.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> executor = allhands.Executor()
+        >>> future = executor.submit(pow, 2, 3)
+        >>> executor.shutdown()
+        >>> future.done()
+        True
+        """
         with self._lock:
             self._is_shut_down = True
         if cancel_futures:
@@ -204,7 +312,17 @@ class Executor(futures.Executor):
             self._dismissal.dismiss()
 
     def kill_workers(self) -> None:
-        """Shut down, and end the calls that run."""
+        """Cancel all calls, even running ones, and shut down. `terminate_workers` is an alias.
+
+        Examples
+        --------
+        >>> import time, allhands
+        >>> executor = allhands.Executor()
+        >>> future = executor.submit(time.sleep, 60)
+        >>> executor.kill_workers()
+        >>> type(future.exception()).__name__
+        'TaskCancelledError'
+        """
         self._pool.cancel(running=True)
         self.shutdown(wait=False)
 

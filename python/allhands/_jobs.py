@@ -35,7 +35,21 @@ class _OfJob(Execution[T]):
 
 
 class Detached:
-    """A job whose calls go on when the program has ended. `allhands.detached` opens one."""
+    """A job that keeps running after the program exits. `allhands.detached` creates it.
+
+    Attributes
+    ----------
+    id : int
+        The job's id, for `allhands.job` and the command `allhands job`.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> with allhands.detached("powers", keep=600) as powers:
+    ...     execution = powers.submit(pow, 2, 3)
+    >>> allhands.job(powers.id).name
+    'powers'
+    """
 
     def __init__(self, name: str, keep: float | timedelta) -> None:
         _session.session()
@@ -47,14 +61,55 @@ class Detached:
     def submit(
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Execution[T]:
-        """Submit a call. A function with `@task` keeps its options."""
+        """Add a call to the job.
+
+        Parameters
+        ----------
+        function : callable
+            The function to run. A function with `@task` keeps its options.
+        *args, **kwargs
+            Its arguments.
+
+        Returns
+        -------
+        Execution
+            A handle on the result. Another program can pass its `id` to `Job.execution`.
+
+        Raises
+        ------
+        ClusterError
+            If the program has already left the job.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.detached("powers", keep=600) as powers:
+        ...     powers.submit(pow, 2, 3).result()
+        8
+        """
         task = function if isinstance(function, Task) else Task(function)
         execution: _OfJob[T] = _OfJob(task._send(args, kwargs, self._job).execution, self.id, None)
         self._executions.add(execution)
         return execution
 
     def leave(self) -> int:
-        """Wait until the cluster has all that the calls need. Returns the job's id."""
+        """Wait until the cluster has stored the calls and their data, so the program may exit.
+
+        Leaving a `with` block does this too.
+
+        Returns
+        -------
+        int
+            The job's id.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> powers = allhands.detached("powers", keep=600)
+        >>> execution = powers.submit(pow, 2, 3)
+        >>> powers.leave() == powers.id
+        True
+        """
         self._job.leave()
         # Their handles would keep the job attached to this program.
         while self._executions:
@@ -75,7 +130,25 @@ class Progress(NamedTuple):
 
 
 class Job:
-    """A detached job, as any later program sees it. `allhands.job` finds one."""
+    """A detached job that this program is attached to. `allhands.job` returns it.
+
+    The program stays attached while it holds this object or one of its executions.
+
+    Attributes
+    ----------
+    id : int
+        The job's id.
+    name : str
+        The name that was given to `allhands.detached`.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> with allhands.detached("powers", keep=600) as powers:
+    ...     execution = powers.submit(pow, 2, 3)
+    >>> allhands.job(powers.id).name
+    'powers'
+    """
 
     def __init__(self, id: int) -> None:
         self._session = _session.session()
@@ -83,26 +156,118 @@ class Job:
         self.id, self.name = id, self._job.name()
 
     def progress(self) -> Progress:
-        """How many of its tasks have ended, have failed, and exist."""
+        """Count the job's tasks.
+
+        Returns
+        -------
+        (ended, failed, total)
+            A named tuple with the numbers of finished, failed and all tasks.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.detached("powers", keep=600) as powers:
+        ...     execution = powers.submit(pow, 2, 3)
+        >>> allhands.job(powers.id).progress().total
+        1
+        """
         return Progress(*self._job.progress())
 
     def results(self) -> Iterator[Execution[Any]]:
-        """The executions that its program has submitted, as they end."""
+        """Iterate over the calls that were submitted to the job, as they finish.
+
+        Returns
+        -------
+        iterator of Execution
+
+        Raises
+        ------
+        ClusterError
+            If another iterator over this job's results is still in use.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.detached("powers", keep=600) as powers:
+        ...     executions = [powers.submit(pow, 2, n) for n in range(3)]
+        >>> sorted(execution.result() for execution in allhands.job(powers.id).results())
+        [1, 2, 4]
+        """
         return (_OfJob(one, self.id, self) for one in iter(self._job.results().next, None))
 
     def execution(self, id: str) -> Execution[Any]:
-        """The execution with this `Execution.id`."""
+        """Look up one call of the job.
+
+        Parameters
+        ----------
+        id : str
+            The `Execution.id` of the call.
+
+        Returns
+        -------
+        Execution
+
+        Raises
+        ------
+        ClusterError
+            If `id` is not an execution id.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.detached("powers", keep=600) as powers:
+        ...     call_id = powers.submit(pow, 2, 3).id
+        >>> allhands.job(powers.id).execution(call_id).result()
+        8
+        """
         return _OfJob(self._job.execution(id), self.id, self)
 
     def cancel(self, reason: str = "a program has cancelled its job") -> None:
-        """Cancel its unfinished calls."""
+        """Cancel the job's unfinished calls.
+
+        Parameters
+        ----------
+        reason : str
+            The reason to record for the cancellation.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> with allhands.detached("powers", keep=600) as powers:
+        ...     execution = powers.submit(allhands.task(pow, delay=60), 2, 3)
+        >>> allhands.job(powers.id).cancel("no longer needed")
+        """
         self._job.cancel(reason)
 
 
 def detached(name: str, keep: float | timedelta = timedelta(days=1)) -> Detached:
-    """Open a job that outlives this program. Its results stay for `keep` after its end.
+    """Create a job that keeps running after this program exits.
 
-    This needs a real cluster. Use it in a `with`, or call `leave` before the program ends.
+    Use it in a `with` block, or call its `leave` before the program exits.
+
+    Parameters
+    ----------
+    name : str
+        The job's name in the dashboard and in `allhands jobs`.
+    keep : float or timedelta
+        How long the cluster keeps the results after the job finishes, in seconds.
+
+    Returns
+    -------
+    Detached
+
+    Raises
+    ------
+    ClusterError
+        If `ALLHANDS_CLUSTER` is not set: without a cluster, tasks end with their program.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> with allhands.detached("powers", keep=600) as powers:
+    ...     execution = powers.submit(pow, 2, 3)
+    >>> [execution.result() for execution in allhands.job(powers.id).results()]
+    [8]
     """
     return Detached(name, keep)
 
@@ -113,7 +278,31 @@ os.register_at_fork(after_in_child=_attached.clear)
 
 
 def job(id: int) -> Job:
-    """Attach to a detached job, to read its results. Only one program at a time can."""
+    """Attach to a detached job, to read its results. Only one program at a time can attach.
+
+    Parameters
+    ----------
+    id : int
+        The job's id, from `Detached.id` or `allhands jobs`.
+
+    Returns
+    -------
+    Job
+
+    Raises
+    ------
+    ClusterError
+        If the job does not exist, or another program is attached to it.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> with allhands.detached("powers", keep=600) as powers:
+    ...     execution = powers.submit(pow, 2, 3)
+    >>> job = allhands.job(powers.id)  # Usually in another program.
+    >>> [execution.result() for execution in job.results()]
+    [8]
+    """
     found = _attached.get(id)
     if found is None or found._session is not _session.session():
         found = _attached[id] = Job(id)

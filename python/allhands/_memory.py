@@ -27,7 +27,26 @@ Validation: TypeAlias = Callable[[dict[str, Any]], bool]
 
 
 def expires_after(*args: float, **kwargs: float) -> Validation:
-    """A `cache_validation_callback` for results up to an age. The arguments are `timedelta`'s."""
+    """Make a `cache_validation_callback` that recomputes results above a given age.
+
+    Parameters
+    ----------
+    *args, **kwargs
+        The maximum age, as the arguments of `datetime.timedelta`.
+
+    Returns
+    -------
+    callable
+        The callback for `Memory.cache`.
+
+    Examples
+    --------
+    >>> from time import time_ns
+    >>> from allhands import Memory, expires_after
+    >>> now = Memory("cache").cache(time_ns, cache_validation_callback=expires_after(hours=1))
+    >>> now() == now()
+    True
+    """
     age = timedelta(*args, **kwargs).total_seconds()
     return lambda metadata: bool(time.time() - metadata["time"] < age)
 
@@ -65,13 +84,39 @@ def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | N
 
 
 class MemorizedResult(Generic[T]):
-    """A reference to a result in the cache."""
+    """A small, picklable reference to a cached result. `call_and_shelve` returns it.
+
+    Examples
+    --------
+    >>> import pickle
+    >>> from allhands import Memory
+    >>> reference = Memory("cache").cache(pow).call_and_shelve(2, 3)
+    >>> pickle.loads(pickle.dumps(reference)).get()
+    8
+    """
 
     def __init__(self, caching: _cache.Caching, namespace: str, key: str) -> None:
         self._caching, self._namespace, self._key = caching, namespace, key
 
     def get(self) -> T:
-        """The result. `KeyError` if the cache does not have it any more."""
+        """Read the result from the cache.
+
+        Returns
+        -------
+        object
+            The cached result.
+
+        Raises
+        ------
+        KeyError
+            If the result was cleared or evicted.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> Memory("cache").cache(pow).call_and_shelve(2, 3).get()
+        8
+        """
         entry = self._entry()
         with closing(entry):
             # A long result may still be on its way from another process.
@@ -82,6 +127,21 @@ class MemorizedResult(Generic[T]):
         return value
 
     def clear(self) -> None:
+        """Remove this result from the cache.
+
+        Raises
+        ------
+        ClusterError
+            If it is called inside a task.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> power = Memory("cache").cache(pow)
+        >>> power.call_and_shelve(2, 3).clear()
+        >>> power.check_call_in_cache(2, 3)
+        False
+        """
         _session.session()
         self._entry().forget()
 
@@ -106,17 +166,56 @@ class MemorizedResult(Generic[T]):
 
 
 class NotMemorizedResult(MemorizedResult[T]):
-    """Holds a result that is not cached."""
+    """A stand-in for `MemorizedResult` that holds an uncached result itself.
+
+    Parameters
+    ----------
+    value : object
+        The result.
+
+    Examples
+    --------
+    >>> from allhands import Memory
+    >>> Memory(None).cache(pow).call_and_shelve(2, 3)
+    NotMemorizedResult(8)
+    """
 
     def __init__(self, value: T) -> None:
         self._values = [value]
 
     def get(self) -> T:
+        """Return the result.
+
+        Returns
+        -------
+        object
+
+        Raises
+        ------
+        KeyError
+            If the result was cleared.
+
+        Examples
+        --------
+        >>> from allhands import NotMemorizedResult
+        >>> NotMemorizedResult(8).get()
+        8
+        """
         if not self._values:
             raise KeyError("the result was cleared")
         return self._values[0]
 
     def clear(self) -> None:
+        """Drop the result.
+
+        Examples
+        --------
+        >>> from allhands import NotMemorizedResult
+        >>> result = NotMemorizedResult(8)
+        >>> result.clear()
+        >>> result
+        NotMemorizedResult()
+        """
         self._values.clear()
 
     def __repr__(self) -> str:
@@ -145,7 +244,27 @@ class _Result(NamedTuple):
 
 
 class MemorizedFunc(Wrapper, Generic[P, T]):
-    """A function whose results are cached. The arguments are those of `Memory` and `cache`."""
+    """A function whose results are cached. `Memory.cache` creates it.
+
+    Parameters
+    ----------
+    func : callable
+        The function to cache. The attribute `func` holds it.
+    location : str, path or None
+        As for `Memory`.
+    ignore, verbose, cache_validation_callback
+        As for `Memory.cache`.
+    backend, mmap_mode, compress, timestamp
+        Ignored. They exist for compatibility with joblib.
+
+    Examples
+    --------
+    >>> from time import time_ns
+    >>> from allhands import MemorizedFunc
+    >>> now = MemorizedFunc(time_ns, "cache")
+    >>> now() == now()
+    True
+    """
 
     def __init__(
         self,
@@ -172,29 +291,128 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         return f"{type(self).__name__}(func={self.func}, location={self._namespace})"
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Return the cached result, or compute it in this process and cache it.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            The arguments of the function.
+
+        Returns
+        -------
+        object
+            The function's result. For an `async def`, a coroutine that returns it.
+
+        Raises
+        ------
+        Exception
+            The function's own exception, which is not cached.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> Memory("cache").cache(pow)(2, 3)
+        8
+        """
         get: Any = self._get_async if inspect.iscoroutinefunction(self.func) else self._get
         value: T = get(args, kwargs, take=lambda result: result.value)
         return value
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, dict[str, Any]]:
-        """Compute the result anew, and cache it; with its metadata."""
+        """Compute the result even if it is cached, and store the new one.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            The arguments of the function.
+
+        Returns
+        -------
+        (result, metadata)
+            `metadata` is a dict with the "time" and the "duration" of the call, in seconds.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> result, metadata = Memory("cache").cache(pow).call(2, 3)
+        >>> result, sorted(metadata)
+        (8, ['duration', 'time'])
+        """
         both: tuple[T, dict[str, Any]] = self._get_or_defer(
             PendingPair, args, kwargs, take=lambda result: result[:2], refresh=True
         )
         return both
 
     def call_and_shelve(self, /, *args: P.args, **kwargs: P.kwargs) -> MemorizedResult[T]:
+        """Call the function through the cache, and return a reference in place of the result.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            The arguments of the function.
+
+        Returns
+        -------
+        MemorizedResult
+            A `NotMemorizedResult` if the result could not be cached.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> reference = Memory("cache").cache(pow).call_and_shelve(2, 3)
+        >>> reference.get()
+        8
+        """
         reference: MemorizedResult[T] = self._get_or_defer(
             _PendingResult, args, kwargs, take=_Result.shelved
         )
         return reference
 
     def check_call_in_cache(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Check whether the cache has a valid result for a call, without running the function.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            The arguments of the function.
+
+        Returns
+        -------
+        bool
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> power = Memory("cache").cache(pow)
+        >>> power.check_call_in_cache(2, 3), power(2, 3), power.check_call_in_cache(2, 3)
+        (False, 8, True)
+        """
         call = self._call(args, kwargs)
         return call is not None and call.cached(call.entry.ask("find")) is not None
 
     def clear(self, warn: bool = True) -> None:
-        """Remove the results of all versions of this function."""
+        """Remove the cached results of all versions of this function.
+
+        Parameters
+        ----------
+        warn : bool
+            Ignored. It exists for compatibility with joblib.
+
+        Raises
+        ------
+        ClusterError
+            If it is called inside a task.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> power = Memory("cache").cache(pow)
+        >>> power(2, 3)
+        8
+        >>> power.clear()
+        >>> power.check_call_in_cache(2, 3)
+        False
+        """
         if self._namespace is not None:
             _reduce(self._namespace, self._caching.name, 0)
 
@@ -245,7 +463,20 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
 
 
 class NotMemorizedFunc(MemorizedFunc[P, T]):
-    """A function of `Memory(None)`."""
+    """A stand-in for `MemorizedFunc` that caches nothing. `Memory(None).cache` creates it.
+
+    Parameters
+    ----------
+    func : callable
+        The function to call.
+
+    Examples
+    --------
+    >>> from allhands import Memory
+    >>> power = Memory(None).cache(pow)
+    >>> power(2, 3), power.check_call_in_cache(2, 3)
+    (8, False)
+    """
 
     def __init__(self, func: Callable[P, T]) -> None:
         super().__init__(func, None)
@@ -298,12 +529,41 @@ class _Call:
 
 
 class Memory:
-    """Takes the place of `joblib.Memory`.
+    """Cache the results of functions in the cluster's cache, like `joblib.Memory`.
 
-    The results are in the cluster's cache, under the real path of `location`, and go when that
-    folder is removed. `None` turns caching off. `namespace` replaces the path with a name, for
-    results that programs share from anywhere. The other arguments are joblib's and have no effect:
-    long arrays always come as copies on write.
+    The caller computes a missing result in its own process. Equal calls from other threads, tasks
+    and programs wait for it. Large arrays in cached results are copy-on-write memory maps.
+
+    Parameters
+    ----------
+    location : str, path or None
+        A folder that identifies the results. It holds only a marker, and removing it invalidates
+        them. `None` turns caching off.
+    backend, mmap_mode, compress, backend_options
+        Ignored. They exist for compatibility with joblib.
+    verbose : int
+        From 20 on, each lookup is logged to the logger "allhands".
+    namespace : str, optional
+        A name that replaces `location`, to share results between folders or machines.
+
+    Raises
+    ------
+    TypeError
+        If joblib does not know the `backend`.
+
+    Examples
+    --------
+    >>> from allhands import Memory
+    >>> memory = Memory("cache")
+    >>> @memory.cache
+    ... def square(n):
+    ...     print("computing")
+    ...     return n * n
+    >>> square(3)
+    computing
+    9
+    >>> square(3)
+    9
     """
 
     def __init__(
@@ -359,7 +619,45 @@ class Memory:
         mmap_mode: object = False,
         cache_validation_callback: Validation | None = None,
     ) -> Any:
-        """Cache the results of `func`, by its source and its arguments except `ignore`."""
+        """Decorate a function so that its results are cached.
+
+        The key consists of the function's name, source, closure and arguments. Its globals and
+        the functions that it calls are not part of the key.
+
+        Parameters
+        ----------
+        func : callable, optional
+            The function to cache. It may be an `async def`.
+        ignore : iterable of str, optional
+            The parameters to leave out of the key.
+        verbose : int, optional
+            Overrides the `verbose` of this `Memory`.
+        mmap_mode
+            Ignored. It exists for compatibility with joblib.
+        cache_validation_callback : callable, optional
+            Takes a dict with the "time", "duration" and "input_args" of a cached result, and
+            returns whether the result is still valid. See `expires_after`.
+
+        Returns
+        -------
+        MemorizedFunc
+            Without `func`, a decorator.
+
+        Raises
+        ------
+        ValueError
+            If `ignore` names an unknown parameter, or the callback is not callable.
+
+        Examples
+        --------
+        >>> import random
+        >>> from allhands import Memory
+        >>> @Memory("cache").cache(ignore=["verbose"])
+        ... def rate(currency, verbose=False):
+        ...     return random.random()
+        >>> rate("EUR") == rate("EUR", verbose=True)
+        True
+        """
         is_good = cache_validation_callback
         if is_good is not None and not callable(is_good):
             raise ValueError(f"cache_validation_callback needs to be callable. Got {is_good}.")
@@ -379,9 +677,51 @@ class Memory:
         )
 
     def eval(self, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function through the cache, without decorating it.
+
+        Parameters
+        ----------
+        func : callable
+            The function to call.
+        *args, **kwargs
+            Its arguments.
+
+        Returns
+        -------
+        object
+            The cached or computed result.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> Memory("cache").eval(pow, 2, 3)
+        8
+        """
         return self.cache(func)(*args, **kwargs)
 
     def clear(self, warn: bool = True) -> None:
+        """Remove all results of this location or namespace.
+
+        Parameters
+        ----------
+        warn : bool
+            Ignored. It exists for compatibility with joblib.
+
+        Raises
+        ------
+        ClusterError
+            If it is called inside a task.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> memory = Memory("cache")
+        >>> memory.eval(pow, 2, 3)
+        8
+        >>> memory.clear()
+        >>> memory.cache(pow).check_call_in_cache(2, 3)
+        False
+        """
         self.reduce_size(items_limit=0)
 
     def reduce_size(
@@ -390,7 +730,35 @@ class Memory:
         items_limit: int | None = None,
         age_limit: timedelta | None = None,
     ) -> None:
-        """Remove results until the limits hold, those first that were used longest ago."""
+        """Remove the least recently used results until all given limits hold.
+
+        Parameters
+        ----------
+        bytes_limit : int or str, optional
+            The total size to keep, in bytes or like "500M".
+        items_limit : int, optional
+            The number of results to keep.
+        age_limit : timedelta, optional
+            Remove the results that have not been used for this long.
+
+        Raises
+        ------
+        ValueError
+            If `bytes_limit` is not a size, or `age_limit` is negative.
+        ClusterError
+            If it is called inside a task.
+
+        Examples
+        --------
+        >>> from allhands import Memory
+        >>> memory = Memory("cache")
+        >>> power = memory.cache(pow)
+        >>> power(2, 3), power(2, 4)
+        (8, 16)
+        >>> memory.reduce_size(items_limit=1)
+        >>> sum(power.check_call_in_cache(2, n) for n in (3, 4))
+        1
+        """
         if self._namespace is not None:
             age_ms = None if age_limit is None else int(seconds("age_limit", age_limit) * 1000)
             _reduce(self._namespace, None, items_limit, size_in_bytes(bytes_limit), age_ms)

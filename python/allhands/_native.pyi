@@ -211,7 +211,7 @@ class Lines:
     def next(self) -> tuple[str, list[tuple[str, str]]] | None: ...
 
 def delayed(function: Callable[_P, Any]) -> Callable[_P, _Call]:
-    """`delayed(f)(x)` is the call `f(x)`, for `Parallel` to make."""
+    """Capture a function and its arguments, for `Parallel` to call later: `delayed(f)(x)`."""
 
 def address_of(buffer: memoryview) -> int: ...
 def poll_with(sleep: Callable[[float], object]) -> None:

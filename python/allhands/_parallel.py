@@ -34,22 +34,97 @@ _NO_INITIAL: Any = object()
 
 
 class Parallel:
-    """Runs calls on the cluster. The arguments are those of `joblib.Parallel`, and these differ:
+    """Run many calls in parallel on the cluster, like `joblib.Parallel`.
 
-    n_jobs: at most so many calls at once; by default all slots. 1 runs them in this thread.
-    backend, require: "threading" and "sharedmem" leave the calls to joblib's threads.
-    verbose: any number above 0 shows a progress bar.
-    timeout: as in joblib. With `retries`, `on_error` or `fail_after` it limits each run of a call.
-    prefer: with "threads" `n_jobs` may be more than the slots.
-    idle_worker_timeout: has no effect, workers decide that.
+    Call the object with an iterable of `delayed(function)(arguments)`. Each call runs as a task in
+    another process: on the cluster that `ALLHANDS_CLUSTER` names, or else on this machine.
+    A slot is room for one running task, usually a core. Times are seconds or a `timedelta`.
 
-    These are new:
+    Parameters
+    ----------
+    n_jobs : int, optional
+        The maximum number of calls that run at once. The default, -1, uses all slots, and -2 all
+        but one. 1 runs the calls in this thread, for debugging, unless a policy is set.
+    backend : str, optional
+        "threading" runs the calls on joblib's threads in this process. "sequential" means
+        `n_jobs=1`. "allhands", "loky" and "multiprocessing" all use the cluster.
+    return_as : {"list", "generator", "generator_unordered"}
+        Return a list, a generator in the order of the calls, or a generator in the order of
+        completion. A generator submits more calls as you take its results.
+    verbose : int
+        Any number above 0 shows a progress bar.
+    timeout : float or timedelta, optional
+        The longest wait for the next result. With `retries`, `on_error="collect"` or `fail_after`,
+        it limits each run of a call instead.
+    pre_dispatch : int or str
+        How many batches are submitted ahead: a number, "all", or an expression like "3 * n_jobs".
+        The default adapts to the duration of the calls.
+    batch_size : int or "auto"
+        How many calls a process gets at a time. "auto" adapts to the duration of the calls.
+    temp_folder : str or path, optional
+        The folder for large arrays. The default is `JOBLIB_TEMP_FOLDER`, or else `TMPDIR`.
+    max_nbytes : int, str or None
+        Arrays above this size, such as "1M", are stored once and memory-mapped by the tasks.
+    mmap_mode : {"r", "r+", "w+", "c", None}
+        How tasks map those arrays: "r" is read-only, and "c" is copy-on-write.
+    prefer : {"processes", "threads"}, optional
+        With "threads", `n_jobs` may exceed the number of slots. The calls then share one process
+        on each worker. Use it for calls that mostly wait.
+    require : {"sharedmem"}, optional
+        Run the calls on joblib's threads in this process, so that they share its objects.
+    initializer : callable, optional
+        Runs once in each process, before its first call: for example, to load a model.
+    initargs : tuple
+        The arguments of `initializer`.
+    idle_worker_timeout : float, optional
+        Ignored. Workers decide when idle processes exit.
+    on_error : {"raise", "collect"}
+        "raise" raises the first exception and cancels the other calls. "collect" returns each
+        exception in place of its result, and the other calls continue.
+    fail_after : int, optional
+        Collect exceptions, but raise the first one when this many calls have failed.
+    name : str, optional
+        The name of these calls in the dashboard. The default is the function's name.
+    **policy
+        retries : how often a call runs again after an exception or a timeout, or a `Retries`.
+        resources : what each call needs, like `{"cpus": 2, "memory": "4G", "gpu": 1}`.
+        deadline : the time limit for all calls together, including waits and retries.
+        queue_timeout : the longest time that a call may wait for a slot.
+        priority : calls with a higher number start first. The default is 0.
+        idempotent : `False` fails a call whose process or worker is lost, instead of rerunning it.
+        group : a label for `allhands.cancel_group`.
+        env : a dict of environment variables for the calls.
+        record : `False` keeps the calls out of the cluster's timeline.
 
-    on_error: with "collect" the exception of a call is its result, and the other calls go on.
-    fail_after: the same, but the first exception is raised when so many calls have failed.
-    name: what the cluster shows these calls as.
-    policy: `resources`, `retries`, `deadline` and the others of `allhands.task`. The deadline is
-        that of all calls together.
+    Raises
+    ------
+    ValueError
+        If an option has an invalid value, or a policy is combined with shared memory.
+    TypeError
+        If an option is unknown or has the wrong type.
+
+    Examples
+    --------
+    >>> from math import sqrt
+    >>> from allhands import Parallel, delayed
+    >>> Parallel(n_jobs=2)(delayed(sqrt)(n * n) for n in range(4))
+    [0.0, 1.0, 2.0, 3.0]
+
+    Keep going after an exception:
+
+    >>> results = Parallel(on_error="collect")(delayed(int)(text) for text in ["1", "x"])
+    >>> [type(result).__name__ for result in results]
+    ['int', 'ValueError']
+
+    Prepare each process once:
+
+    >>> def load(value):
+    ...     global factor
+    ...     factor = value
+    >>> def scale(n):
+    ...     return factor * n
+    >>> Parallel(initializer=load, initargs=(10,))(delayed(scale)(n) for n in range(3))
+    [0, 10, 20]
     """
 
     def __init__(
@@ -123,13 +198,43 @@ class Parallel:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Executors stay for the next call anyway."""
+        """Do nothing: processes are reused between calls, with or without `with`."""
 
     def __repr__(self) -> str:
         return f"Parallel(n_jobs={self.n_jobs})"
 
     def __call__(self, iterable: Iterable[Call]) -> Any:
-        """The results, as `return_as` says. The first exception cancels the other calls."""
+        """Run the calls and return their results.
+
+        Parameters
+        ----------
+        iterable : iterable
+            The calls, each made by `delayed(function)(arguments)`.
+
+        Returns
+        -------
+        list or generator
+            The results, in the form that `return_as` selects.
+
+        Raises
+        ------
+        Exception
+            The first exception of a call, with the remote traceback as its cause. The other calls
+            are cancelled.
+        TaskError
+            If a call times out, crashes or is cancelled.
+        pickle.PicklingError
+            If a function, an argument or a result cannot be pickled.
+        ClusterError
+            If the cluster cannot be reached.
+
+        Examples
+        --------
+        >>> from allhands import Parallel, delayed
+        >>> results = Parallel(return_as="generator")(delayed(pow)(2, n) for n in range(4))
+        >>> next(results), list(results)
+        (1, [2, 4, 8])
+        """
         if self._shares_memory:
             import joblib
 
@@ -146,9 +251,37 @@ class Parallel:
     def reduce(
         self, calls: Iterable[Call], function: Callable[[Any, Any], Any], initial: Any = _NO_INITIAL
     ) -> Any:
-        """Like `functools.reduce` on the results, which workers combine in order.
+        """Run the calls and combine their results on the workers, like `functools.reduce`.
 
-        `function` has to be associative. The first exception cancels the other calls.
+        Parameters
+        ----------
+        calls : iterable
+            The calls, each made by `delayed(function)(arguments)`.
+        function : callable
+            Combines two neighbouring results, in order. It must be associative.
+        initial : optional
+            A value that is placed before the results. It is the result if there are no calls.
+
+        Returns
+        -------
+        object
+            The combined value.
+
+        Raises
+        ------
+        Exception
+            The first exception of a call or of `function`. The other calls are cancelled.
+        TaskTimeoutError
+            If no task finishes within the `timeout`.
+        TypeError
+            If there are no calls and no `initial`.
+
+        Examples
+        --------
+        >>> from operator import add
+        >>> from allhands import Parallel, delayed
+        >>> Parallel().reduce((delayed(pow)(n, 2) for n in range(4)), add)
+        14
         """
         if self._shares_memory or self._is_inline():
             values: Iterable[Any] | None = (_coroutines.result(f(*a, **k)) for f, a, k in calls)

@@ -17,10 +17,31 @@ from allhands._policy import Policy
 
 
 def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any]:
-    """Within `with allhands.joblib():` joblib's `Parallel` runs on the cluster.
+    """Make joblib's own `Parallel` run on the cluster, inside a `with` block.
 
-    The arguments are those of `joblib.parallel_config`, and the policy of `allhands.task`:
-    `resources`, `retries`, `timeout` and the others. Calls that name no `n_jobs` use all slots.
+    Use it for libraries that call joblib, such as scikit-learn.
+
+    Parameters
+    ----------
+    n_jobs : int or None
+        The default for each `Parallel` that sets none. -1 uses all slots.
+    **config
+        The arguments of `joblib.parallel_config`; `initializer` and `initargs`; and the policy
+        options of `allhands.task`, such as `resources`, `retries` and `timeout`. An unknown
+        option is ignored with a warning.
+
+    Returns
+    -------
+    context manager
+        Restores joblib's previous configuration on exit.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> from joblib import Parallel, delayed
+    >>> with allhands.joblib():
+    ...     Parallel()(delayed(pow)(2, n) for n in range(4))
+    [1, 2, 4, 8]
     """
     from joblib import parallel_config
 

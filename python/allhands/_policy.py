@@ -11,10 +11,26 @@ from allhands._units import seconds, size_in_bytes
 
 @dataclass(frozen=True)
 class Retries:
-    """How often a call is run again after an exception or a timeout; `None` is for ever.
+    """Settings for running a call again after an exception or a timeout: `retries=Retries(...)`.
 
-    The pause doubles from the first number of `backoff` to the second, in seconds. `when` are the
-    exceptions that are tried again, or a function that says it of one.
+    Parameters
+    ----------
+    limit : int, optional
+        The maximum number of retries. The default is no limit.
+    backoff : (float, float)
+        The first and the longest pause before a retry, in seconds. The pause doubles each time.
+    when : exception class, tuple of them, or callable, optional
+        The exceptions to retry, or a function that takes an exception and returns whether to
+        retry. The default is all exceptions.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> @allhands.task(retries=allhands.Retries(3, backoff=(1, 10), when=ConnectionError))
+    ... def fetch(number):
+    ...     return f"page {number}"
+    >>> fetch(7)
+    'page 7'
     """
 
     limit: int | None = None

@@ -132,7 +132,17 @@ def session() -> Session:
 
 
 def shutdown() -> None:
-    """End the session, and cancel what still runs. The program's end does it too."""
+    """Disconnect from the cluster and cancel unfinished calls. Exiting the program does this too.
+
+    Detached jobs keep running. The next call connects again, as a new job.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> allhands.task(pow)(2, 3)
+    8
+    >>> allhands.shutdown()
+    """
     _end(_native.shutdown)
 
 
@@ -242,7 +252,21 @@ os.register_at_fork(after_in_child=streams.clear)
 
 
 def wait_all() -> None:
-    """Wait for everything that this program and its tasks have submitted."""
+    """Wait for all calls that this program and its tasks have submitted.
+
+    Raises
+    ------
+    ClusterError
+        If it is called inside a task.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> executions = [allhands.task(pow).submit(2, n) for n in range(3)]
+    >>> allhands.wait_all()
+    >>> [execution.result() for execution in executions]
+    [1, 2, 4]
+    """
     session()
     for reference in streams.valuerefs():
         if stream := reference():
@@ -255,10 +279,31 @@ def put(value: bytes | bytearray) -> memoryview: ...
 @overload
 def put(value: T) -> T: ...
 def put(value: Any) -> Any:
-    """Copy an array into the cluster, and return a read-only map of the copy.
+    """Copy an array into the cluster once, so that tasks can share it without further copies.
 
-    That, or any slice of it, is passed to tasks without being read again. A NumPy array stays one,
-    any other buffer becomes a `memoryview`. Of other values the arrays in them are put.
+    Parameters
+    ----------
+    value : object
+        A NumPy array, another buffer such as `bytes`, or any object that contains arrays.
+
+    Returns
+    -------
+    object
+        A read-only memory map of the copy. Pass it, or any slice of it, to tasks. A NumPy array
+        stays an array, and other buffers become a `memoryview`. Any other object is copied, with
+        its arrays replaced by maps.
+
+    Raises
+    ------
+    ClusterError
+        If the copy cannot be stored, for example on a full disk.
+
+    Examples
+    --------
+    >>> from allhands import Parallel, delayed, put
+    >>> data = put(bytes(range(100)))
+    >>> Parallel()(delayed(sum)(data[start : start + 50]) for start in (0, 50))
+    [1225, 3725]
     """
     if not in_task():
         session()

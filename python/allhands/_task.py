@@ -26,7 +26,29 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Cache:
-    """How results are cached. Only `params` count, if given; `version` replaces the source."""
+    """Settings for caching the results of a task: `@task(cache=Cache(...))`.
+
+    Parameters
+    ----------
+    max_age : float or timedelta, optional
+        Recompute results that are older than this, in seconds. By default they never expire.
+    params : str or iterable of str, optional
+        The parameters that form the cache key. The default is all of them.
+    namespace : str
+        Keeps these results apart from those in other namespaces.
+    version : str or int, optional
+        Identifies the function in place of its source code. Edits then keep the cached results,
+        until you change the version.
+
+    Examples
+    --------
+    >>> import random, allhands
+    >>> @allhands.task(cache=allhands.Cache(max_age=3600, params=["currency"]))
+    ... def rate(currency, verbose=False):
+    ...     return random.random()
+    >>> rate("EUR") == rate("EUR", verbose=True)
+    True
+    """
 
     max_age: float | timedelta | None = None
     params: str | Iterable[str] | None = None
@@ -44,7 +66,27 @@ class _Options(_policy.Policy, total=False):
 
 
 class Task(Wrapper, Generic[P, T]):
-    """A function with `@task` on it."""
+    """A function that runs on the cluster. The decorator `allhands.task` creates it.
+
+    Parameters
+    ----------
+    function : callable
+        The function to run.
+    **options
+        The options of `allhands.task`.
+
+    Attributes
+    ----------
+    func : callable
+        The undecorated function, which runs in the calling process.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> power = allhands.Task(pow, retries=2)
+    >>> power(2, 3), power.submit(2, 4).result(), power.func(2, 5)
+    (8, 16, 32)
+    """
 
     _travels_as: "Task[..., Any] | None" = None
 
@@ -64,7 +106,28 @@ class Task(Wrapper, Generic[P, T]):
         self._bound: tuple[object, ...] = ()
 
     def options(self, **options: Unpack[_Options]) -> "Task[P, T]":
-        """This task with other options, for single calls: `f.options(retries=3).submit(x)`."""
+        """Return a copy of this task with some options changed.
+
+        Parameters
+        ----------
+        **options
+            The options of `allhands.task`. The others keep their values.
+
+        Returns
+        -------
+        Task
+
+        Raises
+        ------
+        TypeError, ValueError
+            If an option is unknown or invalid.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> allhands.task(pow).options(retries=3, priority=1).submit(2, 3).result()
+        8
+        """
         changed: Task[P, T] = Task(self.func, **(self._options | options))
         # A call names the task that its module has, whose function finds its globals there.
         changed._travels_as, changed._bound = self._travels_as or self, self._bound
@@ -84,7 +147,31 @@ class Task(Wrapper, Generic[P, T]):
         return f"<task {self._name}>"
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Submit the call and wait for it. Ctrl-C cancels it."""
+        """Run the function on the cluster and wait for its result. Ctrl-C cancels the call.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            The arguments of the function.
+
+        Returns
+        -------
+        object
+            The function's result.
+
+        Raises
+        ------
+        Exception
+            The function's own exception.
+        TaskError
+            If the task times out, crashes or is cancelled.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> allhands.task(pow)(2, 3)
+        8
+        """
         value: T
         if self._is_being_imported():
             value = _coroutines.result(self.func(*self._with_object(args, kwargs), **kwargs))
@@ -93,7 +180,33 @@ class Task(Wrapper, Generic[P, T]):
         return value
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Execution[T]:
-        """Submit the call and go on. It runs for as long as the program does."""
+        """Submit a call without waiting for it. It is cancelled if the program exits first.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            The arguments of the function. They may contain executions.
+
+        Returns
+        -------
+        Execution
+            A handle on the result.
+
+        Raises
+        ------
+        pickle.PicklingError
+            If the function or an argument cannot be pickled.
+        ClusterError
+            If the caller is a thread that a task started, or a worker is importing the task's
+            module.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> execution = allhands.task(pow).submit(2, 3)
+        >>> execution.result()
+        8
+        """
         if self._is_being_imported():
             raise ClusterError(
                 f"{self._name} is submitted while its module is imported, and each of its tasks "
@@ -191,22 +304,71 @@ def task(function: Callable[P, T], /, **options: Unpack[_Options]) -> Task[P, T]
 @overload
 def task(**options: Unpack[_Options]) -> Callable[[Callable[P, T]], Task[P, T]]: ...
 def task(function: Any = None, /, **options: Unpack[_Options]) -> Any:
-    """Make a function or a method one that runs on the cluster. Times are seconds or a `timedelta`.
+    """Decorate a function or a method so that it runs on the cluster.
 
-    name: what the cluster shows it as.
-    wait: it starts when the executions in all its arguments, or in the named ones, have ended.
-    retries: how often it is run again after an exception or a timeout, or `Retries`.
-    cache: `True`, the age up to which a result is used, or `Cache`.
-    delay, start_at: it starts so long after its submit, or at this `datetime`, at the earliest.
-    defer: of the calls with this key that have not started, only the newest runs.
-    timeout: it is ended when it has run so long.
-    deadline: it fails so long after its submit, whatever it has waited for.
-    queue_timeout: it fails when it has waited so long for a slot.
-    priority: calls with a higher one start first.
-    idempotent: with `False` it never runs a second time, even if its worker is lost.
-    group: a label, for `allhands.cancel_group`.
-    env: environment variables of its process.
-    record: with `False` the cluster keeps no timeline of it.
-    resources: what it needs, like `{"cpus": 2, "memory": "4G", "gpu": 1}`.
+    Use it as `@task` or `@task(option=...)`. Times are seconds or a `timedelta`. The options from
+    `retries` on are the policy, which `Parallel`, `Executor` and `allhands.joblib` also take.
+
+    Parameters
+    ----------
+    function : callable
+        The function to decorate. It may be an `async def`.
+    name : str, optional
+        The task's name in the dashboard. The default is the function's name.
+    wait : bool, str or iterable of str
+        Start only after the executions in all arguments (`True`), or in the named ones, finish.
+    cache : bool, float, timedelta or Cache
+        Cache the results: `True`, a maximum age, or a `Cache`. Calls with executions in their
+        arguments are not cached.
+    delay : float or timedelta
+        Start no sooner than this long after submission.
+    start_at : datetime, optional
+        Start no sooner than this time.
+    defer : str, optional
+        A key. Of the calls with this key that have not started, only the newest runs.
+    retries : int or Retries
+        How often to run the task again after an exception or a timeout. The default is 0.
+    timeout : float or timedelta, optional
+        The time limit for one run.
+    deadline : float or timedelta, optional
+        The time limit from submission to result, including waits and retries.
+    queue_timeout : float or timedelta, optional
+        The longest time that the task may wait for a slot.
+    priority : int
+        Calls with a higher number start first: from -32768 to 32767, by default 0.
+    idempotent : bool
+        `False` fails the task if its process or worker is lost, instead of rerunning it.
+    group : str, optional
+        A label for `allhands.cancel_group`.
+    env : dict of str, optional
+        Environment variables for the task's process.
+    record : bool
+        `False` keeps the task out of the cluster's timeline.
+    resources : dict, optional
+        What the task needs, like `{"cpus": 2, "memory": "4G", "gpu": 1}`. The default is one core.
+
+    Returns
+    -------
+    Task
+        Call it to wait for the result, or use its `submit`. Without `function`, a decorator.
+
+    Raises
+    ------
+    TypeError
+        If an option is unknown or has the wrong type.
+    ValueError
+        If an option has an invalid value, or names a parameter that the function lacks.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> @allhands.task(retries=2)
+    ... def square(n):
+    ...     return n * n
+    >>> @allhands.task(wait=True)
+    ... def total(parts):
+    ...     return sum(part.result() for part in parts)
+    >>> total([square.submit(n) for n in range(4)])
+    14
     """
     return functools.partial(Task, **options) if function is None else Task(function, **options)

@@ -20,13 +20,33 @@ class _Ids(NamedTuple):
 
 
 class Context:
-    """Any thread of the task may use it. Outside of a task its ids are `None`, and it does nothing.
+    """Information about the running task. `allhands.context()` returns it.
 
-    task: the task's id, as `allhands job` prints it.
-    attempt: the id of this run of it.
-    job: the number of its job.
-    idempotency_key: the same in every run of this call, and in no other call.
-    deadline: the `time.monotonic()` at which its timeout or deadline ends it, if it has one.
+    Any thread of the task may use it. Outside a task its attributes are `None`, and its methods
+    do nothing.
+
+    Attributes
+    ----------
+    task : str
+        The task's id, as `allhands job` prints it.
+    attempt : str
+        The id of this run of the task.
+    job : int
+        The id of the task's job.
+    idempotency_key : str
+        A key that is unique to this call, and the same in all its retries.
+    deadline : float or None
+        The `time.monotonic()` at which the task's timeout or deadline expires, if it has one.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> @allhands.task
+    ... def own_id():
+    ...     return allhands.context().task
+    >>> execution = own_id.submit()
+    >>> execution.result() == execution.id
+    True
     """
 
     def __init__(self) -> None:
@@ -38,25 +58,104 @@ class Context:
         self.deadline = None if left is None else time.monotonic() + left
 
     def progress(self, done: int, total: int) -> None:
-        """Report how far the task is. `allhands job ID` shows it."""
+        """Report the task's progress, which `allhands job ID` shows.
+
+        Parameters
+        ----------
+        done : int
+            The number of finished steps.
+        total : int
+            The number of all steps.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> @allhands.task
+        ... def train(epochs):
+        ...     for epoch in range(epochs):
+        ...         allhands.context().progress(epoch + 1, epochs)
+        >>> train(3)
+        """
         self._native.progress(done, total)
 
     def cancelled(self) -> bool:
-        """Whether the task was cancelled. It has a moment to end before its process is killed."""
+        """Check whether the task was cancelled.
+
+        A task that calls this gets a second to clean up before its process is killed.
+
+        Returns
+        -------
+        bool
+
+        Examples
+        --------
+        >>> import allhands
+        >>> @allhands.task
+        ... def is_cancelled():
+        ...     return allhands.context().cancelled()
+        >>> is_cancelled()
+        False
+        """
         return self._native.is_cancelled()
 
     def cancel_group(self, name: str) -> None:
-        """Cancel the unfinished calls of this job that have the policy `group=name`."""
+        """Cancel this job's unfinished calls in a group.
+
+        Parameters
+        ----------
+        name : str
+            The label that the calls were given with `group=name`.
+
+        Examples
+        --------
+        >>> import allhands
+        >>> @allhands.task
+        ... def stop_search():
+        ...     allhands.context().cancel_group("search")
+        >>> stop_search()
+        """
         _pool.cancel_group(name)
         self._native.cancel_group(name)
 
     def cancel_job(self, reason: str = "a task has cancelled its job") -> None:
-        """Cancel all unfinished calls of this job, and those that it makes later."""
+        """Cancel all unfinished calls of this job, and any that it submits later.
+
+        Parameters
+        ----------
+        reason : str
+            The reason to record for the cancellation.
+
+        Examples
+        --------
+        >>> import time, allhands
+        >>> @allhands.task
+        ... def give_up():
+        ...     allhands.context().cancel_job("the input is corrupt")
+        ...     time.sleep(60)
+        >>> type(give_up.submit().exception()).__name__
+        'TaskCancelledError'
+        >>> allhands.shutdown()  # The next call starts a new job.
+        """
         self._native.cancel_job(reason)
 
 
 def context() -> Context:
-    """The context of the task that runs on this thread."""
+    """Return the context of the task that runs on this thread.
+
+    Returns
+    -------
+    Context
+        The task's ids and deadline, and methods to report progress and to cancel.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> @allhands.task
+    ... def in_task():
+    ...     return allhands.context().task is not None
+    >>> in_task(), in_task.func()
+    (True, False)
+    """
     return Context()
 
 
@@ -72,7 +171,21 @@ def one_by_one(calls: Iterable[T]) -> Iterator[T]:
 
 
 def cancel_group(name: str) -> None:
-    """Cancel the unfinished calls with the policy `group=name`. Later ones run as usual."""
+    """Cancel the unfinished calls in a group. Calls that are submitted later run as usual.
+
+    Parameters
+    ----------
+    name : str
+        The label that the calls were given with `group=name`.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> execution = allhands.task(pow, group="night", delay=60).submit(2, 3)
+    >>> allhands.cancel_group("night")
+    >>> type(execution.exception()).__name__
+    'TaskCancelledError'
+    """
     task = Context()
     if task.task is None:
         _session.session()

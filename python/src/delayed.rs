@@ -11,7 +11,26 @@ type Call<'py> = (Bound<'py, PyAny>, Bound<'py, PyTuple>, Bound<'py, PyDict>);
 type Parts<'a, 'py> =
     (Borrowed<'a, 'py, PyAny>, Borrowed<'a, 'py, PyTuple>, Borrowed<'a, 'py, PyDict>);
 
-/// `delayed(f)(x)` is the call `f(x)`, for `Parallel` to make.
+/// Capture a function and its arguments, for `Parallel` to call later.
+///
+/// Parameters
+/// ----------
+/// function : callable
+///   The function to run.
+///
+/// Returns
+/// -------
+/// callable
+///   Takes the function's arguments, and returns the tuple `(function, args, kwargs)`.
+///
+/// Examples
+/// --------
+/// ```text
+/// >>> from allhands import Parallel, delayed
+/// >>> Parallel()(delayed(pow)(2, n) for n in range(4))
+/// [1, 2, 4, 8]
+///
+/// ```
 #[pyfunction]
 pub(crate) fn delayed(function: &Bound<'_, PyAny>) -> PyResult<Py<Delayed>> {
     let py = function.py();
