@@ -94,8 +94,8 @@ def is_usable() -> bool:
     session.has_cached = True
     if _session.cache_is_parents and session.is_embedded:
         warnings.warn(
-            "results are not cached: this process is a fork of one that has opened the cache. "
-            "Start it with 'spawn', or use a cluster",
+            "results are not cached: this process was forked after its parent opened the cache. "
+            "Use the start method 'spawn', or a cluster",
             RuntimeWarning,
             stacklevel=2,
         )

@@ -55,7 +55,7 @@ def unsendable(name: str, error: Exception) -> Exception:
 
 def not_a_call(item: object) -> TypeError:
     kind = type(item).__name__
-    return TypeError(f"Parallel takes calls like `delayed(f)(x)`, and was given `{kind}`")
+    return TypeError(f"Parallel expects calls like `delayed(f)(x)`, but got `{kind}`")
 
 
 def checked(call: Any) -> Call:
@@ -340,7 +340,7 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
     try:
         value, said = unpack(parcel, buffers)
     except ClusterError as error:
-        raise ResultLostError(f"the result of a task cannot be had: {error}") from None
+        raise ResultLostError(f"cannot fetch the result of a task: {error}") from None
     except (Exception, SystemExit) as error:
         refusal = UnreadableResultError(f"Could not unpickle the result of a task: {error!r}")
         refusal.__cause__ = error

@@ -109,7 +109,7 @@ class Execution(Generic[T]):
         if self._ended is None:
             self._ended = Sent(self._handle).wait(timeout)
         if self._ended is None:
-            raise TimeoutError(f"execution {self.id} has not ended within {timeout} s")
+            raise TimeoutError(f"execution {self.id} did not finish within {timeout} s")
         return self._ended
 
     def done(self) -> bool:
@@ -235,10 +235,12 @@ def as_completed(
     left, watch = dict(enumerate(executions)), _native.Watch()
     for number, execution in left.items():
         if not isinstance(execution, Execution):
-            raise TypeError(f"{execution!r} is no Execution; futures have concurrent.futures.wait")
+            raise TypeError(
+                f"expected an Execution, not {execution!r}: for futures, use concurrent.futures"
+            )
         watch.add(number, execution._handle)
     while left:
         ended = watch.wait(None if deadline is None else deadline - time.monotonic())
         if not ended:
-            raise TimeoutError(f"{len(left)} executions have not ended within {timeout} s")
+            raise TimeoutError(f"{len(left)} executions did not finish within {timeout} s")
         yield from map(left.pop, ended)

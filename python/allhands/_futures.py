@@ -95,8 +95,8 @@ class Executor(futures.Executor):
             raise ValueError("max_tasks_per_child must be >= 1")
         if _session.entered is not None:
             raise ClusterError(
-                "a task that waits for futures would keep its slot from them: in a task use "
-                "allhands.Parallel or @allhands.task"
+                "cannot create an Executor inside a task: waiting for its futures would block a "
+                "slot that they need. Instead, use allhands.Parallel or @allhands.task"
             )
         # Its calls find nothing that others have left in a process.
         env = {**settings.pop("env", {}), "ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}

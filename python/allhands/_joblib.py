@@ -103,7 +103,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         parallel, pool = self.parallel, self._pool
         waits = _session.in_task() or (not parallel.return_generator and parallel.timeout is None)
         if pool and waits and not pool.wait(lambda: parallel._aborting, parallel.timeout):
-            raise TaskTimeoutError(f"no task has ended within {parallel.timeout} s")
+            raise TaskTimeoutError(f"no task finished within {parallel.timeout} s")
         yield
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

@@ -122,7 +122,7 @@ class MemorizedResult(Generic[T]):
             # A long result may still be on its way from another process.
             found = entry.read(entry.find() or entry.answer(entry.ask("reserve")))
         if found is None:
-            raise KeyError(f"the cache does not have this result of {self._caching.name} any more")
+            raise KeyError(f"this result of {self._caching.name} is no longer in the cache")
         value: T = found[0][0]
         return value
 
@@ -159,9 +159,7 @@ class MemorizedResult(Generic[T]):
 
     def _entry(self) -> Entry:
         if not _cache.is_usable():
-            raise ClusterError(
-                "the cache cannot be read on a thread or fork that a task has started"
-            )
+            raise ClusterError("cannot read the cache from a thread or process that a task started")
         return Entry(self._caching.function(self._namespace), self._caching.name, self._key)
 
 

@@ -46,14 +46,15 @@ def reduce(value: Any, arrays: Arrays) -> Any:
     is_managed = hasattr(type(value), "_callmethod") and isinstance(value._token.address, str)
     if is_managed and not arrays.same_machine:
         raise pickle.PicklingError(
-            "the workers of a cluster cannot reach a multiprocessing.Manager"
+            "cannot send a multiprocessing.Manager object to a cluster: it works only locally"
         )
     is_memory = hasattr(value, "_wrapper") and type(type(value)).__module__ == "_ctypes"
     if not is_memory and not isinstance(value, (*_SERVED, sharedctypes.SynchronizedBase)):
         return NotImplemented
     if not arrays.same_machine:
         raise pickle.PicklingError(
-            f"a {type(value).__name__} of multiprocessing cannot reach the workers of a cluster"
+            f"cannot send a multiprocessing {type(value).__name__} to a cluster: "
+            "it works only locally"
         )
     if isinstance(value, synchronize.Barrier):
         _check_parties(value, arrays.workers)
@@ -79,8 +80,8 @@ def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
         # The program may wait there too.
         barrier.abort()
         raise ClusterError(
-            f"{needed} tasks would wait at a Barrier for ever, as only {slots} run at once: call "
-            f"allhands.init(slots={needed}) first"
+            f"the Barrier would deadlock: it needs {needed} tasks, but only {slots} run at once. "
+            f"Call allhands.init(slots={needed}) first"
         )
 
 
@@ -130,7 +131,7 @@ def _answer(request: bytes) -> bytes:
     try:
         identity, name, call = pickle.loads(request)
         if identity not in _objects:
-            raise ClusterError("the program has dropped this object of multiprocessing")
+            raise ClusterError("cannot use this multiprocessing object: the program has deleted it")
         found = getattr(_objects[identity], name)
         if call is not None:
             value = found(*call[0], **call[1])

@@ -66,7 +66,7 @@ def chain() -> tuple[dict[str, str], bool]:
     chains = int(own.partition(".")[0] or 0) + 1
     if chains > CHAINS_MAX:
         raise ClusterError(
-            f"tasks wait for each other in more than {OWN_PROCESS_DEPTH_MAX + CHAINS_MAX} "
+            f"task recursion is too deep: it needs more than {OWN_PROCESS_DEPTH_MAX + CHAINS_MAX} "
             "processes. Submit the recursive call first, or make the task an `async def`"
         )
     return SHARING | {_CHAIN: f"{chains}.{os.urandom(8).hex()}"}, False

@@ -186,7 +186,10 @@ class Parallel:
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
         if self._shares_memory and (self._policy or self._fail_after != 1):
-            raise ValueError("calls that share this process's memory take only joblib's options")
+            raise ValueError(
+                'cannot use policy options, on_error or fail_after with backend="threading" '
+                'or require="sharedmem"'
+            )
         self._settings: dict[str, Any] = {
             "max_nbytes": size_in_bytes(max_nbytes),
             "mmap_mode": mmap_mode,
@@ -332,9 +335,7 @@ class Parallel:
         return since + self.timeout - time.monotonic()
 
     def _overdue(self) -> TaskTimeoutError:
-        return TaskTimeoutError(
-            f"the next result has not come within the timeout of {self.timeout} s"
-        )
+        return TaskTimeoutError(f"no result arrived within the timeout of {self.timeout} s")
 
     # The three ways to run calls are sent how long they may wait. They end with an empty list.
 

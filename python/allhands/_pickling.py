@@ -255,7 +255,10 @@ def _definition(
     if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
         return own
     if spare is None:
-        raise AttributeError(f"{place[0]} has no {'.'.join(place[1])} here, and it cannot travel")
+        raise AttributeError(
+            f"cannot find {'.'.join(place[1])} in {place[0]}: this process does not define it, "
+            "and its definition could not be pickled"
+        )
     return unpack(spare)
 
 
@@ -277,7 +280,9 @@ def dumps(value: object) -> bytes:
     """Like `pack`, with all arrays in the pickle."""
     data, arrays, executions = pack(value, Arrays(math.inf), math.inf)
     if arrays or executions:
-        raise pickle.PicklingError("an execution can only be in an argument or a result")
+        raise pickle.PicklingError(
+            "cannot pickle an Execution outside a task's arguments or result"
+        )
     return data
 
 
@@ -323,7 +328,7 @@ def unpicklable(what: str, error: Exception) -> Exception:
     )
     refusal = pickle.PicklingError(
         f"Could not pickle {what}: {error!r}{notes}. Open files, connections and locks cannot "
-        "leave their process: make them where they are used"
+        "be sent to another process: create them where they are used"
     )
     refusal.__cause__ = error
     return refusal

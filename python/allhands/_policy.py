@@ -67,7 +67,7 @@ def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[s
     """The arguments of a `Caller` for those `options` that are a policy."""
     names = known.__annotations__
     for name in options.keys() - names:
-        raise TypeError(f"{owner} has no option {name!r}, but {list(names)}")
+        raise TypeError(f"{owner} has no option {name!r}: valid options are {list(names)}")
     for name, value in options.items():
         if name in _TYPES and not isinstance(value, _TYPES[name][0]):
             raise TypeError(f"{name} must be {_TYPES[name][1]}, not {value!r}")
@@ -79,19 +79,22 @@ def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[s
         raise ValueError(f"priority must be from -32768 to 32767, not {settings['priority']}")
     for name, value in settings.get("env", {}).items():
         if not isinstance(value, str) or not name or "=" in name or "\0" in name + value:
-            raise ValueError(f"env cannot set {name!r} to {value!r}: both must be plain strings")
+            raise ValueError(
+                f"cannot set the environment variable {name!r} to {value!r}: both must be strings "
+                "without NUL, and the name must not be empty or contain '='"
+            )
     if retries := options.get("retries"):
         if not isinstance(retries, Retries):
             retries = Retries(None if retries is True else retries)
         limit = 2**32 - 2 if retries.limit is None else retries.limit
         if limit < 0:
-            raise ValueError(f"retries must not be negative, and is {limit}")
+            raise ValueError(f"retries must be at least 0, not {limit}")
         settings["retries"] = limit, *retries.backoff
         settings["retry_when"] = retries._allows if retries.when else None
     if needs := dict(options.get("resources") or {}):
         for name, amount in needs.items():
             if name != "memory" and not isinstance(amount, Integral):
-                raise TypeError(f"resources[{name!r}] must be a whole number, not {amount!r}")
+                raise TypeError(f"resources[{name!r}] must be an integer, not {amount!r}")
         settings["resources"] = needs.pop("cpus", 1), size_in_bytes(needs.pop("memory", 0)), needs
     return settings
 
@@ -100,8 +103,8 @@ _AS_GIVEN = ("priority", "idempotent", "group", "env", "record")
 
 _TYPES: dict[str, tuple[Any, str]] = {
     "resources": (Mapping | None, "a dict"),
-    "retries": (Integral | Retries | None, "a whole number or Retries"),
-    "priority": (Integral, "a whole number"),
+    "retries": (Integral | Retries | None, "an integer or Retries"),
+    "priority": (Integral, "an integer"),
     "idempotent": (bool, "True or False"),
     "group": (str | None, "a string"),
     "env": (Mapping, "a dict"),

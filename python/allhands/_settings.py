@@ -208,5 +208,5 @@ def _apply() -> None:
 
 
 def _warn(path: Path, error: Exception) -> None:
-    text = f"tasks do not get the value that the program has given to {'.'.join(path)}: {error!r}"
+    text = f"cannot send the program's value of {'.'.join(path)} to tasks: {error!r}"
     warnings.warn(text, RuntimeWarning, stacklevel=2)

@@ -37,7 +37,7 @@ _EARLIER = "_allhands_earlier_text"
 
 AUTORELOAD = "IPython.extensions.autoreload"
 
-_UNKNOWN = """raise ImportError("{path} was edited after the program had imported it: reload it")"""
+_UNKNOWN = """raise ImportError("{path} was edited after the program imported it: reload it")"""
 
 
 def note_import(spec: ModuleSpec) -> None:

@@ -209,8 +209,8 @@ class Task(Wrapper, Generic[P, T]):
         """
         if self._is_being_imported():
             raise ClusterError(
-                f"{self._name} is submitted while its module is imported, and each of its tasks "
-                "would import it again: call it directly, or submit it from a function"
+                f"cannot submit {self._name} while its module is being imported: each task would "
+                "import the module again. Call it directly, or submit it from a function"
             )
         return Execution(self._send(args, kwargs).execution)
 

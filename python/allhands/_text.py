@@ -63,7 +63,7 @@ def error_text(error: BaseException) -> str:
         notes = getattr(error, "__notes__", ())
         message = "\n".join([message, *(note for note in notes if type(note) is str)])
     except Exception:
-        message = "<its text cannot be made>"
+        message = "<exception str() failed>"
     head = f"raised {type(error).__qualname__}" + (f": {message}" if message else "")
     frames = _frames(error)
     if not frames:

@@ -9,11 +9,13 @@ def size_in_bytes(size: int | str | None) -> int | None:
     try:
         return int(float(size[:-1]) * (1024 << 10 * "KMG".index(size[-1])))
     except (IndexError, ValueError):
-        raise ValueError(f"{size!r} is no size: write it like '500K', '10M' or '2G'") from None
+        raise ValueError(
+            f"invalid size {size!r}: expected a value like '500K', '10M' or '2G'"
+        ) from None
 
 
 def seconds(name: str, time: float | timedelta) -> float:
     number = time.total_seconds() if isinstance(time, timedelta) else float(time)
     if not number >= 0:
-        raise ValueError(f"{name} must not be negative, and is {time!r}")
+        raise ValueError(f"{name} must be at least 0, not {time!r}")
     return number

@@ -16,7 +16,7 @@ class Wrapper:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         if not callable(function):
-            raise TypeError(f"{function!r} is no function: options are given by name")
+            raise TypeError(f"expected a function, not {function!r}: pass options as keywords")
         functools.update_wrapper(self, function, updated=())
         #: The function itself, which runs where it is called.
         self.func = function
@@ -52,7 +52,9 @@ def names_of(function: Callable[..., Any], option: str, said: str | Iterable[str
     names = [stars.get(name, name) for name in names]
     for name in names:
         if name not in known:
-            raise ValueError(f"{option} names {name!r}, and the parameters are {list(known)}")
+            raise ValueError(
+                f"unknown parameter {name!r} in {option}: the function has {list(known)}"
+            )
     return names
 
 

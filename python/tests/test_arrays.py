@@ -39,7 +39,7 @@ def stored(monkeypatch):
     return lengths
 
 
-def test_a_long_array_is_stored_once_until_it_changes(matrix, stored):
+def test_large_array_is_stored_once_until_it_changes(matrix, stored):
     with Parallel(batch_size=1) as run:
         assert run([delayed(lambda a: a.flags.writeable)(matrix)] * 8) == [False] * 8
         assert run([delayed(np.min)(matrix)]) == [0]
@@ -48,7 +48,7 @@ def test_a_long_array_is_stored_once_until_it_changes(matrix, stored):
         assert run([delayed(np.min)(matrix)]) == [-1]
 
 
-def test_a_plain_copy_goes_with_its_array(cluster):
+def test_stored_copy_is_removed_with_its_array(cluster):
     def where(a):
         return a[-1], _mapped_path(a.ctypes.data), os.getpid()
 
@@ -65,14 +65,14 @@ def test_a_plain_copy_goes_with_its_array(cluster):
         until(lambda: path not in Path(f"/proc/{pid}/maps").read_text())
 
 
-def test_a_plain_copy_lasts_for_calls_that_a_task_has_left():
+def test_stored_copy_outlives_the_task_that_submitted_its_calls():
     total = allhands.task(np.sum, delay=0.2)
     left = allhands.task(lambda a: total.submit(a))(np.ones(PLAIN_BYTES_MIN // 8))
     assert left.result() == PLAIN_BYTES_MIN // 8
 
 
 @pytest.mark.parametrize("library", [allhands, joblib])
-def test_temp_folder_has_the_arrays_for_as_long_as_the_call(library, matrix, tmp_path):
+def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path):
     def look(a):
         return a.sum(), [file.stat().st_size for file in tmp_path.glob("new/*/*")]
 
@@ -81,13 +81,13 @@ def test_temp_folder_has_the_arrays_for_as_long_as_the_call(library, matrix, tmp
     until(lambda: not os.listdir(tmp_path / "new"))
 
 
-def test_more_arrays_than_a_temp_folder_takes(tmp_path):
+def test_arrays_beyond_the_temp_folder_limit_still_arrive(tmp_path):
     arrays = [np.full(10, n) for n in range(100)]
     run = Parallel(max_nbytes=1, temp_folder=tmp_path)
     assert run(map(delayed(np.max), arrays)) == list(range(100))
 
 
-def test_layouts_and_types_go_there_and_back(matrix):
+def test_array_layouts_and_dtypes_round_trip(matrix):
     records = matrix.view([("a", "f4"), ("b", ">i4")])
     for one in (
         matrix.T,
@@ -103,14 +103,14 @@ def test_layouts_and_types_go_there_and_back(matrix):
         assert (type(back), back.flags.writeable) == (type(one), True)
 
 
-def test_views_of_what_was_put_are_not_stored_again(matrix, stored):
+def test_views_of_a_put_array_are_not_stored_again(matrix, stored):
     shared = allhands.put(matrix)
     for view in VIEWS:
         np.testing.assert_array_equal(call(np.copy, shared[view]), matrix[view])
     assert (stored, shared.flags.writeable) == ([matrix.nbytes], False)
 
 
-def test_other_buffers(stored):
+def test_buffers_other_than_numpy_arrays_reach_tasks(stored):
     shared = allhands.put(array.array("d", range(200_000)))
     assert call(lambda view: (view.readonly, view[0], len(view)), shared[5:]) == (True, 5, 199_995)
     assert stored == [1_600_000]
@@ -119,7 +119,7 @@ def test_other_buffers(stored):
     assert call(bytes.upper, b"a" * (5 << 20)) == b"A" * (5 << 20)
 
 
-def test_copy_on_write(matrix):
+def test_arrays_can_be_mapped_copy_on_write(matrix):
     assert call(lambda a: np.negative(a, out=a).max(), matrix, mmap_mode="c") == 0
     assert call(np.min, matrix) == 0
 
@@ -138,7 +138,7 @@ def test_a_file_is_used_in_place(matrix, tmp_path, stored, cluster):
     assert call(np.sum, mapped) == matrix.sum()
 
 
-def test_writes_to_a_file_arrive_or_are_refused(tmp_path, cluster):
+def test_memmap_writes_reach_the_file_or_raise(tmp_path, cluster):
     output = np.memmap(tmp_path / "out", "i4", "w+", shape=4)
     calls = [delayed(np.copyto)(output[n : n + 1], n) for n in range(4)]
     if cluster == "embedded":
@@ -172,7 +172,7 @@ def test_a_read_only_map_shows_what_another_map_has_written(tmp_path):
         assert allhands.task(np.mean)(reader) == value
 
 
-def test_calls_under_way_share_the_buffers_of_a_table():
+def test_concurrent_calls_share_the_buffers_of_a_table():
     import pyarrow
 
     numbers = np.arange(300_000)

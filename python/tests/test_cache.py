@@ -27,7 +27,7 @@ def memory(tmp_path_factory):
 
 
 @pytest.mark.parametrize("other", [np, {}.keys()])
-def test_a_value_counts_beside_one_that_only_cloudpickle_knows(memory, other):
+def test_key_includes_a_value_next_to_one_that_needs_cloudpickle(memory, other):
     def scaled(scale):
         settings = {"other": other, "scale": scale}
         return memory.cache(lambda: settings["scale"])
@@ -37,7 +37,7 @@ def test_a_value_counts_beside_one_that_only_cloudpickle_knows(memory, other):
     assert [apply(lambda n=n, other=other: n) for n in (2, 3)] == [2, 3]
 
 
-def test_which_calls_are_equal(memory):
+def test_equal_arguments_hit_the_cache(memory):
     run = memory.cache(ignore=["loud", "**"])(lambda x, y=2, loud=False, **rest: uuid4())
     assert run(1) == run(x=1) == run(1, 2, True, z=3) != run(1.0)
     assert run({"a": 1, "b": 2}) == run({"b": 2, "a": 1})
@@ -45,7 +45,7 @@ def test_which_calls_are_equal(memory):
     assert run(lambda: 1) != run(lambda: 2)
 
 
-def test_what_a_function_holds_counts(memory):
+def test_key_includes_the_values_that_a_function_captures(memory):
     def adder(n):
         return lambda x: x + n
 
@@ -59,7 +59,7 @@ def test_tasks_share_the_cache(memory):
     assert set(Parallel()([delayed(run)(1)] * 6)) == {run(1)}
 
 
-def test_looking_and_refreshing(memory):
+def test_cached_result_can_be_checked_and_refreshed(memory):
     run = memory.cache(lambda x: uuid4())
     assert not run.check_call_in_cache(1)
     assert run(1) != run.call(1)[0] == run(1)
@@ -68,7 +68,7 @@ def test_looking_and_refreshing(memory):
 
 
 @pytest.mark.parametrize("whose", ["result", "function", "memory"])
-def test_clearing(memory, whose):
+def test_cached_results_can_be_cleared(memory, whose):
     run = memory.cache(lambda x: uuid4())
     shelved = run.call_and_shelve(1)
     assert run.check_call_in_cache(1)
@@ -78,7 +78,7 @@ def test_clearing(memory, whose):
 
 
 @pytest.mark.parametrize("whose", ["result", "memory"])
-def test_a_hit_does_not_run_when_the_cache_is_cleared_at_once(memory, tmp_path, whose):
+def test_hit_is_not_recomputed_when_the_cache_is_cleared_right_after(memory, tmp_path, whose):
     run = memory.cache(lambda: (tmp_path / uuid4().hex).touch())
     for _ in range(20):
         shelved = run.call_and_shelve()
@@ -89,7 +89,7 @@ def test_a_hit_does_not_run_when_the_cache_is_cleared_at_once(memory, tmp_path, 
     assert len(list(tmp_path.iterdir())) == 20
 
 
-def test_validation(memory, tmp_path):
+def test_validation_callback_rejects_stale_results(memory, tmp_path):
     def count():
         (tmp_path / uuid4().hex).touch()
         return len(list(tmp_path.iterdir()))
@@ -107,14 +107,14 @@ def test_exceptions_are_not_cached(memory, tmp_path):
     assert read() == "here"
 
 
-def test_a_long_result_may_be_written(memory):
+def test_large_cached_result_is_writable(memory):
     draw = memory.cache(lambda: np.random.default_rng().random(300_000))
     first = draw()
     first *= 2
     np.testing.assert_array_equal(first, 2 * draw())
 
 
-def test_coroutines_and_no_location(memory):
+def test_memory_supports_coroutines_and_location_none(memory):
     async def run():
         return uuid4()
 
@@ -141,7 +141,7 @@ def test_results_last_until_the_source_changes(program):
     )
 
 
-def test_of_a_task(tmp_path):
+def test_task_with_cache_option_reuses_results(tmp_path):
     cache = allhands.Cache(params="x", namespace=str(tmp_path), version=1)
     one = allhands.task(lambda x, y: uuid4(), cache=cache)
     edited = allhands.task(lambda x, y: None, cache=cache)
@@ -206,7 +206,7 @@ def test_a_call_does_not_wait_for_its_own_caller(memory):
     assert run(2) == [1, 1]
 
 
-def test_changes_that_a_function_makes_to_its_closure_do_not_count(memory):
+def test_key_ignores_a_functions_changes_to_its_own_closure(memory):
     calls, settings = [], {"rate": 1}
     run = memory.cache(lambda: calls.append(1) or settings["rate"])
     assert [run(), run(), len(calls)] == [1, 1, 1]
@@ -219,7 +219,7 @@ def test_a_result_that_cannot_be_pickled_is_returned(memory):
         assert memory.eval(threading.Lock).acquire()
 
 
-def test_a_relative_location_is_a_place(tmp_path, monkeypatch):
+def test_relative_location_depends_on_the_working_directory(tmp_path, monkeypatch):
     def draw():
         return uuid4()
 
@@ -232,7 +232,7 @@ def test_a_relative_location_is_a_place(tmp_path, monkeypatch):
     assert (seen[0][0] != seen[1][0], seen[0][1] == seen[1][1]) == (True, True)
 
 
-def test_a_new_version_number_keeps_the_results(program):
+def test_new_package_version_keeps_cached_results(program):
     text = """
         import os, sys, uuid, allhands
         allhands._native.VERSION = sys.argv[1]
@@ -242,7 +242,7 @@ def test_a_new_version_number_keeps_the_results(program):
 
 
 @pytest.mark.parametrize("which", ["released", "digest"])
-def test_a_result_moves_from_its_released_key(tmp_path, which):
+def test_result_migrates_from_the_previous_releases_key(tmp_path, which):
     def run(function):
         return uuid4()
 
@@ -255,7 +255,7 @@ def test_a_result_moves_from_its_released_key(tmp_path, which):
     assert [cached(until), cached(until), old.find()] == ["released", "released", None]
 
 
-def test_results_go_with_their_folder(memory):
+def test_removing_the_folder_clears_its_results(memory):
     shutil.rmtree(memory.location)
     draw, seen = memory.cache(lambda: uuid4()), set()
     with allhands.Executor(1) as executor:
@@ -265,14 +265,14 @@ def test_results_go_with_their_folder(memory):
     assert len(seen) == 3
 
 
-def test_a_worker_that_lacks_the_folder_has_the_results_of_the_program(memory, cluster):
+def test_worker_without_the_cache_folder_finds_the_programs_results(memory, cluster):
     draw = memory.cache(lambda: uuid4())
     first = draw()
     got = allhands.task(lambda: shutil.rmtree(memory.location) or draw())()
     assert (got == first) == (cluster == "remote")
 
 
-def test_a_location_is_where_its_links_lead(tmp_path):
+def test_location_follows_symlinks(tmp_path):
     def draw():
         return uuid4()
 
@@ -287,7 +287,7 @@ def test_a_location_is_where_its_links_lead(tmp_path):
     assert allhands.Memory(link).eval(draw) != seen[0]
 
 
-def test_a_location_that_cannot_be_made_caches_too():
+def test_caching_works_if_the_folder_cannot_be_created():
     draw = allhands.Memory(f"/dev/null/{uuid4()}").cache(lambda: uuid4())
     assert draw() == draw() == allhands.task(draw)()
 

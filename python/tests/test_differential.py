@@ -13,7 +13,7 @@ def test_a_program_prints_the_same_without_allhands(cluster, number, tmp_path):
         pytest.fail(report, pytrace=False)
 
 
-def test_the_programs_have_every_scene():
+def test_generated_programs_cover_every_scenario():
     texts = [differential.generate(seed)["main.py"] for seed in range(2 * PROGRAMS)]
     for scene in differential.SCENES:
         assert any(f"# {scene.__name__}\n" in text for text in texts), scene.__name__

@@ -43,7 +43,7 @@ def server(monkeypatch):
         server.shutdown()
 
 
-def test_factorials():
+def test_factorials_example():
     assert run("factorials.py") == "10000 factorials, the first are [1, 1, 2, 6, 24]\n"
 
 
@@ -52,11 +52,11 @@ def test_downloads_run_at_once(server):
     assert run("downloads.py", *[server.url] * 4).count(": 24 bytes") == 4
 
 
-def test_cube():
+def test_cube_example():
     assert run("cube.py", "8") == "8 means, the first are [0. 1. 2.]\n"
 
 
-def test_a_rate_is_asked_for_once(server):
+def test_rates_example_sends_one_request(server):
     requests = []
     server.asked = lambda: requests.append(1)
     assert (
@@ -65,7 +65,7 @@ def test_a_rate_is_asked_for_once(server):
     assert requests == [1]
 
 
-def test_two_functions():
+def test_two_functions_example():
     assert run("two_functions.py") == "1229 primes, and the squares add up to 333283335000\n"
 
 
@@ -87,7 +87,7 @@ def test_tasks_in_airflow(tmp_path):
     assert [line for line in OF_THE_DAG if line in said] == OF_THE_DAG, said
 
 
-def test_the_manual(program):
+def test_manual_examples_print_their_stated_output(program):
     pages = "".join(page.read_text() for page in [ROOT / "README.md", *ROOT.glob("docs/*.md")])
     blocks = re.findall(r"^```python\n(.*?)^```", pages, re.DOTALL | re.MULTILINE)
     assert blocks

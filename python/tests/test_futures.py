@@ -28,7 +28,7 @@ def executor():
         yield executor
 
 
-def test_the_functions_of_the_standard_library(executor):
+def test_futures_work_with_standard_library_functions(executor):
     submitted = [executor.submit(pow, n, exp=2) for n in range(200)]
     told = queue.Queue()
     submitted[-1].add_done_callback(told.put)
@@ -41,7 +41,7 @@ def test_the_functions_of_the_standard_library(executor):
     assert asyncio.run(main()) == 3
 
 
-def test_many_threads_at_once(executor):
+def test_executor_accepts_calls_from_many_threads(executor):
     with futures.ThreadPoolExecutor(8) as threads:
         assert list(threads.map(lambda n: executor.submit(abs, n).result(), range(200))) == list(
             range(200)
@@ -54,7 +54,7 @@ def test_map(executor):
     assert list(itertools.islice(endless, 5)) == [0, 1, 2, 3, 4]
 
 
-def test_max_workers(tmp_path):
+def test_max_workers_limits_concurrent_calls(tmp_path):
     with allhands.Executor(1) as executor:
         assert all(executor.map(alone, [tmp_path] * 6))
 
@@ -74,7 +74,7 @@ def test_timeout_cancel_and_shutdown(tmp_path):
     assert (first.result(), third.cancelled(), (tmp_path / "ran").exists()) == (True, True, False)
 
 
-def test_an_initializer_sets_globals_and_the_program_waits_at_its_end(program):
+def test_initializer_sets_globals_and_exit_waits_for_futures(program):
     ended = program("""
         import allhands
         base = None
@@ -89,12 +89,12 @@ def test_an_initializer_sets_globals_and_the_program_waits_at_its_end(program):
     assert (ended.stdout, ended.stderr) == ("42\n", "")
 
 
-def test_an_initializer_that_fails():
+def test_failing_initializer_breaks_the_executor():
     with allhands.Executor(None, None, int, ("x",)) as executor:
         assert isinstance(executor.submit(abs, 1).exception(), futures.BrokenExecutor)
 
 
-def test_a_crash_fails_its_own_future_alone(executor):
+def test_crash_fails_only_its_own_future(executor):
     crash, other = executor.submit(ctypes.string_at, 0), executor.submit(abs, -1)
     with pytest.raises(allhands.TaskError, match=r"(?s)string_at.*signal 11"):
         crash.result()
@@ -117,7 +117,7 @@ def test_exceptions_keep_their_types(executor):
     assert executor.submit(sys.exit, 3).exception().code == 3
 
 
-def test_values_that_cannot_travel(executor):
+def test_unpicklable_values_fail_their_future(executor):
     class Unreadable:
         def __reduce__(self):
             return int, ("x",)
@@ -128,12 +128,12 @@ def test_values_that_cannot_travel(executor):
     assert isinstance(executor.submit(Unreadable).exception(), pickle.UnpicklingError)
 
 
-def test_a_task_is_told_what_to_use_instead(executor):
+def test_executor_inside_a_task_raises_and_names_alternatives(executor):
     with pytest.raises(allhands.ClusterError, match=r"use allhands\.Parallel"):
         executor.submit(allhands.Executor).result()
 
 
-def test_workers_that_join_find_no_more_calls_than_max_workers(tmp_path, cluster):
+def test_max_workers_holds_when_workers_join(tmp_path, cluster):
     if cluster == "embedded":
         pytest.skip("no worker can join")
     with allhands.Executor(max_workers=2) as executor:
@@ -156,7 +156,7 @@ class Wordy(Exception):
         return f"locked: {self.lock.locked()}"
 
 
-def test_exceptions_keep_every_attribute_that_can_travel(executor):
+def test_exceptions_keep_their_picklable_attributes(executor):
     def fail():
         wordy = Wordy()
         wordy.lock, wordy.rows = threading.Lock(), [1]

@@ -62,7 +62,7 @@ def job(command, request):
 @pytest.mark.parametrize(
     ("end", "state"), [("pass", "done"), ("1 / 0", "failed"), ("sys.exit(3)", "failed")]
 )
-def test_the_state_says_how_the_program_ended(start, job, end, state):
+def test_job_state_records_how_the_program_ended(start, job, end, state):
     start(f"Parallel(on_error='collect')(map(delayed(int), '1x'))\n{end}").wait()
     ended = job("over")
     assert (ended["state"], ended["tasks"], ended["failed"]) == (state, 2, 1)
@@ -77,7 +77,7 @@ def test_the_state_says_how_the_program_ended(start, job, end, state):
     ],
     ids=["parallel", "map", "submit"],
 )
-def test_the_total_counts_calls_that_were_not_sent(start, job, text):
+def test_job_total_includes_unsent_calls(start, job, text):
     program = start(text)
     assert job("jobs", lambda one: one["total"] == 500 and one["running"])["tasks"] < 500
     program.send_signal(signal.SIGINT)

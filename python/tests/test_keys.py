@@ -149,7 +149,7 @@ def test_only_equal_values_share_a_key(seed):
     assert len(recipes) > 200
 
 
-def test_closures_over_what_cannot_be_pickled_differ():
+def test_closures_over_unpicklable_values_have_different_keys():
     def reader(connection, settings):
         return lambda: (connection, settings)
 
@@ -176,11 +176,11 @@ RELEASED = [
 
 
 @pytest.mark.parametrize(("value", "digest"), RELEASED)
-def test_released_keys_stay(value, digest):
+def test_keys_of_the_previous_release_are_unchanged(value, digest):
     assert key(value).digest[:16] == digest
 
 
-def test_a_local_function_counts_with_its_attributes_and_the_settings_that_it_reads():
+def test_key_includes_a_local_functions_attributes_and_module_settings():
     settings = types.ModuleType("settings")
     settings.__file__, settings.scale = "/project/settings.py", 1
     function = defined("it = lambda x: x * settings.scale", settings=settings)
@@ -192,12 +192,12 @@ def test_a_local_function_counts_with_its_attributes_and_the_settings_that_it_re
     assert len(set(keys)) == 3
 
 
-def test_a_local_class_counts_with_its_annotations():
+def test_key_includes_the_annotations_of_a_local_class():
     text = "import typing\nit = typing.TypedDict('Row', {'x': kind})"
     assert key(defined(text, kind=int)).digest != key(defined(text, kind=str)).digest
 
 
-def test_a_sampler_that_a_call_has_advanced_is_another_argument():
+def test_key_changes_when_a_call_advances_a_sampler_argument():
     sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
     first = key(sampler)
     sampler()
@@ -205,7 +205,7 @@ def test_a_sampler_that_a_call_has_advanced_is_another_argument():
     assert key(sampler).digest != first.digest
 
 
-def test_a_lambda_in_the_closure_of_the_cached_function_counts_with_its_globals():
+def test_key_includes_the_globals_of_a_captured_lambda():
     def digest(power):
         held = defined("it = lambda x: x**power", power=power)
         return Key(lambda: held(3), {}, by_code=True, is_described=False).digest

@@ -33,12 +33,12 @@ def parallel(request):
 
 @pytest.mark.parametrize("return_as", ["list", "generator", "generator_unordered"])
 @pytest.mark.parametrize("count", [0, 1, 3000])
-def test_results(parallel, return_as, count):
+def test_parallel_returns_the_results_of_its_calls(parallel, return_as, count):
     results = parallel(return_as=return_as)(delayed(math.sqrt)(n * n) for n in range(count))
     assert (sorted if "unordered" in return_as else list)(results) == list(range(count))
 
 
-def test_calls_of_all_shapes_in_one_chunk(parallel):
+def test_one_chunk_holds_calls_with_different_signatures(parallel):
     calls = [
         delayed(abs)(-1),
         delayed(str)(2),
@@ -67,13 +67,13 @@ def test_an_exception_cancels_the_other_calls(parallel):
     allhands.wait_all()
 
 
-def test_an_exception_of_the_input(parallel):
+def test_exception_from_the_input_iterator_propagates(parallel):
     with pytest.raises(ZeroDivisionError):
         parallel()(delayed(abs)(1 / (50 - n)) for n in range(100))
 
 
 @pytest.mark.parametrize("place", [0, 50])
-def test_an_argument_that_cannot_be_pickled(parallel, place):
+def test_unpicklable_argument_raises_pickling_error(parallel, place):
     with pytest.raises(pickle.PicklingError, match=r"a call of id.*lock"):
         parallel()(delayed(id)(threading.Lock() if n == place else n) for n in range(100))
 
@@ -95,19 +95,19 @@ def test_nested_calls_need_no_slots_of_their_own(parallel, return_as):
     parallel(batch_size=1)([delayed(signal.signal)(signal.SIGUSR1, signal.SIG_DFL)] * 20)
 
 
-def test_an_exception_of_a_nested_call(parallel):
+def test_exception_from_a_nested_call_propagates(parallel):
     with pytest.raises(ValueError, match="literal"):
         parallel()([delayed(lambda: parallel()(delayed(int)(x) for x in "123x456"))()])
 
 
-def test_initializer(parallel):
+def test_initializer_runs_before_the_calls(parallel):
     for word in ("one", "two"):
         run = parallel(initializer=lambda x: os.environ.update(WORD=x), initargs=(word,))
         assert run([delayed(os.getenv)("WORD")] * 4) == [word] * 4
     assert parallel()([delayed(os.getenv)("WORD")]) == [None]
 
 
-def test_one_job_runs_here(parallel):
+def test_n_jobs_1_runs_in_the_calling_process(parallel):
     assert parallel(n_jobs=1)([delayed(os.getpid)()]) == [os.getpid()]
 
 
@@ -126,21 +126,21 @@ def test_joblib_limits_inner_threads():
 
 
 @pytest.mark.parametrize("imports", ["allhands, joblib", "joblib, allhands"])
-def test_joblib_knows_the_backend_after_an_import(program, imports):
+def test_import_registers_the_joblib_backend(program, imports):
     text = f"import {imports}; print(joblib.Parallel(2, 'allhands')([joblib.delayed(abs)(-1)]))"
     assert program(text).stdout == "[1]\n"
 
 
-def test_a_forgotten_delayed():
+def test_missing_delayed_raises_type_error():
     with pytest.raises(TypeError, match="delayed"):
         allhands.Parallel()(abs(n) for n in range(3))
 
 
-def test_a_delayed_function_travels():
+def test_delayed_function_is_picklable():
     assert allhands.task(lambda later: allhands.Parallel()([later(-1)]))(delayed(abs)) == [1]
 
 
-def test_delayed_keeps_no_function():
+def test_delayed_does_not_leak_its_function():
     def function():
         pass
 
@@ -150,7 +150,7 @@ def test_delayed_keeps_no_function():
     until(lambda: gc.collect() >= 0 and gone() is None)
 
 
-def test_endless_input():
+def test_generator_accepts_infinite_input():
     results = allhands.Parallel(return_as="generator")(map(delayed(abs), itertools.count()))
     assert list(itertools.islice(results, 500)) == list(range(500))
     results.close()
@@ -172,7 +172,7 @@ def test_stop_iteration_does_not_cut_the_results_short():
 
 
 @pytest.mark.parametrize("jobs", [6, 7])
-def test_threads_may_be_more_than_slots(tmp_path, jobs):
+def test_thread_count_may_exceed_slots(tmp_path, jobs):
     run = allhands.Parallel(n_jobs=jobs, prefer="threads")
     assert run(delayed(meet)(tmp_path, n, jobs) for n in range(jobs)) == [True] * jobs
 
@@ -187,17 +187,17 @@ def test_threads_log_and_warn_to_the_program(caplog):
     assert ("shop", logging.WARNING, "sold out") in caplog.record_tuples
 
 
-def test_pre_dispatch_limits_what_runs(tmp_path):
+def test_pre_dispatch_limits_concurrent_calls(tmp_path):
     assert all(allhands.Parallel(pre_dispatch="n_jobs // 2")([delayed(alone)(tmp_path)] * 6))
 
 
-def test_shared_memory():
+def test_sharedmem_calls_share_the_programs_objects():
     seen = set()
     allhands.Parallel(n_jobs=2, require="sharedmem")(map(delayed(seen.add), range(3)))
     assert seen == {0, 1, 2}
 
 
-def test_progress(capsys):
+def test_verbose_shows_a_progress_bar(capsys):
     allhands.Parallel(verbose=1)([delayed(abs)(1)] * 40)
     assert "40/40" in capsys.readouterr().err
 
@@ -205,6 +205,6 @@ def test_progress(capsys):
 @pytest.mark.parametrize(
     ("name", "value"), [("n_jobs", 0), ("batch_size", "3"), ("return_as", "set"), ("backend", "x")]
 )
-def test_a_wrong_option_is_named(name, value):
+def test_error_names_the_invalid_option(name, value):
     with pytest.raises(ValueError, match=name):
         allhands.Parallel(**{name: value})([])

@@ -59,13 +59,13 @@ def test_only_the_call_that_failed_is_retried(run, tmp_path):
 
 @each_way
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
-def test_a_limit_ends_a_call(run, limit):
+def test_time_limit_ends_a_call(run, limit):
     with pytest.raises(allhands.TaskTimeoutError):
         run(time.sleep, [1000], **{limit: 0.2})
 
 
 @each_way
-def test_resources_and_variables(run, tmp_path, cluster):
+def test_policy_sets_resources_and_environment_variables(run, tmp_path, cluster):
     def look(_):
         return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]
 
@@ -96,7 +96,7 @@ def test_cancel_group_reaches_futures_that_were_not_sent():
 @pytest.mark.parametrize(
     "option", [{"retries": "3"}, {"priority": None}, {"env": None}, {"resources": {"cpus": 0.5}}]
 )
-def test_an_option_of_the_wrong_type_is_named(option):
+def test_error_names_the_option_with_a_wrong_type(option):
     with pytest.raises(TypeError, match=f"^{next(iter(option))}.* must be"):
         allhands.Parallel(**option)
 
@@ -107,7 +107,7 @@ def test_the_backend_warns_of_an_unknown_option():
 
 
 @pytest.mark.parametrize("make", [allhands.Parallel, allhands.Executor, allhands.task(abs).options])
-def test_an_unknown_option_is_named(make):
+def test_error_names_the_unknown_option(make):
     with pytest.raises(TypeError, match="retrys"):
         make(retrys=1)
 
@@ -121,18 +121,18 @@ def test_errors_are_collected(jobs):
         parallel(int, "1x3y", fail_after=2, n_jobs=jobs)
 
 
-def test_a_timeout_is_of_one_call_where_the_others_go_on():
+def test_timeout_applies_per_call_when_errors_are_collected():
     results = parallel(time.sleep, [0, 1000, 0], on_error="collect", timeout=2)
     assert [type(one) for one in results] == [type(None), allhands.TaskTimeoutError, type(None)]
 
 
-def test_calls_beyond_a_deadline_have_its_error():
+def test_calls_past_the_deadline_fail_with_its_error():
     results = parallel(time.sleep, [1000] * 30, on_error="collect", deadline=0.2)
     assert len(results) == 30
     assert all(isinstance(one, allhands.TaskError) for one in results)
 
 
-def test_one_job_keeps_its_policy():
+def test_n_jobs_1_still_applies_the_policy():
     assert parallel(os.getenv, ["COLOUR"], n_jobs=1, env={"COLOUR": "red"}) == ["red"]
 
 
@@ -153,7 +153,7 @@ def test_reduce_ends_at_the_first_exception_or_timeout():
         allhands.Parallel(timeout=timedelta(seconds=0.1)).reduce([delayed(time.sleep)(1000)], max)
 
 
-def test_the_calls_of_a_chunk_have_their_own_keys():
+def test_each_call_of_a_chunk_has_its_own_idempotency_key():
     def key(_):
         return allhands.context().idempotency_key
 
@@ -167,7 +167,7 @@ def test_the_calls_of_a_chunk_have_their_own_keys():
             assert len(set(joblib.Parallel(batch_size=5)(calls))) == 20
 
 
-def test_a_task_knows_itself():
+def test_context_describes_the_running_task():
     def look():
         own = allhands.context()
         own.progress(1, 2)
@@ -180,7 +180,7 @@ def test_a_task_knows_itself():
     assert (allhands.context().task, allhands.context().cancelled()) == (None, False)
 
 
-def test_wait_for_several():
+def test_wait_takes_several_executions():
     slow, wrong = allhands.task(time.sleep).submit(1000), allhands.task(int).submit("x")
     for condition in (futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION):
         assert allhands.wait([slow, wrong], return_when=condition) == ({wrong}, {slow})
@@ -190,7 +190,7 @@ def test_wait_for_several():
     assert isinstance(wrong.exception(), ValueError)
 
 
-def test_methods_are_tasks():
+def test_task_decorator_works_on_methods():
     class Shop:
         def __init__(self, price):
             self.price = price
@@ -211,7 +211,7 @@ def test_methods_are_tasks():
     assert parallel(Shop(5).total, [1])[0][0] == 5
 
 
-def test_a_method_may_be_passed_its_object():
+def test_task_method_accepts_an_explicit_self():
     class Shop:
         @allhands.task
         def count(self, *items):
@@ -227,7 +227,7 @@ def test_a_method_may_be_passed_its_object():
     assert not shop.is_same(Shop(), shop)
 
 
-def test_a_start_time_and_a_deferred_call():
+def test_start_at_delays_and_defer_replaces_a_call():
     later = allhands.task(str).options(start_at=datetime.now() + timedelta(seconds=2), defer="key")
     assert [one.result() for one in [later.submit(1), later.submit(2)]] == ["2", "2"]
 

@@ -39,7 +39,7 @@ def test_a_waiting_task_keeps_its_random_state(wait):
     assert got == [random.Random(seed).random() for seed in range(8)]
 
 
-def test_tasks_that_wait_for_one_thing_do_not_all_get_a_process():
+def test_processes_of_waiting_tasks_are_limited():
     gate = task(abs, delay=1.5).submit(-1)
     wait = task(lambda gate: (gate.result(), os.getpid()))
     seen = [one.result() for one in [wait.submit(gate) for _ in range(100)]]
@@ -58,7 +58,7 @@ def test_a_deep_recursion_shares_the_processes_of_its_callers():
     assert len(set(processes[own:])) <= 2
 
 
-def test_branches_of_a_deep_recursion_keep_apart():
+def test_branches_of_a_deep_recursion_are_isolated():
     @task
     def simulate(seed):
         random.seed(seed)
@@ -75,7 +75,7 @@ def test_branches_of_a_deep_recursion_keep_apart():
     assert branch(False) == [random.Random(seed).random() for seed in range(3)]
 
 
-def test_async_tasks_wait_side_by_side():
+def test_async_tasks_wait_concurrently():
     gate = task(abs, delay=0.5).submit(-1)
 
     @task
@@ -129,14 +129,14 @@ def test_max_tasks_per_child():
     assert max(map(processes.count, processes)) <= 2
 
 
-def test_a_crash_is_a_broken_pool():
+def test_crash_raises_broken_process_pool():
     with Executor(1) as executor:
         error = executor.submit(os._exit, 1).exception()
     assert isinstance(error, futures.process.BrokenProcessPool)
     assert isinstance(error, allhands.TaskCrashedError)
 
 
-def test_variables_and_directory_are_those_of_the_call(tmp_path, monkeypatch):
+def test_task_gets_the_environment_and_directory_at_call_time(tmp_path, monkeypatch):
     def look():
         return os.getenv("MODE"), os.getcwd()
 
@@ -162,7 +162,7 @@ def test_a_cluster_gets_only_the_variables_that_the_program_has_set(program, clu
     assert (home == "/nowhere") == (token == "secret") == (cluster == "embedded")
 
 
-def test_objects_of_multiprocessing_reach_tasks(embedded):
+def test_multiprocessing_objects_reach_tasks(embedded):
     lock, told, total = multiprocessing.Lock(), multiprocessing.Queue(), multiprocessing.Value("i")
     squares = multiprocessing.RawArray("d", 6)
 
@@ -189,14 +189,14 @@ def test_a_barrier_for_more_tasks_than_slots_is_refused(embedded):
         Executor(3, initializer=id, initargs=(barrier,))
 
 
-def test_a_lock_cannot_reach_a_cluster(cluster):
+def test_sending_a_lock_to_a_cluster_raises(cluster):
     if cluster == "embedded":
         pytest.skip("it can")
-    with pytest.raises(Exception, match="Lock of multiprocessing cannot reach"):
+    with pytest.raises(Exception, match="cannot send a multiprocessing Lock"):
         Executor(1, initializer=id, initargs=(multiprocessing.Lock(),))
 
 
-def test_executors_end_in_order_with_their_job(program, tmp_path, cluster):
+def test_executors_exit_cleanly_when_their_job_ends(program, tmp_path, cluster):
     ended = program("""
         import atexit, functools, os, pathlib, tempfile, allhands
         @functools.cache
@@ -222,7 +222,7 @@ def test_executors_end_in_order_with_their_job(program, tmp_path, cluster):
     until(lambda: not temporary.exists())
 
 
-def test_a_program_goes_on_when_its_temporary_files_are_cleaned(embedded, program, tmp_path):
+def test_program_survives_deletion_of_its_temporary_files(embedded, program, tmp_path):
     (tmp_path / "long.py").write_text("def f(): return 1\n" + "#" * 5000)
     text = """
         import os, pathlib, shutil, allhands, long
@@ -235,7 +235,7 @@ def test_a_program_goes_on_when_its_temporary_files_are_cleaned(embedded, progra
         assert program(text, TMPDIR=folder).stdout == "1\n"
 
 
-def test_green_threads_go_on_while_one_waits(program):
+def test_waiting_does_not_block_other_green_threads(program):
     ended = program("""
         from gevent import monkey; monkey.patch_all()
         import gevent, os, pathlib, time, allhands

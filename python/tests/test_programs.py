@@ -17,7 +17,7 @@ import allhands
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
-def test_modules_beside_the_script(program, tmp_path):
+def test_tasks_import_modules_next_to_the_script(program, tmp_path):
     files = {
         "near.py": "def f(): return 1",
         "pack/__init__.py": "",
@@ -43,7 +43,7 @@ def test_modules_beside_the_script(program, tmp_path):
     assert ended.stdout == "[1, 2, 1]\n['edited', 3]\n"
 
 
-def test_a_module_that_was_loaded_by_its_path(program, tmp_path):
+def test_module_loaded_by_path_reaches_tasks(program, tmp_path):
     (tmp_path / "dag.py").write_text("def f(): return 1")
     ended = program("""
         import importlib.util, sys, allhands
@@ -55,7 +55,7 @@ def test_a_module_that_was_loaded_by_its_path(program, tmp_path):
     assert ended.stdout == "1\n"
 
 
-def test_classes_of_the_script_come_back_as_they_are(program):
+def test_script_classes_keep_their_identity_in_results(program):
     ended = program("""
         import allhands
         class Mine(Exception):
@@ -72,7 +72,7 @@ def test_classes_of_the_script_come_back_as_they_are(program):
     assert ended.stdout == "after after\n"
 
 
-def test_a_run_finds_nothing_of_the_one_before(program):
+def test_run_sees_no_state_of_the_previous_run(program):
     text = """
         import allhands, os
         mark = allhands.delayed(lambda x: os.environ.setdefault("MARK", x) == x)(str(os.getpid()))
@@ -97,7 +97,7 @@ def test_prints_and_logs_reach_the_program(program):
     assert (ended.stdout, ended.stderr) == ("printed\n", "INFO mine talk: 7%\n")
 
 
-def test_a_failure_that_nobody_waits_for_is_reported(program):
+def test_unawaited_failure_is_reported(program):
     ended = program("""
         import allhands
         gate = allhands.task(int, delay=1000).submit()
@@ -108,12 +108,12 @@ def test_a_failure_that_nobody_waits_for_is_reported(program):
     assert "ValueError: invalid literal" in ended.stderr
 
 
-def test_a_flood_of_records_is_not_lost(caplog):
+def test_flood_of_log_records_is_not_lost(caplog):
     allhands.task(lambda: [logging.warning("line %d", n) for n in range(500)])()
     assert sorted(caplog.messages) == sorted(f"line {n}" for n in range(500))
 
 
-def test_records_arrive_once_before_their_result_with_their_fields(caplog):
+def test_log_records_arrive_once_with_their_fields_before_the_result(caplog):
     def speak():
         logging.warning("plain", extra={"order": 7})
         logging.warning("rich", extra={"order": {Path("a")}})
@@ -127,7 +127,7 @@ def test_records_arrive_once_before_their_result_with_their_fields(caplog):
     assert len(caplog.records) == 3
 
 
-def test_a_record_arrives_while_its_task_runs(caplog, tmp_path):
+def test_log_record_arrives_while_its_task_runs(caplog, tmp_path):
     running = allhands.task(lambda: logging.error("begun") or until((tmp_path / "go").exists))
     execution = running.submit()
     until(lambda: caplog.messages == ["begun"])
@@ -135,7 +135,7 @@ def test_a_record_arrives_while_its_task_runs(caplog, tmp_path):
     assert (execution.result(), caplog.messages) == (True, ["begun"])
 
 
-def test_warnings_meet_the_filters_of_the_program():
+def test_programs_warning_filters_apply_to_tasks():
     warn = allhands.task(warnings.warn)
     with pytest.warns(DeprecationWarning, match="old"):
         warn("old", DeprecationWarning)
@@ -196,7 +196,7 @@ def test_a_fork_has_a_session_of_its_own(program):
     assert ended.stdout == "2000000\nTrue\n0 2000000\n"
 
 
-def test_a_notebook(tmp_path, monkeypatch):
+def test_calls_work_in_a_notebook(tmp_path, monkeypatch):
     # A kernel that sees this variable does not show what is written to its descriptors.
     monkeypatch.delenv("PYTEST_CURRENT_TEST")
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))

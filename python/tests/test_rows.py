@@ -36,7 +36,7 @@ each_way = pytest.mark.parametrize("run", [parallel, listed, mapped])
 
 
 @each_way
-def test_values_come_back_as_they_went(run):
+def test_values_round_trip_unchanged(run):
     shared, cycle = [1], []
     cycle.append(cycle)
     values = [
@@ -81,7 +81,7 @@ def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
 
 
 @each_way
-def test_a_call_does_not_see_what_another_did_to_their_function(run):
+def test_call_does_not_see_another_calls_changes_to_the_function(run):
     class Model:
         def __init__(self):
             self.seen = []
@@ -103,7 +103,7 @@ def test_a_call_does_not_see_what_another_did_to_their_function(run):
     assert run(count, range(8)) == list(range(8))
 
 
-def test_a_long_argument_of_many_calls_is_not_pickled_for_each():
+def test_large_shared_argument_is_not_pickled_for_each_call():
     class Table(dict):
         def __reduce__(self):
             pickles.append(None)
@@ -124,7 +124,7 @@ def test_slow_calls_get_their_own_copies_of_an_argument():
     assert listed(grow, [list(range(5000))] * 6) == [5001] * 6
 
 
-def test_an_argument_stays_the_object_that_the_function_holds():
+def test_argument_keeps_its_identity_with_a_captured_object():
     rows = [[n] for n in range(100)]
     places = listed(lambda row: [one is row for one in rows].index(True), rows)
     assert places == list(range(100))
@@ -140,7 +140,7 @@ def test_arguments_of_local_classes_and_new_functions(run):
     assert run(lambda get: get(), [lambda n=n: n for n in range(500)]) == list(range(500))
 
 
-def test_more_functions_than_parts():
+def test_parallel_handles_many_distinct_functions():
     def named(n):
         function = lambda: n  # noqa: E731
         function.__qualname__ = f"f{n % 40}"
@@ -149,7 +149,7 @@ def test_more_functions_than_parts():
     assert allhands.Parallel()(delayed(named(n))() for n in range(120)) == list(range(120))
 
 
-def test_a_generator_may_change_what_a_closure_holds():
+def test_input_generator_may_change_a_captured_value():
     def calls():
         for n in range(6):
             yield delayed(lambda: n)()  # noqa: B023
@@ -197,7 +197,7 @@ def test_later_calls_see_a_changed_global(program):
 
 
 @pytest.mark.parametrize("policy", [{}, {"priority": 1}])
-def test_the_calls_of_a_chosen_chunk_share_their_objects(policy):
+def test_calls_in_an_explicit_chunk_share_their_objects(policy):
     rng = np.random.default_rng(1)
     expected = (list(np.random.default_rng(1).random(4)) * 3)[:10]
     for function, item in (np.random.Generator.random, rng), (lambda _: rng.random(), 0):
@@ -241,7 +241,7 @@ def test_a_crash_names_its_call_and_spares_the_others():
     assert results == [n for n in range(500) if n != 249]
 
 
-def test_a_map_runs_although_nobody_reads_it(tmp_path):
+def test_map_runs_even_if_its_results_are_not_read(tmp_path):
     with allhands.Executor() as executor:
         executor.map(lambda n: (tmp_path / str(n)).touch(), range(300))
     assert len(list(tmp_path.iterdir())) == 300
@@ -276,7 +276,7 @@ def test_one_process_runs_maps_and_futures_in_order(tmp_path):
     assert (tmp_path / "order").read_text().split() == list(map(str, range(60)))
 
 
-def test_a_buffer_of_calls_under_way_is_stored_once(monkeypatch, tmp_path):
+def test_buffer_shared_by_concurrent_calls_is_stored_once(monkeypatch, tmp_path):
     class Table:
         def __reduce_ex__(self, protocol):
             return bytes, (pickle.PickleBuffer(data),)
@@ -291,7 +291,7 @@ def test_a_buffer_of_calls_under_way_is_stored_once(monkeypatch, tmp_path):
     assert stored.count(len(data)) == 1
 
 
-def test_a_cancelled_map_does_not_end_as_if_it_were_whole():
+def test_cancelled_map_raises_instead_of_ending_early():
     executor = allhands.Executor()
     results = executor.map(abs, range(100), buffersize=2)
     executor.shutdown(cancel_futures=True)

@@ -68,7 +68,7 @@ def test_globals_keep_their_identities(script):
     """)
 
 
-def test_a_global_that_cannot_travel_is_named(script):
+def test_error_names_the_unpicklable_global(script):
     script("""
         import threading
         guard = threading.Lock()
@@ -76,7 +76,7 @@ def test_a_global_that_cannot_travel_is_named(script):
     """)
 
 
-def test_results_keep_their_classes_and_change_none(script):
+def test_results_use_the_programs_classes_without_changing_them(script):
     script("""
         import collections, dataclasses, enum, functools, pickle, typing
         rate, kinds = 1, []
@@ -111,12 +111,12 @@ def test_results_keep_their_classes_and_change_none(script):
     """)
 
 
-def test_a_slice_of_constants_travels(script):
+def test_function_with_a_constant_slice_is_picklable(script):
     script("        assert there(lambda items: items[1:], [1, 2]) == [2]")
 
 
 @pytest.mark.parametrize("imports", ["allhands, shop", "shop, allhands"])
-def test_an_edit_counts_from_its_reload(program, tmp_path, imports):
+def test_module_edit_takes_effect_after_reload(program, tmp_path, imports):
     (tmp_path / "shop.py").write_text("RATE = 1\ndef price(): return RATE")
     program(f"""
         import importlib, pathlib, {imports}
@@ -128,7 +128,7 @@ def test_an_edit_counts_from_its_reload(program, tmp_path, imports):
     """)
 
 
-def test_an_edit_before_the_import_of_allhands_does_not_count(program, tmp_path):
+def test_module_edit_before_importing_allhands_is_ignored(program, tmp_path):
     (tmp_path / "shop.py").write_text("def price(): return 1")
     program("""
         import pathlib, shop
@@ -159,7 +159,7 @@ def test_autoreload_counts_as_a_reload(program, tmp_path):
     program(text, IPYTHONDIR=str(tmp_path))
 
 
-def test_a_module_may_call_while_it_is_imported(program, tmp_path):
+def test_module_may_make_calls_during_import(program, tmp_path):
     (tmp_path / "tables.py").write_text(
         "import allhands\n"
         "def square(n): return n * n\n"
@@ -173,7 +173,7 @@ def test_a_module_may_call_while_it_is_imported(program, tmp_path):
     """)
 
 
-def test_modules_are_complete_where_their_folder_is_missing(program, tmp_path, cluster):
+def test_modules_are_complete_on_workers_without_their_folder(program, tmp_path, cluster):
     if cluster == "embedded":
         pytest.skip("the folder is there")
     files = {
@@ -256,7 +256,7 @@ def test_each_parallel_begins_with_the_globals_of_the_program(program):
     """)
 
 
-def test_a_model_outlasts_a_parallel_until_its_inputs_change(program):
+def test_lazily_loaded_global_persists_until_its_inputs_change(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -277,7 +277,7 @@ def test_a_model_outlasts_a_parallel_until_its_inputs_change(program):
     """)
 
 
-def test_only_what_comes_from_no_argument_outlasts_a_parallel(program):
+def test_globals_derived_from_arguments_are_reset_after_a_parallel(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -319,7 +319,7 @@ def test_only_what_comes_from_no_argument_outlasts_a_parallel(program):
     """)
 
 
-def test_the_work_of_an_initializer_outlasts_other_changes(program):
+def test_initializer_state_survives_changes_to_other_globals(program):
     program("""
         import importlib, logging, os, pathlib, sys, allhands
         class Job:
@@ -345,7 +345,7 @@ def test_the_work_of_an_initializer_outlasts_other_changes(program):
     """)
 
 
-def test_classes_keep_what_their_hooks_and_constructors_have_made(script):
+def test_classes_keep_state_set_by_hooks_and_constructors(script):
     script("""
         import dataclasses, enum, functools
         KINDS, MADE = [], []
@@ -378,7 +378,7 @@ def test_classes_keep_what_their_hooks_and_constructors_have_made(script):
     """)
 
 
-def test_a_task_has_the_arguments_of_the_program_and_the_globals_in_its_texts(script):
+def test_task_gets_argv_and_globals_named_in_strings(script):
     script("""
         import sys
         limit, hidden, name = 5, 1, "hidden"
@@ -451,7 +451,7 @@ def test_exceptions_with_two_builtin_bases_keep_their_class(script):
     """)
 
 
-def test_a_global_that_an_initializer_has_filled_is_filled_for_its_holders(program):
+def test_aliases_of_a_global_see_the_initializers_changes(program):
     program("""
         import types, allhands
         models = {}
@@ -489,7 +489,7 @@ def test_an_empty_global_can_be_emptied_again(program):
     """)
 
 
-def test_a_generator_of_an_initializer_outlasts_the_draws_of_the_program(program):
+def test_initializers_rng_survives_draws_in_the_program(program):
     program("""
         import random, allhands
         rng = random.Random(0)
@@ -503,7 +503,7 @@ def test_a_generator_of_an_initializer_outlasts_the_draws_of_the_program(program
     """)
 
 
-def test_a_script_that_another_has_run_has_globals_too(program):
+def test_script_run_by_another_script_sends_its_globals(program):
     program("""
         import pathlib, allhands
         text = "def prepare():\\n    global size\\n    size = 2\\ndef look():\\n    return size"
@@ -514,7 +514,7 @@ def test_a_script_that_another_has_run_has_globals_too(program):
     """)
 
 
-def test_a_task_finds_no_handlers_and_is_heard_without_propagation(script):
+def test_task_has_no_log_handlers_and_logs_without_propagation(script):
     script("""
         import logging
         def work():
@@ -543,7 +543,7 @@ def test_a_cached_coroutine_is_shelved_with_and_without_a_loop(program):
     """)
 
 
-def test_an_executor_has_the_settings_that_a_fork_would_have(program, tmp_path):
+def test_executor_inherits_module_settings_like_a_fork(program, tmp_path):
     files = {
         "config": "STEPS, RATES, KINDS, lock = 10, {'a': 1}, [], None\nclass Limits:\n    size = 1",
         "early": "from config import RATES, STEPS, KINDS\nKINDS.append('early')",
@@ -571,14 +571,14 @@ def test_an_executor_has_the_settings_that_a_fork_would_have(program, tmp_path):
     """)
 
 
-def test_a_setting_that_cannot_travel_is_named(program, tmp_path):
+def test_warning_names_the_unpicklable_setting(program, tmp_path):
     (tmp_path / "config.py").write_text("guard = 1")
     ended = program("""
         import multiprocessing, threading, allhands, config
         config.guard = threading.Lock()
         allhands.Executor(1, multiprocessing.get_context("fork")).submit(int).result()
     """)
-    assert "has given to config.guard" in ended.stderr
+    assert "value of config.guard" in ended.stderr
 
 
 def test_a_name_that_was_imported_before_a_reload_keeps_its_value(program, tmp_path):

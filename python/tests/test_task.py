@@ -43,7 +43,7 @@ def test_executions_are_passed_and_returned():
     assert again({"x": double.submit(3)})[0].result() == 12
 
 
-def test_wait():
+def test_wait_option_delays_a_task_until_its_arguments_finish():
     never = task(abs, delay=1000).submit(1)
     both = task(lambda a, b: (a[0].done(), b.done()), wait="a")
     assert both([task(abs, delay=0.3).submit(1)], b=never) == (True, False)
@@ -65,7 +65,7 @@ def test_wait():
         (allhands.Retries(None, (0, 0), lambda e: e.args[0] < 4), 4),
     ],
 )
-def test_retries(tmp_path, retries, tries):
+def test_failed_task_is_retried(tmp_path, retries, tries):
     @task(retries=retries)
     def fail():
         count = len(list(tmp_path.iterdir())) + 1
@@ -89,7 +89,7 @@ def test_wait_all_includes_what_tasks_have_submitted(tmp_path):
     assert (tmp_path / "ran").exists()
 
 
-def test_another_thread_of_a_task():
+def test_calling_a_task_from_another_thread_of_a_task_raises():
     @task
     def elsewhere(function, argument):
         with ThreadPoolExecutor() as threads:
@@ -101,7 +101,7 @@ def test_another_thread_of_a_task():
 
 
 def test_wrong_options_are_refused_at_once():
-    with pytest.raises(ValueError, match="wait names 'x'"):
+    with pytest.raises(ValueError, match="unknown parameter 'x' in wait"):
         task(until, wait=["x"])
     with pytest.raises(TypeError, match="'retrys'"):
         task(until, retrys=1)

@@ -42,7 +42,7 @@ def uv(tmp_path):
     }
 
 
-def test_executors_that_share_a_template_keep_their_own_settings(remote):
+def test_executors_forked_from_one_template_keep_their_own_settings(remote):
     text = """
         import os, time, allhands
         def prepare(value):
@@ -81,7 +81,7 @@ def test_a_byte_order_mark_does_not_hide_the_dependencies(remote):
         remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
 
 
-def test_a_dependency_that_cannot_be_had(remote, uv):
+def test_unavailable_dependency_fails_the_call(remote, uv):
     said = remote(f"""
         # /// script
         # dependencies = ["greeting>1"]
@@ -101,7 +101,7 @@ def test_other_versions_are_refused(remote, name, what):
     assert "init()" not in said
 
 
-def test_a_worker_without_the_programs_interpreter_and_files(remote, tmp_path):
+def test_worker_runs_without_the_programs_interpreter_and_files(remote, tmp_path):
     (tmp_path / "near.py").write_text("def f(): return 1")
     said = remote("""
         import os, sys, allhands, near
@@ -113,7 +113,7 @@ def test_a_worker_without_the_programs_interpreter_and_files(remote, tmp_path):
     assert said == "1\n"
 
 
-def test_a_grid_search_survives_the_leader_and_a_worker(program, tmp_path):
+def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, tmp_path):
     text = """
         import pathlib, time, allhands
         from sklearn import datasets, model_selection, svm
@@ -140,7 +140,7 @@ def test_a_grid_search_survives_the_leader_and_a_worker(program, tmp_path):
         assert ended.result().stdout == "True\n"
 
 
-def test_a_random_result_that_is_lost_with_its_worker(program, tmp_path):
+def test_lost_nondeterministic_result_is_recomputed(program, tmp_path):
     text = """
         import os, signal, allhands
         def draw():
