@@ -1,4 +1,4 @@
-"""Which buffers travel as shared arrays beside a pickle, and how they are put together again.
+"""Sends large buffers as shared arrays outside the pickle, and rebuilds them on arrival.
 
 NumPy is never imported for a program that does not use it.
 """
@@ -38,7 +38,7 @@ os.register_at_fork(after_in_child=in_flight.clear)
 
 
 class Folder:
-    """Plain copies of arrays, in `parent` or among the temporary files."""
+    """Stores arrays as plain files, in `parent` or in the temporary directory."""
 
     def __init__(self, parent: str | None = None) -> None:
         self.parent = parent
@@ -50,7 +50,7 @@ class Folder:
         return cls(os.path.expanduser(parent) if parent else None)
 
     def put(self, content: bytes | memoryview) -> Array | None:
-        """None if it cannot take them. The store has them then, or says what is wrong."""
+        """Write an array to a file. Returns None on failure, so the caller uses the store."""
         if self.parent is not None:
             os.makedirs(self.parent, exist_ok=True)
         with suppress(ClusterError, OSError):
@@ -60,12 +60,14 @@ class Folder:
 
 
 class Arrays:
-    """Stores the arrays of some calls, each once.
+    """Stores the arrays of a set of calls, each array once.
 
-    `writable`: the receiver gets copies on write. `as_memmap`: it gets the type that joblib gives.
+    `writable`: the receiver gets copy-on-write maps.
+    `as_memmap`: the receiver gets an `np.memmap`, as in joblib.
     `parts`: views of stored arrays are not stored again.
-    `folder`: that of a program. Nor are read-only files then, and what earlier calls have stored.
-    `same_machine`: the receiver may write to the files that the sender writes to.
+    `folder`: set in the program, not in tasks. Read-only files and the arrays of earlier calls are
+    then not stored again either.
+    `same_machine`: the receiver may write to the sender's writable files.
     """
 
     def __init__(
@@ -95,7 +97,7 @@ class Arrays:
         self._opened: dict[mmap.mmap, Array | None] = {}
 
     def forget(self) -> None:
-        """From now on arrays may have other contents."""
+        """Forget which arrays were stored, because their contents may have changed."""
         self._stored.clear()
         self._opened.clear()
         self._copied = None
@@ -115,7 +117,7 @@ class Arrays:
         return Array.put(content)
 
     def put_once(self, content: bytes | memoryview) -> Array:
-        """For buffers that each pickle makes anew: calls under way share a copy of equal ones."""
+        """Store a buffer that each pickling recreates. Pending calls share equal copies."""
         view = memoryview(content)
         key = (
             len(view),
@@ -171,7 +173,7 @@ class Arrays:
         return _ndarray, (source, writable, kind, array.shape, array.dtype, 0, None, order)
 
     def _part(self, array: NDArray[Any], root: Any, kind: type) -> Any:
-        """`array` as a part of the map or file under `root`, if the receiver can have that."""
+        """Reduce `array` to a slice of the map or file behind `root`, or return None."""
         if not self._parts:
             return None
         reach = [(n - 1) * stride for n, stride in zip(array.shape, array.strides, strict=True)]
@@ -208,7 +210,7 @@ class Arrays:
         return stored[key][1]
 
     def _reuse(self, owner: object, content: bytes | memoryview) -> Array:
-        """To compare an array with its last copy takes a fifth of the time of storing it."""
+        """Reuse an array's last copy if it is equal: comparing is five times faster."""
         key = id(owner)
         _, array = recent.pop(key, (None, None))
         if array is None or not array.equals(content):
@@ -227,7 +229,7 @@ class Arrays:
 
 
 class Attached(Arrays):
-    """Stores nothing: the buffers of a result go with its outcome, beside the pickle."""
+    """Collects a result's buffers to send with its pickle, instead of storing them."""
 
     def __init__(self) -> None:
         super().__init__(PART_BYTES_MIN, writable=True)
@@ -242,7 +244,7 @@ def _address(array: NDArray[Any]) -> int:
 
 
 def _mapped_path(address: int) -> str | None:
-    """What the file that is mapped at `address` is called now. It may have been replaced."""
+    """The current path of the file mapped at `address`, which may have been replaced."""
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         for line in maps:
             start, end = line.partition(" ")[0].split("-")
@@ -252,9 +254,10 @@ def _mapped_path(address: int) -> str | None:
 
 
 def _settle(path: str) -> bool:
-    """Whether a file's time will show its next change. The cluster goes by that time.
+    """Flush a file, and return whether its next change will update its mtime.
 
-    A write through a map changes it only if the page is on the disk.
+    The cluster detects changes by mtime. A write through a map updates it only if the page is
+    clean.
     """
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         end = f" {os.path.realpath(path)}\n"

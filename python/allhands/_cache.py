@@ -1,4 +1,4 @@
-"""Under which name, version and key the cluster's cache has the result of a call."""
+"""Computes the name, version and key under which the cluster caches a call's result."""
 
 import functools
 import hashlib
@@ -24,13 +24,14 @@ results_of = functools.cache(_native.Results)
 
 
 class WrongCallError(TypeError, ValueError):
-    """The arguments do not fit the function. joblib raises a `ValueError` for that."""
+    """The arguments do not match the signature. It is also a `ValueError`, as in joblib."""
 
 
 class Caching:
-    """Made where the function is defined: an executor may not have its source.
+    """The cache identity of a function: its name and version.
 
-    Results of different `form` are kept apart.
+    It is created where the function is defined, because an executor may lack the source. `form`
+    separates the results of `Memory` from those of `task`.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Caching:
         return Key(function, counted, by_code=self._by_code, is_described=is_described)
 
     def counted(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
-        """The arguments that make the key, by their names."""
+        """The arguments that are part of the key, by parameter name."""
         try:
             bound = parameters(function).bind(*args, **kwargs)
         except TypeError as error:

@@ -1,4 +1,4 @@
-"""Sending a call, and reading its outcome. All ways to call stand on this."""
+"""Sends a call and reads its outcome. `Parallel`, `Executor` and `task` all build on this."""
 
 import functools
 import hashlib
@@ -42,7 +42,7 @@ def unwrapped(function: Any) -> Any:
 
 
 def name_of(function: Any) -> str:
-    """What people call a function."""
+    """The display name of a function."""
     function = unwrapped(function)
     name = str(getattr(function, "__qualname__", type(function).__qualname__))
     module = getattr(function, "__module__", None)
@@ -67,12 +67,12 @@ def checked(call: Any) -> Call:
 
 
 class Caller:
-    """Sends calls that have the same settings. `options` are those of `_native.Options`.
+    """Sends calls that have the same settings. `options` are passed to `_native.Options`.
 
-    `may_share`: other such calls may enter the process of one while it waits.
-    `has_own_processes`: they stay, although the program changes what only a new one would read.
-    `retry_when`: says of an exception whether the call may be tried again.
-    `is_like_fork`: they get the program's `_settings`, as those are at the first call.
+    `may_share`: while a call waits, other such calls may run in its process.
+    `has_own_processes`: keep the processes, even if the program changes their start-up settings.
+    `retry_when`: takes an exception and returns whether to retry the call.
+    `is_like_fork`: send the program's module settings (`_settings`) as of the first call.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class Caller:
     def pack_shared(
         self, name: str, value: object, inline_bytes_max: int
     ) -> tuple[Parcel, dict[int, object], "Setup"]:
-        """What the calls of a batch share. See `Sender.pack_shared`."""
+        """Pickle the data that all calls of a batch share. See `Sender.pack_shared`."""
         try:
             return *self._sender.pack_shared(value, inline_bytes_max), self.look_around()
         except Exception as error:
@@ -194,12 +194,12 @@ class Caller:
             raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
 
     def run_options(self) -> _native.Options:
-        """Those of a run. Each of its parts has its own variables."""
+        """The options for a `_native.Run`. Its parts set their own environment variables."""
         self.look_around()
         return _native.Options({}, **self._said)
 
     def text(self, call: Call) -> str:
-        """The arguments of a single call, for the history."""
+        """Format the arguments of a single call for the job history."""
         return arguments_text(tuple(call[1]), call[2]) if self._has_history else ""
 
     def send(
@@ -236,14 +236,14 @@ class Setup(NamedTuple):
 
 @dataclass(slots=True)
 class Packed:
-    """A call, with the surroundings at its time."""
+    """A pickled call, with the environment at the time it was made."""
 
     parcel: Parcel
     setup: Setup
 
 
 def imported_as(function: Any) -> tuple[str, str] | None:
-    """The module and name of a function, if `Sender` would send nothing else of it."""
+    """The module and name of a function, if these are enough to send it."""
     if type(function) is not BuiltinFunctionType and (
         type(function) is not FunctionType
         or _script.namespace(function.__module__) is not None
@@ -255,7 +255,7 @@ def imported_as(function: Any) -> tuple[str, str] | None:
 
 
 def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
-    """The call, when it is tried again, and its callers."""
+    """Unpickle a call. Returns it with its retry predicate and its ancestry."""
     if parcel[0].startswith(pickle.PROTO):
         whole: tuple[Call, Any, Any] = unpack(parcel)
         return whole
@@ -282,10 +282,10 @@ class Outcome:
 
 
 class Sent:
-    """A call that is with the cluster.
+    """A submitted call.
 
-    The cluster replaces a lost result only by the same bytes, because somebody may have read it.
-    If this is its only reader, any result will do: `again` submits the call once more.
+    The cluster replaces a lost result only with identical bytes, because it may have been read. If
+    this object is the only reader, any result will do, and `again` resubmits the call.
     """
 
     def __init__(
@@ -317,7 +317,7 @@ class Sent:
             return Outcome(error=error)
 
     def result(self) -> Any:
-        """Wait for its value. Ctrl-C cancels it."""
+        """Wait for the call's value. Ctrl-C cancels the call."""
         try:
             return self.wait().get()
         except BaseException:
@@ -326,7 +326,7 @@ class Sent:
 
 
 def read_piece(piece: Any) -> list[Any] | BaseException:
-    """What `_native.Run.read` has given: the values of neighbouring calls, or an exception."""
+    """Decode an item of `_native.Run.read` into a list of values, or an exception."""
     if type(piece) is not tuple:
         return piece  # type: ignore[no-any-return]
     try:

@@ -1,7 +1,7 @@
-"""Chunks whose size a program has chosen, by `batch_size` or `chunksize`.
+"""Groups calls into chunks when the program sets `batch_size` or `chunksize`.
 
-Their calls share one copy of their objects, so a random generator among those goes on from call to
-call. Where a program could tell, the chunk is one task.
+The calls of a chunk share one copy of their objects, so a shared random generator advances from
+call to call. If the program could observe that, the chunk runs as one task.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,14 +17,14 @@ _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 
 
 class Chunk:
-    """Takes the arguments of its first call, which the history shows, and gives all values."""
+    """Runs several calls as one. It takes the first call's arguments, for the history."""
 
     def __init__(self, first: Callable[..., Any], others: list[Call]) -> None:
         self._first, self._others = first, others
 
     @property
     def func(self) -> object:
-        """The function that names it."""
+        """The first call's function, which gives the chunk its name."""
         return unwrapped(self._first)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> list[Any]:
@@ -33,7 +33,7 @@ class Chunk:
 
 
 def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
-    """The calls to send, and how many each stands for. That is 1 if they have nothing to share."""
+    """Return the calls to send and the chunk size, which is 1 if calls share nothing."""
     first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
     calls = chain(first, calls) if first else calls
     if not any(map(_may_share, first)):

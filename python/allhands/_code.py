@@ -1,4 +1,4 @@
-"""Digests of what a function does, wherever in a file it stands."""
+"""Digests of a function's bytecode, independent of its position in the file."""
 
 import functools
 import hashlib
@@ -8,7 +8,7 @@ from types import CodeType
 
 @functools.lru_cache(maxsize=1024)
 def code_text(code: CodeType) -> str:
-    """Of its instructions. Released cache keys have this digest, so it never changes."""
+    """Hash the instructions. Released cache keys contain this digest, so it must not change."""
 
     def text(constant: object) -> str:
         if isinstance(constant, frozenset):
@@ -21,7 +21,7 @@ def code_text(code: CodeType) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def code_frame(code: CodeType) -> str:
-    """Of the rest: what each `try` covers, and the kinds of its parameters."""
+    """Hash what `code_text` omits: the exception table, flags and kinds of parameters."""
     parts = (
         code.co_exceptiontable,
         (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount),

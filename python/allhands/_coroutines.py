@@ -1,4 +1,4 @@
-"""Running a coroutine to its end, and awaiting executions in one. asyncio is imported late."""
+"""Runs coroutines to completion, and lets them await executions. Imports asyncio lazily."""
 
 import itertools
 import os
@@ -40,7 +40,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def result(value: Any) -> Any:
-    """The result of a call that has returned `value`, which may be a coroutine."""
+    """Return `value`, or run it and return its result if it is a coroutine."""
     return run(value) if type(value) is CoroutineType else value
 
 
@@ -54,7 +54,7 @@ async def ended(execution: _native.Execution) -> None:
 
 
 class _Watcher:
-    """The executions that the coroutines of one loop await, for as long as there are any."""
+    """Wakes the coroutines of one event loop when their executions finish."""
 
     def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
         self._loop, self._watch = loop, _native.Watch()

@@ -1,7 +1,7 @@
-"""How an executor ends in order.
+"""Clean shutdown of an executor process.
 
-Those of an `Executor` on the program's machine end at its shutdown. They watch one pipe of the
-program, and hold the writing end of another until they have ended.
+The local processes of an `Executor` exit at its shutdown. They wait for a signal on one pipe of the
+program, and hold a second pipe open until they exit.
 """
 
 import _thread
@@ -31,7 +31,7 @@ _has_left = False
 
 
 class Dismissal:
-    """The program's side. To drop it dismisses the processes too."""
+    """The program's end of the two pipes. Dropping it also stops the processes."""
 
     def __init__(self) -> None:
         watched, self._signal = os.pipe()
@@ -51,7 +51,7 @@ class Dismissal:
 
 
 def prepare() -> None:
-    """Make this process flush its files last of all, and end with its `Executor` if it has one."""
+    """Make this process flush its files at exit, and exit with its `Executor` if it has one."""
     atexit.register(_flush_files)
     if pipes := os.environ.pop(PIPES, "").split():
         # Else it ends with its job.
@@ -64,13 +64,13 @@ def prepare() -> None:
 
 
 def note_end() -> None:
-    """The main thread has run its last task."""
+    """Record that the main thread has run its last task."""
     global _has_left
     _has_left = True
 
 
 def _leave() -> None:
-    """The program does not wait for the forks of tasks."""
+    """Close the second pipe in a task's fork, so that the program does not wait for it."""
     while _presence:
         os.close(_presence.pop())
 
@@ -91,7 +91,7 @@ def _end_after(watched: int, main: int) -> None:
 
 
 def _flush_files() -> None:
-    """The collector may close a file before the buffer that writes to it."""
+    """Flush open files: the garbage collector may close one before its buffer is written."""
     objects = gc.get_objects()
     kinds = {
         kind for kind in set(map(type, objects)) if kind in _FILES or io.IOBase in kind.__mro__

@@ -1,4 +1,4 @@
-"""What is raised besides the exceptions of tasks themselves."""
+"""The exceptions that allhands itself raises."""
 
 import multiprocessing
 import pickle
@@ -54,9 +54,9 @@ class TaskCancelledError(TaskError):
 
 
 class TaskCrashedError(TaskError, BrokenProcessPool):
-    """The process of a task died on each of three tries. Other tasks are not affected.
+    """The process of a task died: three times, or once with `idempotent=False`.
 
-    It is also a `BrokenProcessPool`, which `ProcessPoolExecutor` raises in this case.
+    Other tasks are not affected. It is also a `BrokenProcessPool`, as in `ProcessPoolExecutor`.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""Handles on tasks."""
+"""`Execution`, a handle on a submitted task, and functions that wait for several."""
 
 import time
 from collections.abc import Generator, Iterable, Iterator
@@ -35,7 +35,7 @@ class Execution(Generic[T]):
         return Execution, (self._handle,)
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Like `result`, without blocking the event loop. Cancelling the wait leaves the task."""
+        """Await the result without blocking the loop. Cancelling this does not cancel the task."""
         if self._ended is None:
             yield from _coroutines.ended(self._handle).__await__()
         return self.result()

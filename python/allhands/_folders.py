@@ -1,6 +1,6 @@
-"""The folder of a `Memory`. It holds no results, only a random mark that is part of their keys.
+"""The folder of a `Memory`. It holds no results, only a random marker that is part of their keys.
 
-So the results go when the folder is removed, as in joblib.
+Removing the folder therefore invalidates the results, as in joblib.
 """
 
 import os
@@ -27,7 +27,7 @@ def note(owner: object, location: str) -> None:
 
 
 def places(directory: str) -> dict[str, Place]:
-    """By their paths, for workers that do not see these folders."""
+    """The namespace and marker of each `Memory` folder, for workers that cannot see it."""
     paths = {path_of(location, directory) for location in list(_locations.values())}
     return {path: place_of(path, may_make=True) for path in paths}
 

@@ -28,7 +28,7 @@ _is_ending = False
 
 @atexit.register
 def _finish() -> None:
-    """A program ends when its futures have, as with the executors of the standard library."""
+    """Wait for pending futures at exit, as the standard library's executors do."""
     global _is_ending
     for pool in list(executor_pools):
         if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):

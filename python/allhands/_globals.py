@@ -29,7 +29,7 @@ _CALL: Key = "", ""
 
 
 class Lifetime(enum.Enum):
-    """How long the changes last that tasks make to a global."""
+    """How long a task's changes to a global persist in its process."""
 
     #: As in a process pool. An initializer's always last so long.
     PROCESS = enum.auto()
@@ -45,7 +45,7 @@ _changes = itertools.count()
 
 
 class Sender:
-    """What is equal for the calls of one `Parallel`, `Executor` or task."""
+    """Pickles the calls of one `Parallel`, `Executor` or task, and holds their shared state."""
 
     def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
         self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
@@ -63,7 +63,7 @@ class Sender:
     def pack_shared(
         self, value: object, inline_bytes_max: float
     ) -> tuple[Parcel, dict[int, object]]:
-        """Also gives, by their ids, the objects in it that an argument must not be a copy of."""
+        """Pickle shared data. Also returns, by id, its objects whose identity must be kept."""
         parcel, packer = self._pack(value, inline_bytes_max, False, True)
         return parcel, packer.held()
 
@@ -92,7 +92,7 @@ class Sender:
 
 
 class _Entangled(BaseException):
-    """These have to be in one pickle."""
+    """Raised when the globals in `keys` must be pickled together."""
 
     def __init__(self, *keys: Key) -> None:
         self.keys = keys
@@ -200,7 +200,7 @@ class _Packer:
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
-        """The initializer's globals in the pickle of others."""
+        """The initializer's globals that occur inside the pickle of other globals."""
         found: dict[int, Key] = {}
         prepared = self.sender.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
@@ -243,7 +243,7 @@ class _Packer:
         return now[0], number
 
     def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
-        """If a global remembers results: the globals that those may be computed from."""
+        """For a global that memoizes results, the globals that those may depend on."""
         if part.has_memo:
             return self._reached([part], keys)
         if self.sender.lifetime is Lifetime.PROCESS or not {*keys}.isdisjoint(self.sender.prepared):
@@ -259,7 +259,7 @@ class _Packer:
         )
 
     def _may_remember(self, key: Key) -> bool:
-        """Whether a global is empty, for tasks to fill. To empty it again would leave no trace."""
+        """Whether a global is an empty placeholder that tasks fill and the program never resets."""
         value, known = _value(key), self.sender.may_be_reset
         if value is not None and (type(value) is not dict or value):
             return False
@@ -282,7 +282,7 @@ class _Packer:
 
 
 class ArgumentPickler(Pickler):
-    """Also pickles the objects of `multiprocessing`."""
+    """A pickler that also handles locks, queues and other `multiprocessing` objects."""
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
@@ -302,7 +302,7 @@ class _CallPickler(ArgumentPickler):
         self.held: list[Key] = []
 
     def refer(self, held: list[Key]) -> None:
-        """Name these globals instead of copying them: an initializer may have filled them."""
+        """Pickle these globals by reference, because an initializer may have filled them."""
         for key in held:
             self._packer.need(key, self._keys[0])
             # No hook is called for a list or a dict, so the memo of both sides gets them first.
@@ -369,7 +369,7 @@ _IMMUTABLE = frozenset({str, bytes, tuple, frozenset, type, FunctionType, Module
 
 
 def _has_identity(value: object) -> bool:
-    """Whether a program could tell it from a copy. Libraries' singletons are none of those."""
+    """Whether a program could tell `value` from a copy. False for singletons of libraries."""
     kind = type(value)
     if kind is object or isinstance(value, dict | list | set | bytearray | deque | SimpleNamespace):
         return True

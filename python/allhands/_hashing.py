@@ -1,7 +1,7 @@
-"""Which values are equal to the cache: joblib's rule, and functions and classes count by content.
+"""Computes cache keys: as joblib does, but functions and classes are hashed by content.
 
-A key has two parts. The first is the digest that release 0.1.0 used, and never changes. *Notes*
-add what that digest misses. Most calls have none, and keep the key that they had.
+A key has two parts. The first is the digest that release 0.1.0 used, and never changes. *Notes* add
+what that digest misses. Most calls have none, and keep the key that they had.
 """
 
 import enum
@@ -35,7 +35,7 @@ _opaque: dict[int, tuple[object, str]] = {}
 
 
 class Key:
-    """Of one call. `is_described`: the source of `function` is part of its version."""
+    """The cache key of a call. `is_described`: the function's version covers its source."""
 
     def __init__(
         self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_described: bool
@@ -54,9 +54,9 @@ class Key:
         self.released = released if scope.notes and self.is_sound else None
 
     def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """What `read` gives, without the changes that cached calls have made themselves.
+        """Return `read()`, ignoring changes that the cached calls made themselves.
 
-        A function that counts its calls in its closure would never find a result again.
+        Otherwise a function that counts its calls in its closure would never hit the cache.
         """
         now = read()
         after, before = _drifts.get(owner, {}).get(part, (None, None))
@@ -65,13 +65,13 @@ class Key:
         return value
 
     def note_changes(self) -> None:
-        """Call this when the function has returned."""
+        """Record the changes that the call made. Call this after the function returns."""
         for owner, part, read, before in self._watched[:]:
             with suppress(Exception):
                 _drifts.setdefault(owner, {})[part] = read(), before
 
     def is_own(self, function: object) -> bool:
-        """Whether it is the cached function, whose globals do not count."""
+        """Whether `function` is the cached function, whose globals are not part of the key."""
         own = self.function
         while own is not function and isinstance(own, functools.partial | MethodType):
             own = own.__func__ if isinstance(own, MethodType) else own.func
@@ -79,7 +79,7 @@ class Key:
 
 
 class _Scope:
-    """Collects notes. `within` are the definitions that are being hashed: one may hold itself."""
+    """Collects a key's notes. `within` lists the definitions being hashed, to stop cycles."""
 
     def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
         self.key, self.within, self.is_own = key, within, is_own
@@ -119,7 +119,7 @@ class _Scope:
         return held
 
     def held(self, value: object, is_global: bool) -> str:
-        """`is_global`: it exists once, so it does not count if it cannot be pickled."""
+        """Hash a captured value. With `is_global`, an unpicklable value is left out."""
         if value is None:
             return _NONE
         noted = len(self.notes)
@@ -141,7 +141,7 @@ class _Scope:
         return ""
 
     def unsound(self, note: object) -> None:
-        """Add a note without which calls with different results had one key."""
+        """Add a note that tells apart calls which had the same key in release 0.1.0."""
         self.notes.append(note)
         self.key.is_sound = False
 
@@ -160,7 +160,7 @@ class _Scope:
         return [function.__module__, function.__qualname__, code_text(code), held]
 
     def _is_cached(self, function: FunctionType) -> bool:
-        """Whether it is the cached function, or one with a name that this wraps or holds."""
+        """Whether `function` is the cached function, or a named one that it wraps or holds."""
         if self.key.is_own(function):
             return True
         is_local = "<" in function.__qualname__
@@ -168,7 +168,7 @@ class _Scope:
         return self.is_own and (not is_local or names[0] == names[1])
 
     def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """An argument that joblib refuses counts as it is: a sampler may have advanced."""
+        """Like `Key.steady`, but local arguments count as they are: a sampler may advance."""
         is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
         return self.key.steady(owner, part, read) if is_named else read()
 
@@ -226,7 +226,7 @@ class _Scope:
 
 
 def _settings(values: dict[str, object], names: tuple[str, ...]) -> dict[str, object]:
-    """The attributes with these names of the program's own modules among `values`."""
+    """Collect the attributes in `names` from the program's own modules among `values`."""
     found: dict[str, object] = {}
     modules = [one for one in values.values() if isinstance(one, ModuleType)]
     for module in modules:
@@ -332,9 +332,9 @@ def _hasher(has_numpy: bool) -> Any:
             return value
 
         def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
-            """joblib sorts these by its own digests, to which a function or class is a name.
+            """Add a note for unsortable keys: joblib hashes functions and classes by name.
 
-            Returns what stands in for the items if joblib would refuse them.
+            Returns a replacement for the items if joblib cannot hash them.
             """
             if all(type(one) in _SIMPLE for one in keys):
                 return None
@@ -358,7 +358,7 @@ def _hasher(has_numpy: bool) -> Any:
 
 
 def _is_header(value: Any) -> bool:
-    """Whether it is what joblib hashes in place of an array."""
+    """Whether `value` is the tuple that joblib hashes in place of an array."""
     return type(value[0]) is str and value[0] == "HASHED"
 
 

@@ -1,4 +1,4 @@
-"""An executor's side of `_globals`: it unpickles only the globals that it lacks."""
+"""The executor's side of `_globals`: unpickles only the globals that are missing or stale."""
 
 import marshal
 import threading
@@ -71,7 +71,7 @@ def install(
 
 
 def _changed(keys: tuple[Key, ...], version: Version) -> list[Key]:
-    """Those that this executor has in another version."""
+    """The globals among `keys` that this executor has in another version."""
     return [key for key in keys if key in _installed and not _has(key, version)]
 
 
@@ -118,7 +118,7 @@ _is_new_round: ContextVar[bool] = ContextVar("is_new_round", default=False)
 
 
 def refill(cls: type, how: tuple[Any, Any]) -> None:
-    """An executor keeps a class, and applies the program's changes to it."""
+    """Apply the program's changes to a class that this executor already has."""
     fill, (attributes, rest) = how
     before = _attributes.get(cls, {})
     now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}

@@ -68,7 +68,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return 1 if _policy.is_of_one_call(self._policy) else int(super().compute_batch_size())
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
-        """joblib replaces each batch that ends by one. A distant cluster needs more at a time."""
+        """Dispatch an extra batch if needed: a distant cluster needs more in flight."""
         parallel, pool = self.parallel, self._pool
         # joblib would take the time behind those further batches for work, and keep its own short.
         super().batch_completed(batch_size, duration / (pool.surplus() if pool else 1))
@@ -99,7 +99,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
     @contextmanager
     def retrieval_context(self) -> Iterator[None]:
-        """Wait here: joblib would look every 10 ms, and a task would keep its slot meanwhile."""
+        """Block until the batches finish: joblib would poll, and a task would hold its slot."""
         parallel, pool = self.parallel, self._pool
         waits = _session.in_task() or (not parallel.return_generator and parallel.timeout is None)
         if pool and waits and not pool.wait(lambda: parallel._aborting, parallel.timeout):

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _OfJob(Execution[T]):
-    """An execution of a detached job. Without a handle it attaches to the job when it is used."""
+    """An execution of a detached job. If its handle was dropped, it reattaches on use."""
 
     def __init__(self, handle: _native.Execution, job_id: int, job: "Job | None") -> None:
         self._own: _native.Execution | None = handle

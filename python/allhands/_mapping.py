@@ -18,7 +18,11 @@ AHEAD = 2, 0, True
 
 
 class Mapping:
-    """`changed` is its pool's condition. `is_whole` is that of `Rows`. `lock` guards the caller."""
+    """The state of one `Executor.map`.
+
+    `changed` is the pool's condition variable, `is_whole` is passed to `Rows`, and `lock` guards
+    `caller`.
+    """
 
     def __init__(
         self,
@@ -45,7 +49,7 @@ class Mapping:
         self._is_exhausted = False
 
     def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
-        """Encode the next chunks, or all. They are sent as the window has room."""
+        """Encode the next `chunks` chunks, or all. They are sent when the window has room."""
         count, failures = None if chunks is None else chunks * self._chunksize, []
 
         def guarded() -> Iterator[Call]:
@@ -105,7 +109,7 @@ class Mapping:
     def results(
         self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[Any, None, None]:
-        """The values in order. `more` is called before those of each chunk."""
+        """Yield the values in order, calling `more` before each chunk to submit another."""
         index, values = 0, list[Any]()
         try:
             while piece := self._take(index, deadline, is_over):

@@ -1,4 +1,4 @@
-"""`joblib.Memory` on the cluster's cache. A result that is not there is computed by its caller."""
+"""`joblib.Memory` on the cluster's cache. The caller computes a missing result."""
 
 import functools
 import inspect
@@ -57,7 +57,7 @@ class _Namespace(NamedTuple):
     is_place: bool
 
     def __str__(self) -> str:
-        """Its symbolic links are not resolved, as in release 0.1.0."""
+        """The namespace as in release 0.1.0, which did not resolve symbolic links."""
         return _folders.as_namespace(self._path()) if self.is_place else os.path.normpath(self.name)
 
     def place(self) -> _folders.Place:
@@ -481,7 +481,7 @@ class NotMemorizedFunc(MemorizedFunc[P, T]):
 
 
 class _Call:
-    """One call of a cached function. The cache has its value, its metadata and an unused field."""
+    """One call of a cached function. Its entry is (value, metadata, an unused field)."""
 
     def __init__(
         self, of: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
@@ -517,7 +517,7 @@ class _Call:
         return metadata | {"input_args": {name: repr(one) for name, one in self._arguments.items()}}
 
     def _released(self) -> tuple[Any] | None:
-        """The result that release 0.1.0 has under another key. It moves to this one."""
+        """Find a result under its key of release 0.1.0, and move it to the current key."""
         for old in self._earlier:
             if found := old.read(old.find()):
                 if self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():
@@ -737,7 +737,7 @@ class Memory:
         items_limit : int, optional
             The number of results to keep.
         age_limit : timedelta, optional
-            Remove the results that have not been used for this long.
+            Remove the results that were computed longer ago than this.
 
         Raises
         ------

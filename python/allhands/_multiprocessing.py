@@ -1,7 +1,8 @@
 """Locks, queues, pipes and shared values of `multiprocessing`, for tasks on the program's machine.
 
-Only a child can inherit them, and executors are none. So an object stays in the program, where a
-thread calls its methods for the tasks. Shared memory is mapped through the program's descriptor.
+Only child processes can inherit them, and executors are not children. So each object stays in the
+program, where a thread calls its methods for the tasks. Shared memory is mapped through the
+program's file descriptor.
 """
 
 import ctypes
@@ -74,7 +75,10 @@ def reduce(value: Any, arrays: Arrays) -> Any:
 
 
 def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
-    """Tasks that wait there keep their slots. Parties beyond `workers` are the program's."""
+    """Refuse a barrier that needs more tasks than there are slots, as it would deadlock.
+
+    Parties beyond `workers` are assumed to be threads of the program.
+    """
     needed, slots = min(barrier.parties, workers), _native.slots() if workers else 0
     if needed > slots:
         # The program may wait there too.
@@ -86,7 +90,7 @@ def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
 
 
 def reduce_view(array: Any, arrays: Arrays) -> Any:
-    """A NumPy array as a view of the shared memory under it. None if there is none."""
+    """Reduce a NumPy array to a view of its shared memory. Returns None if it has none."""
     owner = array
     while not hasattr(owner, "_wrapper"):
         owner = owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)
@@ -168,7 +172,7 @@ class _Proxy:
         self._ask("__exit__", ((None, None, None), {}))
 
     def wait_for(self, predicate: Any, timeout: float | None = None) -> Any:
-        """Of a condition. The predicate stays in this process."""
+        """`Condition.wait_for`, with the predicate evaluated in this process."""
         return threading.Condition.wait_for(self, predicate, timeout)  # type: ignore[arg-type]
 
     def _ask(self, name: str, call: object) -> Any:
@@ -186,6 +190,6 @@ class _Proxy:
 
 class _QueueProxy(_Proxy):
     def close(self) -> None:
-        """The queue stays open for the program and for other tasks."""
+        """Do nothing: the queue stays open for the program and for other tasks."""
 
     join_thread = cancel_join_thread = close

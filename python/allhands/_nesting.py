@@ -1,8 +1,8 @@
-"""Which process the call of a task gets.
+"""Decides which process runs a call that a task makes.
 
-A task has its process to itself, also while it waits. A deep recursion would need too many, so
-from some depth on a call shares the process of its waiting callers: they form a *chain*. A chain
-has no branches, so no other task enters that process.
+A task has its process to itself, even while it waits. A deep recursion would need too many, so
+beyond a certain depth a call shares the process of its waiting callers: they form a *chain*. A
+chain has no branches, so no other task enters that process.
 """
 
 import os
@@ -30,7 +30,7 @@ SHARING = {ISOLATION: "job", _CHAIN: ""}
 
 
 class Ancestry(NamedTuple):
-    """What a call knows of its callers."""
+    """A call's nesting depth, and the cache keys that its callers are computing."""
 
     depth: int = 0
     #: The cached calls that they compute. To wait for one of those would never end.
@@ -49,7 +49,7 @@ computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
 
 
 def ancestry() -> Ancestry | None:
-    """For a call that is made now. Most have none."""
+    """The ancestry for a call made now, or None for an ordinary top-level call."""
     keys = computing.get()
     return Ancestry(thread.depth, keys) if keys or thread.depth else None
 
@@ -59,7 +59,7 @@ def is_deep() -> bool:
 
 
 def chain() -> tuple[dict[str, str], bool]:
-    """The variables of a deep call, and whether it continues the chain of its caller."""
+    """The environment for a deeply nested call, and whether it joins its caller's chain."""
     own = os.environ.get(_CHAIN, "")
     if own and (thread.link is None or thread.link.done()):
         return SHARING | {_CHAIN: own}, True

@@ -1,7 +1,7 @@
-"""What tasks log and warn of, on its way to the program's loggers and filters.
+"""Forwards the log records and warnings of tasks to the program's loggers and filters.
 
-Log records come with the task's outcome, and so do warnings. Those that fit are also sent at once,
-as lines of the cluster. The program handles whichever copy comes first.
+Both arrive with the task's outcome. Short records are also sent at once, as log lines of the
+cluster. The program handles whichever copy arrives first.
 """
 
 import functools
@@ -58,7 +58,7 @@ class Record(NamedTuple):
 
 
 class Said:
-    """What comes with the outcome of a task. Cached results of release 0.1.0 lack most of it."""
+    """A task's log records and warnings. Results cached by 0.1.0 lack most attributes."""
 
     run = ""
 
@@ -71,7 +71,7 @@ class Said:
         return not (self.warned or self.held or self.sent)
 
     def take(self) -> "Said | None":
-        """A copy, if there is anything: pickling may warn too."""
+        """Return a copy, or None if empty. Pickling the original could add warnings to it."""
         if self.is_empty():
             return None
         copy = Said()
@@ -107,7 +107,7 @@ _registries: dict[str, dict[Any, Any]] = {}
 
 
 def begin(is_alone: bool) -> Said:
-    """A task begins on this thread."""
+    """Start collecting records and warnings for a task on this thread."""
     global _only
     said = thread.said = Said()
     _only = said if is_alone else None
@@ -172,7 +172,7 @@ class _ToProgram(logging.Handler):
 
 
 def _loggers(name: str) -> Iterator[logging.Logger]:
-    """Those whose handlers get the records of a logger."""
+    """The named logger and the ancestors to which it propagates."""
     logger: logging.Logger | None = logging.getLogger(name)
     while logger is not None:
         yield logger
@@ -180,13 +180,13 @@ def _loggers(name: str) -> Iterator[logging.Logger]:
 
 
 def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
-    """Each with the name of its logger."""
+    """The handlers that get a logger's records, each with its own logger's name."""
     found = [(logger.name, one) for logger in _loggers(name) for one in logger.handlers]
     return [one for one in found if type(one[1]) is not logging.NullHandler]
 
 
 def _name(logger: str, handler: logging.Handler) -> str:
-    """Equal for handlers of two processes that write to the same place, as after an import."""
+    """Identify a handler by its destination, so that two processes can compare theirs."""
     kind = type(handler)
     if kind.__name__ == "QueueHandler":
         return _QUEUED
@@ -212,7 +212,7 @@ def _both(value: object) -> tuple[bytes, str]:
 
 
 def _send(record: Record, extra: dict[str, object]) -> bool:
-    """Send a record as a line; whether the program can make the whole record of that."""
+    """Send a record as a log line. Returns whether the line holds the complete record."""
     logger, level, file, row, function, process, created = record.origin
     fields = {"level": str(level), "logger": logger, "at": f"{file}:{row}:{function}"}
     fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}:{record.length}"
@@ -233,7 +233,7 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
 
 
 def capture(is_importing: Callable[[], bool]) -> None:
-    """Make this executor send what its tasks say."""
+    """Make this executor forward the log records and warnings of its tasks."""
     os.register_at_fork(after_in_child=end)
     to_program, call, configure = _ToProgram(), logging.Logger.callHandlers, logging.basicConfig
 
@@ -245,7 +245,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
 
     @functools.wraps(configure)
     def configure_for_task(**options: Any) -> None:
-        """`logging.info` calls it without options. The program has done what an import does."""
+        """Skip the implicit call of `logging.info`, and calls during an import."""
         if options and not is_importing():
             configure(**options)
 
@@ -270,7 +270,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
 
 
 def hear(lines: _native.Lines) -> None:
-    """Give what tasks log to the program's loggers, until the session ends."""
+    """Pass the log records of tasks to the program's loggers, until the session ends."""
     while line := lines.next():
         text, fields = line[0], dict(line[1])
         if "record" in fields:
@@ -334,7 +334,7 @@ def _deliver(logger: logging.Logger, record: logging.LogRecord, handled: set[str
 
 @functools.cache
 def _module(file: str) -> str:
-    """Filters name modules."""
+    """The name of the module in `file`, which warning filters match against."""
     for name, module in list(sys.modules.items()):
         if inspect.getattr_static(module, "__file__", None) == file:
             return name
@@ -342,7 +342,7 @@ def _module(file: str) -> str:
 
 
 def _of_text(category: type[Warning]) -> type[Warning]:
-    """A category that needs nothing but a text. Some make theirs of attributes."""
+    """A variant of `category` that prints its text. Some build theirs from attributes."""
     if category.__str__ is Warning.__str__:
         return category
     return type(category.__name__, (category,), {"__str__": Warning.__str__})

@@ -66,7 +66,7 @@ class Parallel:
     max_nbytes : int, str or None
         Arrays above this size, such as "1M", are stored once and memory-mapped by the tasks.
     mmap_mode : {"r", "r+", "w+", "c", None}
-        How tasks map those arrays: "r" is read-only, and "c" is copy-on-write.
+        How tasks map those arrays: "r" is read-only. The others are copy-on-write.
     prefer : {"processes", "threads"}, optional
         With "threads", `n_jobs` may exceed the number of slots. The calls then share one process
         on each worker. Use it for calls that mostly wait.
@@ -296,12 +296,12 @@ class Parallel:
         return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
 
     def _is_inline(self) -> bool:
-        """Only the cluster can apply a policy."""
+        """Whether the calls run in this thread. With a policy they need the cluster."""
         is_one = _session.effective_n_jobs(self.n_jobs) == 1
         return is_one and not (self._policy and _session.effective_n_jobs(2) == 2)
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
-        """Nothing when the first calls are sent, then the results as `return_as` orders them."""
+        """Yield an empty list once the first calls are sent, then lists of results."""
         if self._is_inline():
             pieces = self._inline(calls)
         elif _session.in_task() and _nesting.is_deep():
@@ -352,7 +352,7 @@ class Parallel:
         yield []
 
     def _chained(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
-        """One after the other, so that each can share the process of its waiting callers."""
+        """Run the calls in sequence, so that each can share its waiting callers' process."""
         caller = self._caller(is_single=True)
         timeout = yield []
         for index, call in enumerate(calls):
@@ -434,7 +434,7 @@ class Parallel:
         return None if self.batch_size == "auto" else int(self.batch_size)
 
     def _pre_dispatch(self) -> int | None:
-        """How many of joblib's batches may be with the cluster, if the program has chosen that."""
+        """The number of batches to submit ahead, or None for the adaptive default."""
         ahead: Any = self.pre_dispatch
         if ahead == "2 * n_jobs":
             return None
@@ -445,7 +445,7 @@ class Parallel:
         return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
 
     def _ahead(self, is_listed: bool, size: int | None) -> tuple[int, int, bool]:
-        """The first window: calls for each slot, calls in all, and whether it grows."""
+        """The initial window: calls per slot, calls in total, and whether it may grow."""
         batches = self._pre_dispatch()
         # Nobody sees how far a list was read.
         if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
@@ -459,7 +459,7 @@ class Parallel:
 
 
 class _Outcomes:
-    """Reads a run whose tasks each stand for so many calls. `wait_all` may read ahead."""
+    """Reads the outcomes of a run with `each` calls per task. `wait_all` may read ahead."""
 
     def __init__(self, run: _native.Run, each: int) -> None:
         self._run, self._each, self._lock = run, each, threading.RLock()

@@ -1,4 +1,4 @@
-"""A call in an event loop that may be awaited, as in joblib, or not, as in release 0.1.0."""
+"""A cached async call that can be awaited, as in joblib, or used directly, as in 0.1.0."""
 
 import operator
 import pickle
@@ -12,9 +12,9 @@ from allhands._pickling import dumps
 
 
 class Pending(Coroutine[Any, Any, Any]):
-    """A coroutine that also stands for its result.
+    """A coroutine that can also be used as its own result.
 
-    Unless it is awaited, it blocks the loop when it is first used, or dropped. To compute earlier
+    Unless it is awaited, it blocks the loop when it is first used or dropped. Computing it earlier
     would hang a function that needs the loop.
     """
 

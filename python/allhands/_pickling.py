@@ -1,6 +1,6 @@
-"""Values as parcels: a pickle, and the arrays and executions that it names by their places.
+"""Converts values to *parcels*: a pickle, plus the arrays and executions that it refers to.
 
-Cached results name functions of this module, so those keep their names and parameters.
+Cached results refer to functions of this module, so their names and parameters must not change.
 """
 
 import enum
@@ -46,7 +46,7 @@ _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """cloudpickle with arrays beside the pickle, and with what it lacks for scripts."""
+    """Extends cloudpickle with out-of-band arrays and better support for scripts."""
 
     def __init__(self, arrays: Arrays, file: io.BytesIO | None = None) -> None:
         self.arrays, self._file = arrays, file or io.BytesIO()
@@ -92,7 +92,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
-        """Mend cloudpickle's reduction of a class that travels by value."""
+        """Correct cloudpickle's reduction of a class that is pickled by value."""
         # A cache that the first pickle of an instance leaves.
         state[0].pop("__slotnames__", None)
         if make.__name__ == "_make_skeleton_class":
@@ -122,7 +122,7 @@ def _hooks(classes: Iterable[type]) -> dict[type, Any]:
 
 
 def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: Any) -> Any:
-    """Make a class without the script's hooks. It is still empty, and their effects travel."""
+    """Create an empty class without running the script's hooks, whose effects are pickled."""
     hooks = _hooks({one for base in bases for one in base.__mro__})
     library: Any = next(one for one in metaclass.__mro__ if not _is_of_script(one))
     try:
@@ -204,7 +204,7 @@ def _type_alias(name: str, value: object) -> Any:
 
 
 class _CopyPickler(Pickler):
-    """Copies classes for a receiver who lacks them, and never changes one that it has."""
+    """Copies classes that the receiver lacks, and never modifies those that it has."""
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
@@ -212,7 +212,7 @@ class _CopyPickler(Pickler):
 
 
 class _ResultPickler(_CopyPickler):
-    """What has a name in a script becomes the receiver's own."""
+    """Resolves a script's functions and classes to the receiver's own, by name."""
 
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, DEFINITIONS) or not (place := _script.place_of(value)):
@@ -250,7 +250,7 @@ def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
 def _definition(
     place: _script.Place, identity: str | None, fields: object, spare: Parcel | None
 ) -> Any:
-    """A cached result may have been made with the class of an earlier run: the name finds it."""
+    """Find a script's class or function, also by name for a result cached by an earlier run."""
     own = CLASS_OF_ID.get(identity) or _script.find(place)
     if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
         return own
@@ -263,7 +263,7 @@ def _definition(
 
 
 def _class_of_main(name: str, pickled: bytes) -> Any:
-    """In results that release 0.1.0 has cached."""
+    """Load a class of `__main__` from a result that release 0.1.0 cached."""
     own = _script.find(("__main__", (name,)))
     if isinstance(own, type) and not hasattr(own, "_fields"):
         return own
@@ -272,7 +272,7 @@ def _class_of_main(name: str, pickled: bytes) -> Any:
 
 
 def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
-    """Pickle a result, or anything else that must not change its receiver."""
+    """Pickle a value, such as a result, so that loading it leaves the receiver's classes alone."""
     return _ResultPickler(arrays).pack(value, inline_bytes_max)
 
 
@@ -287,7 +287,7 @@ def dumps(value: object) -> bytes:
 
 
 def unpack(parcel: Parcel, buffers: Iterable[Any] | None = None) -> Any:
-    """`buffers` are those of a result that was packed with `Attached`."""
+    """Unpickle a parcel. Pass `buffers` for a result that was packed with `Attached`."""
     if not parcel[1] and not parcel[2]:
         return pickle.loads(parcel[0], buffers=buffers)
     token = _unpacking.set(parcel)
@@ -308,7 +308,7 @@ class Reduced:
 
 
 def _inner(data: bytes | None, first_buffer: int, writable: bool) -> Any:
-    """A pickle that is an array itself, or whose buffers are."""
+    """Load a nested pickle that is stored as an array, or whose buffers are."""
     arrays = _unpacking.get()[1]
     buffers = (array.map(writable) for array in arrays[first_buffer:])
     return pickle.loads(data or arrays[-1].map(False), buffers=buffers)
@@ -320,7 +320,7 @@ def _named(is_execution: bool, place: int) -> Array | Execution:
 
 
 def unpicklable(what: str, error: Exception) -> Exception:
-    """What to raise for an error of `pack`."""
+    """Convert an error of `pack` into the exception that the user sees."""
     if isinstance(error, ClusterError):
         return error
     notes = "".join(

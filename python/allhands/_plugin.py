@@ -1,6 +1,6 @@
-"""Watches imports: to keep the text of modules, and to make the backend known to joblib.
+"""An import hook that records the source of modules and registers the joblib backend.
 
-joblib has no entry points. To import it here would cost every executor the import of NumPy.
+joblib has no entry points, and importing it here would make every executor import NumPy.
 """
 
 import importlib

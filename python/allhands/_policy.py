@@ -1,4 +1,4 @@
-"""When and how often a call runs. Every way to call takes these options."""
+"""The options that say when and how often a call runs. All calling interfaces take them."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -46,7 +46,7 @@ class Retries:
 
 
 class SharedPolicy(TypedDict, total=False):
-    """All but `timeout`, which joblib's `Parallel` has too."""
+    """All policy options except `timeout`, which has another meaning in `Parallel`."""
 
     resources: Mapping[str, int | str]
     retries: int | Retries
@@ -64,7 +64,7 @@ class Policy(SharedPolicy, total=False):
 
 
 def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[str, Any]:
-    """The arguments of a `Caller` for those `options` that are a policy."""
+    """Validate the policy in `options`, and convert it to arguments for `Caller`."""
     names = known.__annotations__
     for name in options.keys() - names:
         raise TypeError(f"{owner} has no option {name!r}: valid options are {list(names)}")
@@ -113,5 +113,5 @@ _TYPES: dict[str, tuple[Any, str]] = {
 
 
 def is_of_one_call(policy: Mapping[str, Any]) -> bool:
-    """Whether it has a timeout or retries, which would mean something else for a chunk."""
+    """Whether a policy has a timeout or retries, which rule out chunking."""
     return "timeout" in policy or "retries" in policy

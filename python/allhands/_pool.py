@@ -1,7 +1,7 @@
-"""Calls as futures, of which a limited number is with the cluster. The others wait here.
+"""Runs calls as futures. A limited number is submitted, and the others queue here.
 
-A `map` takes its turn among them. In a program a thread completes the futures.
-In a task `wait` does, on the task's own thread.
+A `map` queues among them. In a program, a background thread completes the futures. In a task,
+`wait` completes them on the task's own thread.
 """
 
 import itertools
@@ -42,7 +42,7 @@ os.register_at_fork(after_in_child=executor_pools.clear)
 
 
 def cancel_group(name: str) -> None:
-    """Cancel the calls of a group that wait in this process. The cluster does not know them."""
+    """Cancel a group's calls that are queued in this process and unknown to the cluster."""
     for pool in list(executor_pools):
         if pool.caller.group == name:
             pool.cancel(running=False)
@@ -65,14 +65,14 @@ class Future(futures.Future[Any]):
 
 
 def cap(running_max: int | None) -> dict[str, Any]:
-    """The arguments of a `Caller` whose calls run at most so many at once."""
+    """The `Caller` arguments that limit concurrent calls to `running_max`."""
     if running_max is None or not _session.may_exceed(running_max):
         return {}
     return {"n_jobs": running_max, "cap": _native.Cap()}
 
 
 class Pool:
-    """`running_max` is the cap of `caller`, if it has one."""
+    """The queue of futures for one `Caller`. `running_max` is its concurrency limit, if any."""
 
     def __init__(self, caller: Caller, running_max: int | None) -> None:
         self.caller = caller
@@ -107,7 +107,7 @@ class Pool:
         done: Callable[[Any], object] | None = None,
         stands_for: Sequence[Call] = (),
     ) -> Future:
-        """What goes wrong is the future's exception. `done` is never called from here."""
+        """Queue a call. Errors are set on the future. `done` is never called synchronously."""
         work: _Work
         try:
             text = self.caller.text(stands_for[0] if stands_for else call)
@@ -131,7 +131,7 @@ class Pool:
         return future
 
     def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
-        """A map whose calls start after those that were submitted before it."""
+        """Queue a map, whose calls start after those submitted before it."""
         mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
         _session.streams[id(self)] = self
         mapping.run.pause(True)
@@ -154,11 +154,11 @@ class Pool:
                 self._look_at(mapping)
 
     def close(self, mapping: Mapping) -> None:
-        """Let the thread see that a map is not read any more. A finalizer may call this."""
+        """Tell the background thread that a map was abandoned. Safe to call from a finalizer."""
         self._watch.give(mapping.number)
 
     def is_idle(self, mapping: Mapping) -> bool:
-        """Whether no further outcome of a map is to come."""
+        """Whether a map has no pending outcomes."""
         return mapping not in self._busy
 
     def _admit(self, mapping: Mapping) -> None:
@@ -177,7 +177,7 @@ class Pool:
             threading.Thread(target=self._collect, name=_THREAD, daemon=True).start()
 
     def _is_turn(self) -> bool:
-        """Whether the next in the queue may start. With one process, all keep their order."""
+        """Whether the next queued item may start. With one process, strict order is kept."""
         if not self._maps:
             return True
         counts = [mapping.run.counts() for mapping in self._maps.values()]
@@ -186,7 +186,7 @@ class Pool:
         )
 
     def wait(self, enough: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
-        """Wait for all futures, or until `enough`. False if none has ended for `timeout`."""
+        """Wait for all futures, or until `enough()`. False if none finishes within `timeout`."""
         with self._lock:
             while (self._open or self._busy) and not enough():
                 if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
@@ -194,7 +194,7 @@ class Pool:
         return True
 
     def wait_all(self) -> None:
-        """Wait for the maps that have read their input. A callback cannot: its thread ends them."""
+        """Wait for the maps that have read their input. In a callback, return at once."""
         with self._lock:
             while threading.current_thread().name != _THREAD and not all(
                 mapping.is_feeding for mapping in self._busy
@@ -223,22 +223,22 @@ class Pool:
                 future.set_running_or_notify_cancel()
 
     def is_starved(self) -> bool:
-        """Whether the round trip to the cluster needs more calls than there are."""
+        """Whether too few calls are in flight to hide the latency to the cluster."""
         return self.round_trip > FAR_SECONDS and self._open < self._limit
 
     def surplus(self) -> float:
-        """How many times more calls there are than a nearby cluster would have."""
+        """The ratio of pending calls to the number that a nearby cluster would need."""
         usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
         return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
 
     def expect_more(self, is_open_ended: bool) -> None:
-        """Whether an unknown number of calls is still to be submitted."""
+        """Set whether an unknown number of calls is still to be submitted."""
         with self._lock:
             self._is_open_ended = is_open_ended
             self._send()
 
     def release(self) -> None:
-        """Let the thread end now, if it has nothing to do."""
+        """Let the background thread exit now if it is idle."""
         self._watch.give(0)
 
     def attend(self, future: Future, timeout: float | None) -> Outcome | None:
@@ -289,7 +289,7 @@ class Pool:
         self._limit = min(useful, int((self._running_max or useful) * self._in_flight))
 
     def _adapt(self, seconds: float) -> None:
-        """Keep enough calls on their way, if they take as long as this one."""
+        """Resize the window of calls in flight, for calls that take `seconds`."""
         trips = self.round_trip / seconds if self.round_trip > FAR_SECONDS else 0
         wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
         ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
@@ -310,7 +310,7 @@ class Pool:
                     self._send()
 
     def _step(self, timeout: float | None) -> bool:
-        """Complete the futures that end next; whether there were any."""
+        """Complete the next futures that finish. Returns whether there were any."""
         numbers = [number for number in self._watch.wait(timeout) if number]
         for number in numbers:
             if number not in self._running:

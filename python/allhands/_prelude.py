@@ -1,7 +1,7 @@
-"""An executor's side of `_rows`: what the calls of a batch share is unpickled once.
+"""The executor's side of `_rows`: unpickles the shared data of a batch once.
 
-joblib and process pools give each call a new copy of its function, with its closure or its object.
-So the function is unpickled again when a call has changed those.
+joblib and process pools give each call a fresh copy of its function, with its closure or its
+object. So the function is unpickled again if a call has modified those.
 """
 
 import io
@@ -44,7 +44,7 @@ def definition(place: int) -> object:
 
 
 class Loaded:
-    """A batch in this process. `load` unpickles. `is_alone`: one call runs at a time."""
+    """A batch's unpickled shared data. `load` unpickles; `is_alone` means one call at a time."""
 
     def __init__(
         self, parcels: list[Parcel], load: Callable[[Parcel], Any], is_alone: bool
@@ -64,13 +64,13 @@ class Loaded:
         self._assignments, self._is_used = _installer.assignments, False
 
     def restore_globals(self) -> None:
-        """The calls of another batch may have brought other values."""
+        """Reload the batch's globals if the calls of another batch have replaced them."""
         if self._assignments != _installer.assignments:
             self._read()
             self._state = _state_of(self.prelude.function) if self._has_state else b""
 
     def function(self) -> Callable[..., Any]:
-        """What makes one call after another."""
+        """The callable to use for consecutive calls. It reloads a modified function."""
         return self._call if self._has_state else self._unchanged()
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -123,7 +123,7 @@ class Loaded:
 
 
 def has_state(function: Any) -> bool:
-    """Whether a copy of it has objects of its own."""
+    """Whether a function carries mutable state: a closure, defaults or a bound object."""
     if isinstance(function, BuiltinFunctionType):
         return not isinstance(function.__self__, ModuleType | type | None)
     if isinstance(function, FunctionType):
@@ -133,7 +133,7 @@ def has_state(function: Any) -> bool:
 
 
 def _is_named(value: Any) -> bool:
-    """Whether it is a global, whose changes stay in any case."""
+    """Whether `value` is a global, whose changes persist anyway."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     found = getattr(module, str(getattr(value, "__qualname__", "")), None)
     return isinstance(value, type | ModuleType) or found is value or bool(_script.place_of(value))
@@ -160,7 +160,7 @@ def _is_compared(buffer: pickle.PickleBuffer) -> bool:
 
 
 def _state_of(function: object) -> bytes | None:
-    """Bytes that differ after a change. None if there is no telling."""
+    """A pickle of a function's state, to detect changes. None if it cannot be pickled."""
     file = io.BytesIO()
     try:
         _StatePickler(file, 5, buffer_callback=_is_compared).dump(function)

@@ -18,9 +18,9 @@ def reduce(
     function: Callable[[Any, Any], Any],
     timeout: float | None,
 ) -> list[Any] | None:
-    """The combined results, as the only item. No item if there are no calls.
+    """Return a list with the combined result, which is empty if there are no calls.
 
-    None if no task has ended for `timeout` seconds.
+    Returns None if no task finishes for `timeout` seconds.
     """
     sent: list[Sent] = []
 
@@ -62,5 +62,5 @@ def _combine(function: Callable[[Any, Any], Any], executions: list[Execution[Any
 
 
 def _never(_error: BaseException) -> bool:
-    """The call that has failed was tried as often as it may be."""
+    """Never retry a combining task: the call that failed has used up its own retries."""
     return False

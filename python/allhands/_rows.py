@@ -73,11 +73,12 @@ class _Part:
 
 
 class Rows:
-    """Appends calls to a run.
+    """Encodes calls and appends them to a run.
 
-    `together`: how many calls may share their objects, as those of one of joblib's batches do.
-    Without a number, that depends on how quick they are. `is_whole`: the calls have nothing in
-    common, and each is a bundle. `lock` guards the caller.
+    `together`: how many calls may share their objects, as in one of joblib's batches. With None it
+    depends on their duration.
+    `is_whole`: the calls have nothing in common, and each is its own bundle.
+    `lock` guards `caller`.
     """
 
     def __init__(
@@ -108,7 +109,7 @@ class Rows:
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
     def feed(self, calls: Iterator[Call]) -> bool:
-        """Append calls until the window is full, or for a turn. False if there are no more."""
+        """Append calls until the window is full or time is up. False if the input has ended."""
         run, until = self._run, time.monotonic() + TURN_SECONDS
         run.send()
         self.release()
@@ -127,7 +128,7 @@ class Rows:
             run.send()
 
     def release(self) -> None:
-        """Keep the arrays of only as many calls as are unfinished."""
+        """Drop the arrays of the oldest calls, keeping as many as there are unfinished calls."""
         sent, unread, queued = self._run.counts()
         # Two threads may do this.
         with suppress(IndexError):
@@ -161,7 +162,7 @@ class Rows:
             self._append_bundle(bundle)
 
     def _is_due(self, part: _Part) -> bool:
-        """Whether a prelude has to be compared before the next call."""
+        """Whether to check the prelude for changes before the next call."""
         if part.digest is None or (self._is_listed and self._read):
             return False
         is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
@@ -185,7 +186,7 @@ class Rows:
         return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
-        """The part for a call, and whether that has its function."""
+        """The part for a call, and whether its prelude already contains the function."""
         if self._part is not None and _is_same(function, self._part):
             return self._part, True
         label = name_of(function)
@@ -218,14 +219,14 @@ class Rows:
         return part
 
     def _refreshed(self, part: _Part) -> _Part:
-        """To read or pickle a call may have imported modules, which have to travel."""
+        """Reopen a part if reading or pickling a call has imported modules that must be sent."""
         setup = self._caller.look_around()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
         return self._open(part.label, part.function, part.definitions)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
-        """False if the call needs a bundle."""
+        """Append a call with its own pickle. Returns False if it needs a bundle."""
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
         try:
@@ -267,7 +268,7 @@ class Rows:
 
 
 class _Bundles:
-    """How many calls the next bundle has. It grows while they share most of their bytes."""
+    """Chooses the size of the next bundle. It grows while the calls share most of their bytes."""
 
     def __init__(self) -> None:
         self.size = 1
@@ -276,7 +277,7 @@ class _Bundles:
         self._pause, self._next_pause = 0, 2
 
     def note(self, calls: int, length: int) -> int:
-        """So many calls were pickled together. Returns the number of their bundle."""
+        """Record the number of calls and the byte length of a bundle. Returns its number."""
         if calls == 1:
             self._alone_bytes, self._pause = length, self._pause - 1
             self.size = max(self.size, 1 if self._pause > 0 else 2)
@@ -297,7 +298,7 @@ class _ByValue(BaseException):
 
 
 class _RowPickler(ArgumentPickler):
-    """Pickles no function or class by value: it names those of the prelude."""
+    """Refers to the prelude's functions and classes, and never pickles one by value."""
 
     def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
         super().__init__(arrays)
@@ -325,7 +326,7 @@ def _weight(parcel: Parcel) -> int:
 
 
 def _is_same(function: Any, part: _Part) -> bool:
-    """Each `model.predict` or `lambda` in a generator is a new object."""
+    """Whether `function` equals the part's, though a bound method or lambda is a new object."""
     known: Any = part.function
     if type(function) is MethodType and type(known) is MethodType:
         return function.__self__ is known.__self__ and function.__func__ is known.__func__

@@ -1,6 +1,6 @@
-"""Where functions and classes are at home that no executor can import.
+"""Namespaces for functions and classes that executors cannot import.
 
-A *script* is a module whose functions travel by value: `__main__`, or one loaded by its path.
+A *script* is a module whose functions are pickled by value: `__main__`, or one loaded by its path.
 An executor has a namespace for each, which lasts as long as the process.
 """
 
@@ -40,7 +40,7 @@ def namespace(script: object) -> dict[str, Any] | None:
 
 
 def receive(script: str, package: str | None) -> dict[str, Any]:
-    """The namespace of a script in an executor."""
+    """Get or create the namespace of a script in an executor."""
     found = namespace(script)
     if found is None:
         found = _received[script] = {"__name__": script}
@@ -49,7 +49,7 @@ def receive(script: str, package: str | None) -> dict[str, Any]:
 
 
 def script_of(function: FunctionType) -> str | None:
-    """The script whose globals a function has."""
+    """The name of the script whose globals a function uses, or None."""
     # IPython's `%run` removes the name.
     name = function.__globals__.get("__name__") or (
         "__main__" if function.__module__ == "__main__" else None
@@ -64,7 +64,7 @@ def script_of(function: FunctionType) -> str | None:
 
 
 def place_of(value: Any) -> Place | None:
-    """Where a function or class is found in its script, if it has its own name there."""
+    """The script and qualified name under which a function or class is found, or None."""
     script, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
     if not isinstance(name, str) or namespace(script) is None:
         return None
@@ -73,7 +73,7 @@ def place_of(value: Any) -> Place | None:
 
 
 def find(place: Place) -> Any:
-    """What is at `place` now, or None."""
+    """The object that is now at `place`, or None."""
     script, (first, *rest) = place
     found = (namespace(script) or {}).get(first)
     for name in rest:
@@ -87,7 +87,7 @@ def _canonical(script: Any) -> str:
 
 @functools.lru_cache(maxsize=4096)
 def global_names(code: CodeType) -> tuple[str, ...]:
-    """The globals that a function reads or writes, with the functions and classes in it."""
+    """The globals that a function reads or writes, including its nested definitions."""
     uses = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME")
     names = [one.argval for one in dis.get_instructions(code) if one.opname in uses]
     # pandas looks up `@name`, and `eval` any name.
@@ -108,9 +108,9 @@ def assigned_names(code: CodeType) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=4096)
 def may_fill_from_arguments(code: CodeType, name: str, is_dict: bool) -> bool:
-    """Whether a function may put something that depends on its arguments into an empty global.
+    """Whether a function may store data derived from its arguments in an empty global.
 
-    It does not if it is done with the global, as in `if model is None: …`, before it reads one.
+    False if it fills the global, as in `if model is None: …`, before it reads any argument.
     """
     if name not in global_names(code):
         return False
@@ -177,7 +177,7 @@ def _used_again(code: CodeType) -> frozenset[str]:
 
 
 def attribute_names(code: CodeType) -> tuple[str, ...]:
-    """All names in a function, among them those of the attributes that it reads."""
+    """All names in a function's code, including the attributes that it reads."""
     inner = (attribute_names(one) for one in code.co_consts if isinstance(one, CodeType))
     return sum(inner, code.co_names)
 
@@ -193,12 +193,12 @@ def subclass_names(script: str) -> list[str]:
 class _Main(ModuleType):
     @property
     def __file__(self) -> str:  # type: ignore[override]
-        """A child that multiprocessing spawns would run that file."""
+        """Hide the attribute: a child that multiprocessing spawns would run that file."""
         raise AttributeError("__file__")
 
 
 def adopt_spawned_main() -> None:
-    """In a child that multiprocessing has spawned, the script has another name."""
+    """Treat `__mp_main__`, the script's name in a spawned child, as a script."""
     main = sys.modules["__main__"]
     if main.__name__ == "__mp_main__":
         cloudpickle.register_pickle_by_value(main)

@@ -48,7 +48,7 @@ _waiting: list[Setting] = []
 
 
 class _WatchedSpec(ModuleSpec):
-    """Python has no hook for the end of an import, but says it to the spec."""
+    """Detects the start and end of an import, which Python records only on the spec."""
 
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
@@ -57,7 +57,7 @@ class _WatchedSpec(ModuleSpec):
 
 
 def watch(spec: ModuleSpec) -> None:
-    """Of an own module that is about to be imported, or has been."""
+    """Start tracking the settings of one of the program's modules, before or after import."""
     if type(spec) is ModuleSpec and spec.name.partition(".")[0] != "allhands":
         spec.__class__ = _WatchedSpec
         if _globals(spec.name).get("__spec__") is spec:
@@ -65,7 +65,7 @@ def watch(spec: ModuleSpec) -> None:
 
 
 def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
-    """`is_patched`: what other modules have taken from it gets the new code too."""
+    """Track a reload. `is_patched`: names imported from the module get the new code too."""
     loader: Any = spec.loader
 
     def exec_module(module: ModuleType) -> None:
@@ -101,7 +101,7 @@ def _end(module: str) -> None:
 
 
 def _note_lengths() -> None:
-    """What an import adds to a registry is no setting: an executor's import adds it too."""
+    """Ignore items that an import adds to a container: the executor's import adds them too."""
     for path, (value, length) in list(_containers.items()):
         if len(value) != length:
             _containers[path] = value, len(value)
@@ -148,7 +148,7 @@ def _mark(value: Any) -> Mark:
 
 
 def of_program() -> tuple[list[Setting], list[Any]] | None:
-    """Its settings, and its filters up to the last that turns warnings into errors."""
+    """The program's settings, and its warning filters up to the last "error" filter."""
     settings: list[Setting] = []
     for module, marks in list(_marks.items()):
         replaced = set()

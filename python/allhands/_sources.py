@@ -1,4 +1,4 @@
-"""The text of the program's own modules, as the program has loaded it.
+"""Keeps the source of the program's own modules, as it was when they were imported.
 
 A module is the program's own if it is Python source that was not installed.
 """
@@ -56,14 +56,14 @@ def note_reload(spec: ModuleSpec) -> None:
 
 
 def note_imported() -> None:
-    """The same for the modules that were loaded before this package."""
+    """Keep the source of the modules that were imported before this package."""
     for name in list(sys.modules):
         if (spec := _spec(name)) and _is_own(spec):
             _text(name, spec)
 
 
 def is_edited(module: str | None) -> bool:
-    """Whether the file of a module has another text than the one that was loaded."""
+    """Whether a module's file has changed since it was imported."""
     spec = _spec(module or "")
     with suppress(OSError):
         if spec and hasattr(spec, _TEXT):
@@ -105,7 +105,7 @@ def _start_time() -> float:
 
 
 def _is_loaded(name: str, spec: ModuleSpec) -> bool:
-    """Whether nothing says that a module was loaded from another text than its file has now."""
+    """Whether a loaded module appears to match the current contents of its file."""
     path = spec.origin or ""
     with suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
         head, stat = cached.read(16), os.stat(path)
@@ -118,7 +118,7 @@ def _is_loaded(name: str, spec: ModuleSpec) -> bool:
 
 
 def _has_failed(name: str, text: bytes, path: str) -> bool:
-    """Whether a reload has ended before it came to the functions that were edited."""
+    """Whether a reload stopped before it redefined the edited functions."""
     codes = _codes(text, path)
     names, texts = {one.co_qualname for one in codes}, {*map(code_text, codes)}
     # A reload leaves the functions that the new text lacks.
@@ -127,7 +127,7 @@ def _has_failed(name: str, text: bytes, path: str) -> bool:
 
 
 def _codes(text: bytes, path: str) -> list[CodeType]:
-    """All code in a module's text. Nothing if it cannot be compiled."""
+    """All code objects in a module's source. Empty if it does not compile."""
     try:
         codes = [compile(text, path, "exec", dont_inherit=True)]
     except (SyntaxError, ValueError):
@@ -138,7 +138,7 @@ def _codes(text: bytes, path: str) -> list[CodeType]:
 
 
 def _loaded_codes(name: str, path: str) -> list[CodeType]:
-    """Of the functions and methods that a module has under their own names."""
+    """The code objects of the functions and methods that a loaded module defines."""
     named = list(vars(sys.modules[name]).items())
     named += [one for _, cls in named if isinstance(cls, type) for one in vars(cls).items()]
     codes = [(key, one.__code__) for key, one in named if type(one) is FunctionType]
@@ -146,7 +146,7 @@ def _loaded_codes(name: str, path: str) -> list[CodeType]:
 
 
 def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
-    """The times of the files that IPython's `%autoreload` has taken up. It patches modules."""
+    """The mtimes of the modules that IPython's `%autoreload` has patched in place."""
     if AUTORELOAD in sys.modules:
         with suppress(AttributeError, KeyError):
             shell = sys.modules["IPython"].get_ipython()
@@ -159,7 +159,7 @@ def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
 
 
 class Sources:
-    """Follows what the program imports. `travel`: executors do not have its files."""
+    """Tracks the program's imports. `travel`: executors lack the files, so they are sent."""
 
     def __init__(self, travel: bool) -> None:
         self.files: Files = {}
@@ -182,7 +182,7 @@ class Sources:
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
     def update(self) -> bool:
-        """Look at what was imported or reloaded since; whether `files` have changed."""
+        """Pick up new imports and reloads. Returns whether `files` changed."""
         before, modules = dict(self.files), dict(sys.modules)
         names = self._reloaded()
         names += sorted(name for name, one in modules.items() if self._seen.get(name) != id(one))
@@ -233,7 +233,7 @@ class Sources:
                 self._add_unimported(folder, f"{name}.")
 
     def _add_unimported(self, folder: str, prefix: str) -> None:
-        """A task may import what the program has not."""
+        """Add a folder's other modules: a task may import one that the program has not."""
         self._folders.add(folder)
         for name, path in self._modules(folder, prefix):
             with suppress(OSError):
@@ -247,7 +247,7 @@ class Sources:
             del self.files[name]
 
     def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
-        """Packages first: a folder without `__init__.py` is mostly data."""
+        """List the modules under `root`, packages first: other folders mostly hold data."""
         folders = deque([(root, prefix, True)])
         while folders:
             folder, prefix, is_package = folders.popleft()

@@ -1,4 +1,4 @@
-"""`@task`: functions whose calls are executions."""
+"""`@task`, which makes a function run on the cluster."""
 
 import functools
 import inspect
@@ -215,7 +215,7 @@ class Task(Wrapper, Generic[P, T]):
         return Execution(self._send(args, kwargs).execution)
 
     def _with_object(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
-        """Release 0.1.0 did not bind methods, so its programs pass the object: `a.f(a, 1)`."""
+        """Prepend the bound object, unless the caller passed it, as in 0.1.0: `a.f(a, 1)`."""
         bound = (*self._bound, *args)
         if not self._bound or not _fits(self.func, args, kwargs):
             return bound
@@ -223,12 +223,12 @@ class Task(Wrapper, Generic[P, T]):
         return args if is_passed or not _fits(self.func, bound, kwargs) else bound
 
     def _is_being_imported(self) -> bool:
-        """Whether an executor imports its module just now."""
+        """Whether an executor is currently importing this task's module."""
         spec = getattr(sys.modules.get(self.__module__), "__spec__", None)
         return _session.thread.is_loading and getattr(spec, "_initializing", False)
 
     def _autoreloaded(self) -> "Task[..., Any] | None":
-        """`%autoreload` patches the functions that were imported by name, but no tasks."""
+        """This task's newer version after `%autoreload`, which patches only plain functions."""
         if AUTORELOAD not in sys.modules or self.__module__ == "__main__" or self._travels_as:
             return None
         newer = getattr(sys.modules.get(self.__module__), getattr(self, "__qualname__", ""), None)
@@ -277,7 +277,7 @@ def _fits(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str,
 
 
 def _recall_or_invoke(key: str, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Release 0.1.0 may have the result under another key."""
+    """Return the result that release 0.1.0 cached under `key`, or else run the task."""
     assert task._caching is not None
     entry = Entry(task._caching.function(task._namespace), task._caching.name, key)
     found = entry.read(entry.find())

@@ -1,4 +1,4 @@
-"""`allhands.context()`: the running task's view of itself."""
+"""`allhands.context()`: information about the running task."""
 
 import time
 from collections.abc import Iterable, Iterator
@@ -160,7 +160,7 @@ def context() -> Context:
 
 
 def one_by_one(calls: Iterable[T]) -> Iterator[T]:
-    """The calls of a chunk, each with its own idempotency key while it runs."""
+    """Yield the calls of a chunk, giving each its own idempotency key while it runs."""
     task = Context().task
     try:
         for place, call in enumerate(calls):

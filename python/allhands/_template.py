@@ -1,4 +1,4 @@
-"""A process that has imported the runner forks the executors of its worker.
+"""The fork server, or *template*: a preloaded process that forks a worker's executors.
 
 `worker/src/pool/template.rs` has the protocol.
 """
@@ -17,7 +17,7 @@ _EXECUTOR = "ALLHANDS_EXECUTOR"
 
 
 def serve() -> None:
-    """In a template this returns only in its forks. Elsewhere it returns at once."""
+    """Serve fork requests, and return in each child. Outside a template, return at once."""
     if os.environ.get(VARIABLE) != "serve":
         return
     os.environ[VARIABLE] = OF_FORKS

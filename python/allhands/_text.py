@@ -1,7 +1,7 @@
-"""Calls and their errors as the dashboard and the command show them.
+"""Formats calls and their errors for the dashboard and the command line.
 
-No `repr` of a user's class is called: it may be slow, or fail. Executors import this module, so it
-imports little, and knows libraries by the names of their classes.
+It never calls the `repr` of a user's class, which may be slow or fail. Executors import this
+module, so it imports little, and recognizes libraries by the names of their classes.
 """
 
 import os
@@ -35,7 +35,7 @@ _BRACKETS: dict[type, str] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}
 
 
 def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) -> str:
-    """`(1, 'x', scale=2.0)`. If that is too long, the longest arguments lose their middles."""
+    """Format arguments as `(1, 'x', scale=2.0)`, shortening the longest ones if needed."""
     shown = [_argument(value) for value in args[:ARGUMENTS_MAX]]
     if len(args) > ARGUMENTS_MAX:
         shown.append("…")
@@ -57,7 +57,7 @@ def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) 
 
 
 def error_text(error: BaseException) -> str:
-    """`raised ValueError: message`, and the innermost frames that are not our own."""
+    """Format an error as `raised ValueError: message`, with its innermost user frames."""
     try:
         message = str(error)
         notes = getattr(error, "__notes__", ())
@@ -98,14 +98,14 @@ def _size(text: str) -> int:
 
 
 def _ends(text: str, letters: int) -> str:
-    """Keeps more of the end, where names of files differ."""
+    """Shorten text in the middle. More of the end is kept, where file names differ."""
     if len(text) <= letters:
         return text
     return f"{text[: letters // 3]}…{text[letters // 3 + 1 - letters :]}"
 
 
 def _cut(text: str, size: int) -> str:
-    """At most `size` bytes of UTF-8, from both ends."""
+    """Shorten text to `size` bytes of UTF-8, keeping both ends."""
     encoded = text.encode(errors="replace")
     if len(encoded) > size:
         half = (size - _size("…")) // 2
@@ -114,7 +114,7 @@ def _cut(text: str, size: int) -> str:
 
 
 def _fitted(shown: list[str], whole: int | None) -> list[str]:
-    """Shares the room among the arguments. The one at `whole` is served first."""
+    """Divide the length limit among the arguments. The one at index `whole` has priority."""
     room = ARGUMENTS_BYTES_MAX - 2 * len(shown)
     order = sorted(range(len(shown)), key=lambda at: (at != whole, len(shown[at])))
     for served, at in enumerate(order):
@@ -135,7 +135,7 @@ def _argument(value: object, items: int = ITEMS_MAX) -> str:
 
 
 class _Speller:
-    """Spells one argument, with a bounded effort."""
+    """Formats one argument, with a bound on the work."""
 
     def __init__(self) -> None:
         self._left = VALUES_MAX
@@ -216,7 +216,7 @@ class _Speller:
 
 
 def _changed_parameters(estimator: object) -> list[tuple[str, object]]:
-    """Those that differ from their defaults. An estimator keeps each under its name."""
+    """The parameters of an estimator that differ from their defaults."""
     init = type(estimator).__init__
     init = getattr(init, "__wrapped__", init)
     if not isinstance(init, FunctionType):
@@ -234,7 +234,7 @@ def _changed_parameters(estimator: object) -> list[tuple[str, object]]:
 
 
 def _is_same(value: object, default: object) -> bool:
-    """A default is plain, and a copy of it is equal. NaN is a frequent one."""
+    """Whether a value equals a parameter's default. NaN, a common default, equals itself."""
     if type(value) is not type(default):
         return False
     if type(value) is tuple and type(default) is tuple:

@@ -1,4 +1,4 @@
-"""Sizes and times as callers write them."""
+"""Parses sizes and durations."""
 
 from datetime import timedelta
 

@@ -1,4 +1,4 @@
-"""What `@task` and `Memory.cache` make of a function: how it travels, and its parameters."""
+"""The base of `Task` and `MemorizedFunc`, and helpers that inspect the wrapped function."""
 
 import functools
 import inspect
@@ -22,7 +22,7 @@ class Wrapper:
         self.func = function
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """By name if an executor can import it, so that it has the globals of its module."""
+        """Pickle by name if an executor can import it, so that it uses its module's globals."""
         name = getattr(self, "__qualname__", "")
         found: Any = sys.modules.get(self.__module__)
         for part in name.split("."):
@@ -59,7 +59,7 @@ def names_of(function: Callable[..., Any], option: str, said: str | Iterable[str
 
 
 def source_of(function: Any) -> str:
-    """Its source, or nothing where Python does not keep it."""
+    """A function's source, or an empty string if it is unavailable."""
     with suppress(OSError, TypeError):
         return inspect.getsource(function)
     return ""
