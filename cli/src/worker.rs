@@ -4,6 +4,7 @@
 //! DIR/worker-id    63 random bits: who this worker is, for as long as the directory lives
 //! DIR/lock         locked while a worker runs there
 //! DIR/programs/    executables by their hash
+//! DIR/trees/       Python environments and other files of programs
 //! DIR/blobs/       the chunk store
 //! ```
 //!

@@ -32,9 +32,11 @@ pub use allhands_executor::program::{CallFn, CallStatus, Codec};
 pub use allhands_executor::said::note_verbatim as note_error;
 pub use allhands_executor::tasks::retire;
 pub use allhands_executor::{is_executor, store_pieces};
+pub use allhands_session::data_plane::trees;
 pub use allhands_session::plan::{Plan, exit_with};
 pub use allhands_session::program::Script;
 pub use allhands_store::in_place::Copies;
+pub use allhands_store::tree::{Kind as RootKind, Selection};
 
 use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;

@@ -120,6 +120,14 @@ hex_id! {
     ChunkId(64), "a chunk id"
 }
 hex_id! {
+    /// A set of a program's files, see [`crate::wire::tree`].
+    TreeId(32), "a tree id"
+}
+hex_id! {
+    /// Files of a tree that travel together: a hash of their paths, lengths, inodes and times.
+    PackId(32), "a pack id"
+}
+hex_id! {
     /// A result in the cache: a hash of the function and of the values that it is called with.
     CacheKey(64), "a cache key"
 }

@@ -44,7 +44,8 @@ impl Platform {
     pub fn obstacle(&self, worker: &Self) -> Option<String> {
         if (&self.arch, &self.os) != (&worker.arch, &worker.os) {
             return Some(alloc::format!(
-                "built for {}-{}, the worker is {}-{}: build it for the worker's target",
+                "built for {}-{}, the worker is {}-{}: build it for the worker's target, or start a \
+                 Python program on a machine of that kind",
                 self.arch,
                 self.os,
                 worker.arch,

@@ -16,6 +16,22 @@ pub const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 /// The variable that holds a batch's [affinity](BatchSpec::affinity), in hexadecimal.
 pub const AFFINITY: &str = "ALLHANDS_AFFINITY";
 
+/// The variable that names the [tree](crate::wire::tree) of the program's Python environment.
+pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
+
+/// The variable that names the tree of the files that the program has listed.
+pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
+
+/// The variable that has the blob of a tree's listing, for a job that does without its program.
+pub fn listing_variable(tree: &str) -> String {
+    format!("{tree}_LISTING")
+}
+
+/// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
+pub fn root_variable(tree: &str) -> String {
+    format!("{tree}_ROOT")
+}
+
 /// What an executor's tasks have in common, beside their program. An interpreter's globals belong to the whole process.
 ///
 /// Such an executor ends with its job, and its temporary files outlive it.

@@ -15,6 +15,7 @@ pub mod needs;
 pub mod note;
 pub mod record;
 pub mod report;
+pub mod tree;
 pub mod worker;
 
 mod kinds {

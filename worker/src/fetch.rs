@@ -190,6 +190,10 @@ impl Fetcher {
         here.await.unwrap_or(false)
     }
 
+    pub(crate) const fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// Tells the leader at once that a blob is here.
     pub(crate) fn announce(&self, blob: BlobId) {
         self.reporter.report_now(blob);

@@ -23,6 +23,7 @@ mod programs;
 mod session;
 mod shell;
 mod standing;
+mod trees;
 
 pub use session::Coordinators;
 pub use shell::{Config, END_MAX, RunError, run};

@@ -45,6 +45,7 @@ use allhands_store::open_files;
 use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
+use crate::trees::Trees;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
 use handle::ExecutorHandle;
 use spawner::Spawner;
@@ -83,6 +84,8 @@ pub struct Pool {
     handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
     jobs: JobDirectories,
     templates: Templates,
+    /// `None` where executors have the program's own files.
+    pub(crate) trees: Option<Rc<Trees>>,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
@@ -99,7 +102,7 @@ impl Pool {
         let spawner = Spawner::start()?;
         let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
         let (config, templates) = (Rc::new(config), Templates::default());
-        let pool = Self { config, spawner, handles, jobs, templates, events };
+        let pool = Self { config, spawner, handles, jobs, templates, trees: None, events };
         Ok((pool, receiver))
     }
 
@@ -127,6 +130,7 @@ impl Pool {
             handle,
             echoes: RefCell::default(),
             spawner: self.spawner.clone(),
+            trees: self.trees.clone(),
             kin: self.templates.of(&spawn),
             config: Rc::clone(&self.config),
             events: self.events.clone(),

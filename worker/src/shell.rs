@@ -2,17 +2,19 @@
 //! are carried out, in order, before the next events.
 //!
 //! Nothing here needs to survive a crash: running tasks die with the worker, and owed outcomes are recomputed elsewhere. Only
-//! the program store stays.
+//! programs and their trees stay.
 
 use std::fmt;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
-use allhands_common::id::{ExecutorId, WorkerId};
+use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
 use allhands_common::time::Instant;
+use allhands_common::wire::tree::{FromProgram, TREES_VERSION, ToProgram};
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_store::open_files;
@@ -28,6 +30,7 @@ use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
 use crate::programs::{Heard, Holders, Programs, Step};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::standing::Standing;
+use crate::trees::Trees;
 
 /// Events taken in one step: they share a report and a write to each executor.
 const EVENTS_PER_STEP_MAX: usize = 256;
@@ -121,6 +124,14 @@ pub async fn run(
             open_files::RAISE
         );
     }
+    let trees = match (&launch, &plane) {
+        (Launch::Stored(stored), Some(plane)) => {
+            let folder = stored.programs.with_file_name("trees");
+            let trees = Trees::open(&folder, plane.fetcher(), stored.user, &agent);
+            Some(Rc::new(trees.map_err(RunError::Programs)?))
+        }
+        (Launch::Own(_), _) | (_, None) => None,
+    };
     let store = match &launch {
         Launch::Own(_) => None,
         Launch::Stored(stored) => Some(stored.programs.clone()),
@@ -131,9 +142,11 @@ pub async fn run(
     let worker: WorkerId = agent.worker;
     let shared = blobs.clone();
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
-    let (pool, executors) =
+    let (mut pool, executors) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
+    pool.trees.clone_from(&trees);
     let shell = Shell {
+        trees,
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
         pool,
@@ -164,6 +177,8 @@ struct Shell {
     pool: Pool,
     executors: mpsc::Receiver<(ExecutorId, ExecutorEvent)>,
     programs: Programs,
+    /// `None` in an embedded cluster.
+    trees: Option<Rc<Trees>>,
     blobs: Blobs,
     plane: Option<Plane>,
     /// `None` in an embedded cluster.
@@ -209,12 +224,7 @@ impl Shell {
                 },
                 step = self.programs.next() => self.step(step),
                 message = next_fetch_message(&mut self.plane) => {
-                    let lost = match &message {
-                        FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
-                        _ => Vec::new(),
-                    };
-                    self.session.send(message);
-                    lost.into_iter().for_each(|lost| self.session.send(lost));
+                    self.pass_on(message);
                     None
                 }
                 Some(event) = next_client_event(&mut self.client_links) => Some(event),
@@ -398,6 +408,30 @@ impl Shell {
         self.session.send(message);
     }
 
+    /// Sends a message of the fetcher to the leader.
+    fn pass_on(&self, message: FromWorker) {
+        let is_old = || self.session.version().is_some_and(|version| version < TREES_VERSION);
+        let lost = match &message {
+            FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
+            FromWorker::Tree(
+                job,
+                ToProgram::Want { tree, .. } | ToProgram::Probed { tree, .. },
+            ) if is_old() => {
+                let cause = "the leader is of an earlier release: upgrade the coordinators".into();
+                return self.hear_of_tree(*job, FromProgram::Unreachable { tree: *tree, cause });
+            }
+            _ => Vec::new(),
+        };
+        self.session.send(message);
+        lost.into_iter().for_each(|lost| self.session.send(lost));
+    }
+
+    fn hear_of_tree(&self, job: JobId, said: FromProgram) {
+        if let Some(trees) = &self.trees {
+            trees.hear(job, said);
+        }
+    }
+
     fn handle_executor_event(
         &mut self,
         executor: ExecutorId,
@@ -426,6 +460,10 @@ impl Shell {
             }
             SessionEvent::Said(ToWorker::ProgramUnknown { program }) => {
                 self.programs.hear(program, Heard::Unknown);
+                None
+            }
+            SessionEvent::Said(ToWorker::Tree(job, said)) => {
+                self.hear_of_tree(job, said);
                 None
             }
             SessionEvent::Said(ToWorker::Holders { blob, holders }) => {
@@ -478,6 +516,7 @@ impl Shell {
                     | ToWorker::AllowDirect
                     | ToWorker::Arguments(_)
                     | ToWorker::NoLink { .. }
+                    | ToWorker::Tree(..)
                     | ToWorker::Holders { .. } => {}
                 }
                 Some(AgentEvent::Leader(message))

@@ -72,6 +72,7 @@ async fn stored_programs_run_as_they_should() {
     let env = vec![("JOB".to_owned(), "mine".to_owned())];
     let (owner, threads, cpus) = (String::new(), 1, 1);
     pool.spawn(Spawn {
+        first_job: Default::default(),
         executor,
         program: program.clone(),
         owner: owner.clone(),

@@ -1,6 +1,7 @@
 //! Tasks that run as somebody else than their worker.
 
 use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use allhands::prelude::*;
@@ -17,7 +18,8 @@ fn whoami(n: u64) -> (u64, u32) {
     (n, rustix::process::getuid().as_raw())
 }
 
-pub(crate) fn tasks_run_as_the_user_of_the_worker() {
+/// Calls `test` with a cluster whose worker runs tasks as [`NOBODY`].
+fn with_another_user(test: impl FnOnce(&Dev)) {
     if !rustix::process::geteuid().is_root() {
         return println!("skipped: only root can start tasks as another user");
     }
@@ -36,8 +38,35 @@ pub(crate) fn tasks_run_as_the_user_of_the_worker() {
     worker.arg("--dir").arg(place.path().join("data"));
     let _worker = Again::start(&mut worker, &dev.dir().join("other.log"));
     eventually("it has registered", || (dev.workers_ready() == 1).then_some(()));
+    test(&dev);
+}
 
-    let on = connect(&dev);
-    let users: Vec<(u64, u32)> = Parallel::new().on(&on).run((0..4).map(delayed(whoami))).unwrap();
-    assert_eq!(users, [0, 1, 2, 3].map(|n| (n, NOBODY)));
+pub(crate) fn tasks_run_as_the_user_of_the_worker() {
+    with_another_user(|dev| {
+        let users = Parallel::new().on(&connect(dev)).run((0..4).map(delayed(whoami))).unwrap();
+        assert_eq!(users, [0, 1, 2, 3].map(|n| (n, NOBODY)));
+    });
+}
+
+fn read(path: PathBuf) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
+/// The tasks' user cannot read the program's folder, so the worker needs a copy.
+pub(crate) fn named_files_travel_as_they_are_at_each_run() {
+    with_another_user(|dev| {
+        let folder = tempfile::tempdir_in(".").unwrap();
+        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let [table, other] =
+            ["table", "other"].map(|name| Path::new(folder.path().file_name().unwrap()).join(name));
+        std::fs::write(&other, "").unwrap();
+        let parallel = Parallel::new().on(&connect(dev)).files([&table]);
+        let error = parallel.map([table.clone()], read).unwrap_err();
+        assert!(format!("{error:?}").contains("/table: No such file"), "{error:?}");
+        for text in ["first", "again"] {
+            std::fs::write(&table, text).unwrap();
+            let found = parallel.map([table.clone(), other.clone()], read).unwrap();
+            assert_eq!(found, [Some(text.to_owned()), None]);
+        }
+    });
 }

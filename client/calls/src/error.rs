@@ -68,6 +68,8 @@ pub enum Kind {
     Closed,
     /// An array's shape, range or use is invalid.
     Shape(String),
+    /// Files that tasks need cannot be read or packed.
+    Files { cause: String },
     /// An array cannot be stored, opened or mapped.
     Data,
     /// A handle on a file in place was serialized before this process connected to the cluster.
@@ -129,6 +131,10 @@ impl Error {
         })
     }
 
+    pub fn files(cause: String) -> Self {
+        Self::new(Kind::Files { cause })
+    }
+
     pub fn no_embedded() -> Self {
         Self::new(Kind::NoEmbedded)
     }
@@ -182,6 +188,7 @@ impl Error {
             | Kind::Own { .. } => true,
             Kind::Embedded { .. } => true,
             Kind::Address { .. }
+            | Kind::Files { .. }
             | Kind::Identity { .. }
             | Kind::Environment { .. }
             | Kind::NotInitialised

@@ -6,6 +6,8 @@
 //! chunks over that connection. There is one such connection per worker. Fetching from a worker that was not dialled before
 //! opens another.
 
+pub mod trees;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, mpsc as blocking};
@@ -35,6 +37,7 @@ use super::direct::{LinkOrder, WorkerLinks};
 use super::fetching::{CannotLoad, FetchOrder, Fetching};
 use super::holdings::Holdings;
 use crate::notice::notice;
+use trees::Trees;
 
 /// How long one address of a worker may take to answer; a live one takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
@@ -64,6 +67,7 @@ pub struct DataPlane {
     identity: Identity,
     places: Vec<Place>,
     started: Mutex<Option<(Holdings, Node)>>,
+    trees: Trees,
 }
 
 /// The data plane's thread. Dropping this stops it.
@@ -76,7 +80,7 @@ struct Node {
 impl DataPlane {
     pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<Place>) -> Self {
         mapping::let_leave();
-        Self { session, identity, places, started: Mutex::new(None) }
+        Self { session, identity, places, started: Mutex::new(None), trees: Trees::default() }
     }
 
     /// This process's identity, and the addresses of the coordinators.
@@ -139,6 +143,7 @@ impl DataPlane {
 
     /// Stops the thread.
     pub fn end(&self) {
+        self.trees.end();
         drop(self.started.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 }

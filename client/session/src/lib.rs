@@ -145,6 +145,8 @@ struct State {
     fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
     /// Lost blobs to recompute, each with the channel for the answer.
     lost: Vec<(BlobId, SyncSender<Remade>)>,
+    /// Stamps of trees that the loop has yet to send to all workers.
+    probes: Vec<String>,
     /// The last handle is gone.
     closing: bool,
     /// How the program ends, if that was known when the session was closed.
@@ -266,6 +268,12 @@ impl Session {
     /// Ends a query that `want` started.
     fn unwant(&self, blob: BlobId) {
         self.state().wants.push(Event::Unwant { blob });
+        self.bell.notify_one();
+    }
+
+    /// Asks all workers whether they see the files of a tree.
+    fn probe(&self, stamp: String) {
+        self.state().probes.push(stamp);
         self.bell.notify_one();
     }
 

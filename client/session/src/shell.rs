@@ -231,7 +231,9 @@ impl Shell {
         let let_go = std::mem::take(&mut state.let_go);
         let direct = std::mem::take(&mut state.direct);
         let (closing, exit) = (state.closing, state.exit.take());
+        let probes = std::mem::take(&mut state.probes);
         drop(state);
+        probes.into_iter().for_each(|stamp| self.probe(stamp));
         direct.into_iter().for_each(|(link, event)| self.take_direct(link, event));
         self.events.extend(self.session.detached.take_events());
         self.events.extend(self.session.asking.take_events());
@@ -337,6 +339,11 @@ impl Shell {
                 self.out.insert(peer, out);
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
+            }
+            LinkEvent::Said { peer, message: ToClient::Tree(worker, said) } => {
+                if let Some(answer) = self.data.data_plane().and_then(|it| it.hear(worker, said)) {
+                    self.send(peer, FromClient::Tree(Some(worker), answer));
+                }
             }
             LinkEvent::Said { peer, message } => {
                 if let ToClient::Attached { .. } = message {

@@ -232,7 +232,13 @@ impl Cluster {
                 comes: true,
             })
         };
-        let spec = || call.spec(name, surroundings::environment(data.data_plane().is_some()));
+        let base = call.patch().and_then(|patch| patch.base.as_deref());
+        let kept = data.data_plane().zip(base).map(|(plane, base)| plane.entrust_trees(&base.env));
+        let kept = kept.transpose()?.unwrap_or_default();
+        let spec = || {
+            let around = surroundings::environment(data.data_plane().is_some());
+            call.spec(name, [around, kept.clone()].concat())
+        };
         let taken = session.take_call(submission, keep_alives, spec, make);
         taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
     }

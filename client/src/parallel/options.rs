@@ -1,13 +1,16 @@
 //! The options of a `Parallel`.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_calls::inbox::CallNumber;
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
+use allhands_common::settings::FILES_TREE;
 use allhands_executor as executor;
+use allhands_session::data_plane::trees;
 
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
@@ -39,6 +42,7 @@ const MAX_NBYTES: usize = 1 << 20;
 pub(crate) struct Options {
     pub(crate) policy: Policy,
     pub(crate) env: Vec<(String, String)>,
+    pub(crate) files: Vec<PathBuf>,
     pub(crate) name: Option<String>,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
@@ -69,11 +73,27 @@ impl Options {
         Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::of(policy) }
     }
 
+    /// The variables of tasks on `cluster`, with those that name the files.
+    pub(super) fn variables(
+        &self,
+        cluster: Option<&Cluster>,
+    ) -> crate::Result<Vec<(String, String)>> {
+        let mut env = self.env.clone();
+        if !self.files.is_empty()
+            && let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane())
+        {
+            env.push((FILES_TREE.to_owned(), trees::files(&self.files)?));
+            env.extend(plane.entrust_trees(&env)?);
+        }
+        Ok(env)
+    }
+
     pub(crate) const fn of(policy: Policy) -> Self {
         Self {
             is_n_jobs_invalid: false,
             policy,
             env: Vec::new(),
+            files: Vec::new(),
             name: None,
             pre_dispatch: None,
             max_nbytes: Some(MAX_NBYTES),
@@ -159,6 +179,7 @@ impl fmt::Debug for Options {
         f.debug_struct("Options")
             .field("policy", &self.policy)
             .field("env", &self.env)
+            .field("files", &self.files)
             .field("name", &self.name)
             .field("pre_dispatch", &self.pre_dispatch)
             .field("verbose", &self.verbose)
@@ -309,6 +330,15 @@ impl<M: OnError> Parallel<M> {
     /// this process's own environment.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.env.push((name.into(), value.into()));
+        self
+    }
+
+    /// Adds files or folders that the tasks read. On a cluster they are sent to the workers that lack
+    /// them, as they are at the start of each run, and tasks open them by their relative paths.
+    ///
+    /// They are read-only there. Credentials, `.env` and `.git` in a folder are left out.
+    pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
+        self.options.files.extend(paths.into_iter().map(Into::into));
         self
     }
 

@@ -155,8 +155,12 @@ impl<M: OnError> Parallel<M> {
 
     fn tree(&self) -> Result<Tree<'_>> {
         self.options.check(self.mode.stop_after()).map_err(super::fail)?;
-        let Options { policy, env, cluster, .. } = &self.options;
-        let base = ParallelOptions::new(policy, env, Some(Arc::default()));
+        let Options { policy, files, cluster, .. } = &self.options;
+        let needs_default =
+            cluster.is_none() && !files.is_empty() && !allhands_executor::is_executor();
+        let default = needs_default.then(Cluster::from_env).transpose()?;
+        let env = self.options.variables(cluster.as_ref().or(default.as_ref()))?;
+        let base = ParallelOptions::new(policy, &env, Some(Arc::default()));
         let is_plain = base.policy == Policy::default() && env.is_empty();
         Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
     }

@@ -150,9 +150,10 @@ impl Run {
         if elsewhere {
             inbox.mail().slots = backend.slots();
         }
-        let env =
-            surroundings::environment(elsewhere).into_iter().chain(options.env.iter().cloned());
-        let env = env.collect();
+        let own = options.variables(backend.cluster());
+        let own =
+            own.map_err(|error| RunError::new(Reason::Cluster(error), Finished::default()))?;
+        let env = surroundings::environment(elsewhere).into_iter().chain(own).collect();
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { policy, env, name, shared });
         let mut planned = backend.cluster().map(|cluster| cluster.session().plan());

@@ -215,6 +215,8 @@ pub enum Share {
 pub struct Spawn {
     pub executor: ExecutorId,
     pub program: Program,
+    /// The job that it is started for. That job's program has the trees that `env` names.
+    pub first_job: JobId,
     /// The identity whose tasks it runs.
     pub owner: String,
     /// Threads that take tasks.

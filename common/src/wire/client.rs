@@ -27,6 +27,7 @@ use crate::wire::members::Members;
 use crate::wire::needs::Needs;
 use crate::wire::note::Note;
 use crate::wire::report::Exit;
+use crate::wire::tree::{FromProgram, ToProgram};
 
 /// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end ([`ToClient::Ended`]), so the
 /// cluster can forget the batch. Resent on the next connection if it may have been lost. An ordinary count never makes
@@ -202,6 +203,8 @@ pub enum FromClient {
     Expect(Option<u64>),
     /// How the program ends. Sent right before `Detach`, if the program knows.
     Exit(Exit),
+    /// For this worker, or for all. From protocol [`TREES_VERSION`](super::tree::TREES_VERSION) on.
+    Tree(Option<WorkerId>, FromProgram),
 }
 
 /// A blob that workers must keep for a detached job.
@@ -291,6 +294,7 @@ impl Carries for FromClient {
             | Self::Entrust { .. }
             | Self::Lease(_)
             | Self::WantWorker
+            | Self::Tree(..)
             | Self::WantRelay { .. }
             | Self::Expect(_)
             | Self::Exit(_)
@@ -429,6 +433,8 @@ pub enum ToClient {
     DialRelay { relay: Holder, worker: String },
     /// A worker without a direct link asks for arguments.
     WantArguments(WorkerId, WantArguments),
+    /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
+    Tree(WorkerId, ToProgram),
 }
 
 /// A batch of a job that a client has attached to.
@@ -484,6 +490,7 @@ impl Carries for ToClient {
             | Self::Dial(_)
             | Self::DialRelay { .. }
             | Self::WantArguments(..)
+            | Self::Tree(..)
             | Self::Holders { .. } => {}
         }
     }

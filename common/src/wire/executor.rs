@@ -38,6 +38,9 @@ use crate::policy::{BatchSpec, Function};
 use crate::range::TaskRange;
 use crate::wire::note::TaskMessage;
 
+/// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
+pub const REFUSES: i32 = 78;
+
 /// Version of these messages and of the cell.
 pub const VERSION: u16 = 11;
 

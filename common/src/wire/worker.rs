@@ -29,6 +29,7 @@ use crate::wire::history::Observation;
 use crate::wire::measured::Measurements;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
+use crate::wire::tree::{FromProgram, ToProgram};
 
 /// A message from a worker to a coordinator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -123,6 +124,8 @@ pub enum FromWorker {
     /// Follows a heartbeat if there is anything to say. Only for a leader that has sent [`ToWorker::Jobs`]: earlier ones do
     /// not know it. Never resent.
     Measured(Measurements),
+    /// For the program of this job. From protocol [`TREES_VERSION`](super::tree::TREES_VERSION) on.
+    Tree(JobId, ToProgram),
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -326,6 +329,7 @@ impl Carries for FromWorker {
             | Self::WantLink { .. }
             | Self::WantArguments(_)
             | Self::Measured(_)
+            | Self::Tree(..)
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}
@@ -442,6 +446,8 @@ pub enum ToWorker {
         /// The leader's relay, for use if that worker is missing or unreachable.
         relay: Option<Holder>,
     },
+    /// The [`FromClient::Tree`](super::client::FromClient::Tree) of this job's program.
+    Tree(JobId, FromProgram),
 }
 
 /// The first protocol that has [`ToWorker::ProgramHolders`].
@@ -587,6 +593,7 @@ impl Carries for ToWorker {
             | Self::Jobs(_)
             | Self::AllowDirect
             | Self::NoLink { .. }
+            | Self::Tree(..)
             | Self::Holders { .. } => {}
         }
     }

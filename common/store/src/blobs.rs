@@ -38,6 +38,7 @@ use crate::disk::{Disk, DiskFile, RealDisk, is_shortage};
 mod blob;
 mod body;
 mod checksums;
+mod claim;
 mod entry;
 mod error;
 mod gather;
@@ -57,6 +58,7 @@ mod verified;
 pub use blob::Blob;
 pub use body::Written;
 use body::{Body, ChunkState};
+pub use claim::Claim;
 pub use error::{
     OpenStoreError, PinError, PutError, ReadError, ReserveError, StoreFull, SyncError, WriteError,
 };
@@ -96,12 +98,18 @@ struct WhenFull {
     tell: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Returns whether handles that prevent eviction will soon be dropped.
     may_wait: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Drops a claim that is not needed. Returns whether there was one.
+    release: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl WhenFull {
     /// Calls `tell`. Returns whether it is set.
     fn call(&self) -> bool {
         self.tell.get().inspect(|tell| tell()).is_some()
+    }
+
+    fn release(&self) -> bool {
+        self.release.get().is_some_and(|release| release())
     }
 
     fn may_wait(&self) -> bool {

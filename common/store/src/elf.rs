@@ -1,4 +1,4 @@
-//! Reads the glibc version that an ELF file needs, or that `libc.so.6` provides.
+//! Reads the libraries and the glibc version that an ELF file needs, or the version that `libc.so.6` provides.
 //!
 //! Pure parsing of bytes that may be damaged or hostile: every offset is checked, every loop bounded
 //! by the file's length. It goes by the program headers, which the system loader needs as well; the
@@ -23,12 +23,53 @@ pub enum ElfError {
 
 const PT_LOAD: u32 = 1;
 const PT_DYNAMIC: u32 = 2;
+const DT_NEEDED: u64 = 1;
 const DT_STRTAB: u64 = 5;
+const DT_RPATH: u64 = 15;
+const DT_RUNPATH: u64 = 29;
 const DT_VERDEF: u64 = 0x6fff_fffc;
 const DT_VERNEED: u64 = 0x6fff_fffe;
 
 /// Most steps through a chain of records. No real file comes near it, but a chain may be circular.
 const RECORDS_MAX: usize = 10_000;
+
+/// The `e_machine` of this machine's files.
+const MACHINE: Option<u16> = match std::env::consts::ARCH.as_bytes() {
+    b"x86_64" => Some(62),
+    b"aarch64" => Some(183),
+    _ => None,
+};
+
+/// What the dynamic loader has to find for a file.
+#[derive(Debug, Default)]
+pub struct Needs {
+    pub libraries: Vec<String>,
+    /// The file's own search path.
+    pub search: Vec<String>,
+    pub glibc: Option<Version>,
+}
+
+/// What the executable or library in `file` needs; `None` if it is static, or for another processor.
+///
+/// # Errors
+/// As [`glibc_needed`].
+pub fn needs(file: &[u8]) -> Result<Option<Needs>, ElfError> {
+    let Some(dynamic) = Dynamic::of(file)? else { return Ok(None) };
+    if MACHINE.is_some_and(|machine| dynamic.u16(18) != Ok(machine)) {
+        return Ok(None);
+    }
+    let mut needs = Needs { glibc: glibc_needed(file)?, ..Needs::default() };
+    for entry in (0..dynamic.count).map(|number| dynamic.entries + 16 * number) {
+        let text = || dynamic.string(dynamic.u32(entry + 8)?).map(String::from_utf8_lossy);
+        match dynamic.u64(entry)? {
+            0 => break,
+            DT_NEEDED => needs.libraries.push(text()?.into()),
+            DT_RPATH | DT_RUNPATH => needs.search.extend(text()?.split(':').map(String::from)),
+            _ => {}
+        }
+    }
+    Ok(Some(needs))
+}
 
 /// The newest glibc version that the program in `file` asks for; `None` where it asks for none, as
 /// static and musl programs do.
@@ -153,13 +194,18 @@ impl<'a> Dynamic<'a> {
         inside.ok_or(ElfError::Damaged("table"))
     }
 
+    /// The string at this offset of the string table.
+    fn string(&self, at: u32) -> Result<&'a [u8], ElfError> {
+        let wrong = ElfError::Damaged("name");
+        let text = self.file.get(self.strings + at as usize..).ok_or(wrong)?;
+        Ok(&text[..text.iter().position(|byte| *byte == 0).ok_or(wrong)?])
+    }
+
     /// The version in a name such as `GLIBC_2.36`; `None` for other names.
     fn version_named(&self, name: u32) -> Result<Option<Version>, ElfError> {
-        let wrong = ElfError::Damaged("name of a version");
-        let text = self.file.get(self.strings + name as usize..).ok_or(wrong)?;
-        let end = text.iter().position(|byte| *byte == 0).ok_or(wrong)?;
-        let version =
-            std::str::from_utf8(&text[..end]).ok().and_then(|text| text.strip_prefix("GLIBC_"));
+        let version = std::str::from_utf8(self.string(name)?)
+            .ok()
+            .and_then(|text| text.strip_prefix("GLIBC_"));
         let mut numbers = version.unwrap_or_default().split('.').map(str::parse::<u16>);
         match (numbers.next(), numbers.next()) {
             (Some(Ok(major)), Some(Ok(minor))) => Ok(Some((major, minor))),
@@ -221,6 +267,7 @@ mod tests {
             file[at] = 0xff;
             _ = glibc_needed(&file);
             _ = glibc_defined(&file);
+            _ = needs(&file);
             file[at] = kept;
         }
     }

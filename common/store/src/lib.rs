@@ -2,7 +2,8 @@
 //!
 //! * [`blobs`] is the chunk store: blobs on disk, verified chunk by chunk and mapped read-only ([`map`]). It reaches
 //!   the file system through [`disk`]. [`pieces`] frames an array that is streamed while it is written.
-//! * [`in_place`] maps a user's files without copying them, and [`program`] stores executables.
+//! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and [`tree`] the
+//!   files that they need.
 //! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others,
 //!   between processes.
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
@@ -30,3 +31,4 @@ pub mod room;
 pub mod scratch;
 pub mod table;
 mod threads;
+pub mod tree;

@@ -16,6 +16,7 @@ mod recall;
 pub(crate) mod relay;
 mod reports;
 mod snapshot;
+mod trees;
 pub(crate) mod trust;
 
 use std::ops::ControlFlow;

@@ -34,7 +34,7 @@ pub use run::tasks;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::wire::executor::SOCKET_VARIABLE;
+use allhands_common::wire::executor::{REFUSES, SOCKET_VARIABLE};
 use allhands_store::open_files;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
@@ -76,7 +76,9 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     _ = rustix::process::setrlimit(Resource::Core, none);
     raise_oom_score();
     open_files::take_back();
-    surroundings::install();
+    if let Err(why) = surroundings::install() {
+        exit_with(REFUSES, why);
+    }
     program::set(program);
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,

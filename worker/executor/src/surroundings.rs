@@ -8,6 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::LazyLock;
 
+use allhands_common::settings::{FILES_TREE, root_variable};
 use allhands_common::wire::note::{ECHO, Level, Line};
 use log::{LevelFilter, Log, Metadata, Record};
 use rustix::process::{Resource, getrlimit};
@@ -119,11 +120,20 @@ fn level() -> LevelFilter {
 }
 
 /// Applies the program's working directory and log level to this executor, where possible.
-pub fn install() {
+///
+/// # Errors
+/// The program has listed files, and the worker's release does not bring any.
+pub fn install() -> Result<(), &'static str> {
+    let root = std::env::var_os(root_variable(FILES_TREE));
+    if root.is_none() && std::env::var_os(FILES_TREE).is_some() {
+        return Err("cannot bring the program's files to a worker of release 0.1.0: upgrade it");
+    }
     let in_hex = || of_hex(&std::env::var(DIRECTORY_HEX).ok()?);
     if let Some(directory) = std::env::var_os(DIRECTORY).or_else(in_hex) {
+        let mut path = root.unwrap_or_default();
+        path.push(directory);
         // Another machine may not have it.
-        _ = std::env::set_current_dir(directory);
+        _ = std::env::set_current_dir(path);
     }
     let level = std::env::var(LOG).ok().and_then(|level| level.parse().ok());
     if let Some(level) = level
@@ -131,6 +141,7 @@ pub fn install() {
     {
         log::set_max_level(level);
     }
+    Ok(())
 }
 
 /// Sends what tasks log to the program, as `Context::log` does.

@@ -73,6 +73,8 @@ pub(super) enum KillReason {
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
     /// It failed to start, or broke the protocol.
     Broken(String),
+    /// What it needs cannot be had on this worker.
+    Refused(String),
 }
 
 impl ExecutorHandle {

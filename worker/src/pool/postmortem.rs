@@ -6,14 +6,11 @@ use std::process::ExitStatus;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId};
-use allhands_common::wire::executor::Begun;
+use allhands_common::wire::executor::{Begun, REFUSES};
 use allhands_store::machine;
 use rustix::process::Signal;
 
 use super::handle::{ExecutorHandle, KillReason, StartedTask};
-
-/// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
-const REFUSES: i32 = 78;
 
 /// A task of an attempt, by its index in the batch.
 type Task = (AttemptId, u32);
@@ -54,8 +51,10 @@ pub(super) fn cause(
         }
         Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
         Some(KillReason::Broken(why)) => why,
-        None if was_ready || status.and_then(|status| status.code()) == Some(REFUSES) => {
-            String::new()
+        Some(KillReason::Refused(message)) => return Cause::Program { message },
+        None if was_ready => String::new(),
+        None if status.and_then(|status| status.code()) == Some(REFUSES) => {
+            return Cause::Program { message: stderr_tail.trim().to_owned() };
         }
         None => "the program did not reach allhands::init(): call that first in main, before \
                  arguments are read, or put #[allhands::main] on main"

@@ -39,6 +39,7 @@ use super::spawner::Spawner;
 use super::template::{Fork, Kin, kind_of};
 use super::timeouts::{self, TimeoutCheck};
 use super::{PoolConfig, escaped, postmortem, temporary};
+use crate::trees::{Lease, Trees};
 
 /// The name of an executor's socket in its scratch directory.
 const SOCKET: &str = "socket";
@@ -56,6 +57,7 @@ pub(super) struct Supervisor {
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
     pub(super) kin: Option<Kin>,
+    pub(super) trees: Option<Rc<Trees>>,
     pub(super) config: Rc<PoolConfig>,
     pub(super) events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
@@ -84,9 +86,11 @@ enum Woken {
 
 impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
-    pub(super) async fn run(self, spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
+    pub(super) async fn run(self, mut spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
         let scratch = temporary::make(format!("x{}", self.handle.executor), &self.config);
+        let leases = self.provide_trees(&mut spawn).await;
         let (status, was_ready, stderr_tail) = match (&scratch, &of_job) {
+            _ if leases.is_none() => (None, false, String::new()),
             (Err(error), _) | (_, Err(error)) => {
                 self.kill_as_broken(format!(
                     "cannot create the executor's scratch directory: {error}"
@@ -117,6 +121,26 @@ impl Supervisor {
             }
             drop(of_job);
         });
+    }
+
+    /// Returns `None` if the executor has ended before it could start.
+    async fn provide_trees(&self, spawn: &mut Spawn) -> Option<Vec<Lease>> {
+        let Some(trees) = &self.trees else { return Some(Vec::new()) };
+        let ended = async {
+            while !self.handle.is_killed() && self.handle.stop_by.get().is_none() {
+                self.handle.changed.notified().await;
+            }
+        };
+        let kill_reason = tokio::select! {
+            biased;
+            provided = trees.provide(spawn) => match provided {
+                Ok(leases) => return Some(leases),
+                Err(why) => KillReason::Refused(why),
+            },
+            () = ended => KillReason::Requested,
+        };
+        self.handle.kill(kill_reason);
+        None
     }
 
     async fn run_process(

@@ -102,6 +102,7 @@ impl Rig {
         let env = vec![("ALLHANDS_TEST_VARIABLE".to_owned(), "here".to_owned())];
         let (program, owner) = (program(), String::new());
         self.pool.spawn(Spawn {
+            first_job: Default::default(),
             executor,
             program,
             owner,

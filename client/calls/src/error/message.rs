@@ -82,6 +82,7 @@ impl fmt::Display for Kind {
                  names no cluster starts another"
             ),
             Self::Own { what, cause } => write!(f, "cannot set up {what}: {cause}"),
+            Self::Files { cause } => write!(f, "cannot give the workers their files: {cause}"),
             Self::ProgramRefused { reason } => {
                 write!(f, "the cluster refused this program: {reason}")
             }
@@ -168,8 +169,8 @@ impl fmt::Display for Kind {
             Self::Unplaced { job, blobs } => {
                 write!(
                     f,
-                    "job {job} was left, and workers do not keep {} of the arrays and large \
-                     arguments that its calls use: tasks that need them will fail",
+                    "job {job} was left, and workers do not keep {} of the arrays, large \
+                     arguments and files that its calls use: tasks that need them will fail",
                     blobs.len()
                 )?;
                 for (blob, placement) in blobs.iter().take(UNPLACED_NAMED_MAX) {

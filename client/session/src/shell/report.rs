@@ -8,6 +8,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::history::TEXT_BYTES_MAX;
 use allhands_common::wire::report::{Exit, REPORTS_VERSION};
+use allhands_common::wire::tree::FromProgram;
 use allhands_scheduler::client::Peer;
 
 use super::Shell;
@@ -39,6 +40,13 @@ impl Reporting {
 }
 
 impl Shell {
+    /// Sends a tree's stamp to all workers. A leader that reads reports knows trees too.
+    pub(super) fn probe(&self, stamp: String) {
+        if let Some((leader, _)) = self.reader_of_reports() {
+            self.send(leader, FromClient::Tree(None, FromProgram::Probe { stamp }));
+        }
+    }
+
     /// Sends the plan if the leader lacks it. Called after each step: those of heartbeats find what has changed quietly.
     pub(super) fn report_plan(&mut self) {
         self.reporting.is_behind = false;

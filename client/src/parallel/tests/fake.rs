@@ -215,6 +215,7 @@ impl Fake {
             | FromClient::Withdraw { .. }
             | FromClient::Lease(_)
             | FromClient::WantWorker
+            | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::Expect(_)

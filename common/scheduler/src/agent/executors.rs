@@ -356,7 +356,10 @@ impl Agent {
             if *failed >= FAILED_STARTS_MAX {
                 self.failed_starts.remove(&executor.kind.program);
                 self.waiting.extend(executor.loads.iter().map(|loaded| loaded.piece));
-                let message = alloc::format!("the program does not start on this worker: {cause}");
+                let message = match cause {
+                    Cause::Program { message } => message.clone(),
+                    _ => alloc::format!("the program does not start on this worker: {cause}"),
+                };
                 return self.program_failed(executor.kind.program, &Cause::Program { message });
             }
         }

@@ -76,6 +76,7 @@ impl Agent {
             | ToWorker::ProgramPiece { .. }
             | ToWorker::ProgramUnknown { .. }
             | ToWorker::ProgramHolders { .. }
+            | ToWorker::Tree(..)
             | ToWorker::SourceChanged { .. }
             | ToWorker::Revoked(_)
             | ToWorker::Members(_)

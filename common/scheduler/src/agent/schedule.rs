@@ -216,7 +216,8 @@ impl Agent {
         kind: ExecutorKind,
         out: &mut Vec<AgentAction>,
     ) -> Option<ExecutorId> {
-        let program = self.shared_by(piece)?.program.clone();
+        let shared = self.shared_by(piece)?;
+        let (program, first_job) = (shared.program.clone(), shared.job);
         if !self.has_room_for_executors() {
             // If none is spare, exceed the limit if some have blocked tasks, which may be waiting for this piece, or have lent
             // the slots that it is to use.
@@ -235,6 +236,7 @@ impl Agent {
         out.push(AgentAction::Spawn(Spawn {
             executor: id,
             program,
+            first_job,
             owner: kind.owner.clone(),
             threads: kind.threads,
             cpus: kind.cpus,

@@ -29,8 +29,8 @@ impl Client {
                 self.resume(&batches.into_iter().collect(), peer, out);
             }
             ToClient::Leader { term, leader } => self.follow(term, leader, out),
-            // The shell handles this: it owns the links.
-            ToClient::Members(_) => {}
+            // The shell handles these: it owns the links and the files.
+            ToClient::Members(_) | ToClient::Tree(..) => {}
             ToClient::AllowDirect => self.direct.is_allowed = true,
             ToClient::Dial(worker) => self.dial(worker, out),
             ToClient::WantArguments(worker, wanted) => {

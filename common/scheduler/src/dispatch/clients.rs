@@ -337,6 +337,7 @@ impl Dispatcher {
             | FromClient::Alive
             | FromClient::Program(_)
             | FromClient::WantWorker
+            | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::Expect(_)

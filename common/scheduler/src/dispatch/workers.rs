@@ -420,6 +420,7 @@ impl Dispatcher {
             FromWorker::Register(_)
             | FromWorker::Held(_)
             | FromWorker::WantProgram { .. }
+            | FromWorker::Tree(..)
             | FromWorker::WantLink { .. }
             | FromWorker::WantArguments(_) => {}
             FromWorker::WantBlob { blob, pass_on } => {

@@ -33,7 +33,7 @@ pub(super) struct Index {
     quota_bytes: u64,
     /// Taken by the blobs.
     held_bytes: u64,
-    /// Taken by streams that are being stored and have no id yet.
+    /// Taken by claims, and by streams that are being stored and have no id yet.
     incoming_bytes: u64,
     /// Taken by removed blobs whose space is still being freed.
     going_bytes: u64,

@@ -124,10 +124,16 @@ impl Store {
         loop {
             let full = match take() {
                 Err(ReserveError::Full(full)) => full,
+                Err(ReserveError::DiskFull { .. }) if self.shared.when_full.release() => continue,
                 Err(ReserveError::DiskFull { .. }) if self.disk_may_clear(start) => continue,
                 taken => return taken,
             };
             let could_fit = self.lock().could_fit(bytes);
+            // Room that others only use for a moment is worth a short wait.
+            let is_short = !could_fit || pause == PAUSES.1;
+            if is_short && bytes <= full.quota_bytes && self.shared.when_full.release() {
+                continue;
+            }
             // Not under the index's lock: the callback has its own locks, under which it may use the store.
             let helps = could_fit || self.shared.when_full.may_wait();
             if start.elapsed() > ROOM_WAIT_MAX || !helps {

@@ -128,6 +128,9 @@ impl Shell {
             FromClient::Arguments(worker, arguments) => session
                 .into_iter()
                 .for_each(|from| self.pass_arguments(from, *worker, arguments.clone())),
+            FromClient::Tree(to, said) => {
+                session.into_iter().for_each(|from| self.tell_workers(from, *to, said))
+            }
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.want_worker(session))
             }
@@ -196,6 +199,9 @@ impl Shell {
         }
         if let FromWorker::WantArguments(wanted) = message {
             return self.want_arguments(worker, wanted);
+        }
+        if let FromWorker::Tree(job, said) = message {
+            return self.tell_program(worker, job, said);
         }
         if let FromWorker::WantLink { job } = message {
             return self.want_link(worker, job);

@@ -422,6 +422,7 @@ impl Model {
             | FromClient::Withdraw { .. }
             | FromClient::Lease(_)
             | FromClient::WantWorker
+            | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::Expect(_)

@@ -1,0 +1,237 @@
+//! Gives workers the program's [trees](allhands_store::tree).
+//!
+//! A tree is scanned and packed only as far as workers ask for it. The exception is a detached job, whose program will be gone
+//! by then: unless all workers see the program's own files, it hands the whole tree to the cluster.
+
+mod progress;
+mod sources;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::Read;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use allhands_calls::error::{Error, chain};
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_common::blob::BlobRef;
+use allhands_common::id::{PackId, TreeId, WorkerId};
+use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable};
+use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
+use allhands_scheduler::client::Purpose;
+use allhands_store::machine;
+use allhands_store::tree::{pack, stamp};
+
+use super::DataPlane;
+use crate::holdings::{HoldError, NotPut, Offered};
+use progress::Progress;
+use sources::Source;
+pub use sources::{environment, files};
+
+/// Most trees whose blobs a session keeps. An older one is packed again if a worker asks for it.
+const TREES_MAX: usize = 8;
+
+/// Most threads that pack one tree. Together they fill 10 Gbit/s.
+const THREADS_MAX: usize = 4;
+
+/// How long the next worker may take to answer a probe.
+const PROBE_MAX: Duration = Duration::from_secs(2);
+
+/// The trees that a session serves.
+#[derive(Debug, Default)]
+pub(super) struct Trees {
+    /// The most recently used is last.
+    served: Mutex<VecDeque<Arc<Served>>>,
+}
+
+#[derive(Debug)]
+struct Served {
+    source: Arc<Source>,
+    state: Mutex<State>,
+    /// In a detached job: the listing that workers keep, if they need one.
+    entrusted: OnceLock<Result<Option<BlobRef>, String>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    asked: BTreeSet<PackId>,
+    unpacked: VecDeque<PackId>,
+    blobs: BTreeMap<PackId, (BlobRef, Arc<Offered>)>,
+    failure: Option<String>,
+    threads: usize,
+    progress: Progress,
+    /// Gets whether a worker sees the files, and how many were asked.
+    probe: Option<Sender<(bool, u32)>>,
+}
+
+impl Trees {
+    fn get(&self, tree: TreeId) -> Option<Arc<Served>> {
+        let mut all = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = all.iter().position(|served| served.source.id == tree);
+        let served = match known.and_then(|at| all.remove(at)) {
+            Some(served) => served,
+            None => {
+                let (source, state) = (sources::get(tree)?, Mutex::default());
+                Arc::new(Served { source, state, entrusted: OnceLock::new() })
+            }
+        };
+        all.push_back(Arc::clone(&served));
+        let excess = all.len().saturating_sub(TREES_MAX);
+        all.drain(..excess);
+        Some(served)
+    }
+
+    /// Stops packing, and withdraws the blobs.
+    pub(super) fn end(&self) {
+        for served in self.served.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+            let mut state = served.state();
+            state.unpacked.clear();
+            state.progress.end();
+        }
+    }
+}
+
+impl DataPlane {
+    /// Handles a worker's message. Returns the answer. It does not block.
+    pub(crate) fn hear(self: &Arc<Self>, worker: WorkerId, said: ToProgram) -> Option<FromProgram> {
+        let (tree, packs, missing_bytes) = match said {
+            ToProgram::Want { tree, packs, missing_bytes } => (tree, packs, missing_bytes),
+            ToProgram::Probed { tree, is_shared, workers } => {
+                _ = self.trees.get(tree)?.state().probe.as_ref()?.send((is_shared, workers));
+                return None;
+            }
+        };
+        let Some(served) = self.trees.get(tree) else {
+            let cause = "the program has another version of them by now".to_owned();
+            return Some(FromProgram::Failed { tree, cause });
+        };
+        let mut state = served.state();
+        if packs != [LISTING] {
+            state.progress.note(served.source.name(), worker, missing_bytes);
+        }
+        for pack in &packs {
+            if state.asked.insert(*pack) {
+                state.unpacked.push_back(*pack);
+            }
+        }
+        while state.threads < threads().min(state.unpacked.len()) && state.failure.is_none() {
+            let (served, plane) = (Arc::clone(&served), Arc::clone(self));
+            let thread = std::thread::Builder::new().name("allhands-pack".into());
+            match thread.spawn(move || served.work(&plane)) {
+                Ok(_) => state.threads += 1,
+                Err(error) => state.failure = Some(format!("cannot start a thread: {error}")),
+            }
+        }
+        let ready = |pack: &PackId| Some((*pack, state.blobs.get(pack)?.0));
+        let blobs: Vec<_> = packs.iter().filter_map(ready).collect();
+        Some(match state.failure.clone().filter(|_| blobs.len() < packs.len()) {
+            Some(cause) => FromProgram::Failed { tree, cause },
+            None => FromProgram::Packs { tree, blobs },
+        })
+    }
+
+    /// In a detached job, has workers keep the trees that `env` names. Returns the variables by which they find them.
+    ///
+    /// # Errors
+    /// A file cannot be read, or there is no room for the blobs.
+    pub fn entrust_trees(&self, env: &[(String, String)]) -> Result<Vec<(String, String)>, Error> {
+        let mut variables = Vec::new();
+        if !matches!(self.session().purpose(), Purpose::Detached { .. }) {
+            return Ok(variables);
+        }
+        for (name, stamp) in
+            env.iter().filter(|(name, _)| name == PYTHON_TREE || name == FILES_TREE)
+        {
+            let Some(served) = stamp::tree(stamp).and_then(|tree| self.trees.get(tree)) else {
+                continue;
+            };
+            let listing = served.entrusted.get_or_init(|| match served.is_shared(self, stamp) {
+                true => Ok(None),
+                false => served.entrust(self).map(Some),
+            });
+            if let Some(BlobRef { id, bytes }) = listing.clone().map_err(Error::files)? {
+                variables.push((listing_variable(name), format!("{id} {bytes}")));
+            }
+        }
+        Ok(variables)
+    }
+}
+
+impl Served {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes blobs until none is waited for.
+    fn work(&self, plane: &DataPlane) {
+        let mut state = self.state();
+        while let Some(id) = state.unpacked.pop_front() {
+            drop(state);
+            let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
+                Some(entries) => put(plane, pack::of_files(entries)),
+                None => put(plane, pack::of_listing(&scan.listing, &[])),
+            });
+            state = self.state();
+            match made {
+                Ok(blob) => _ = state.blobs.insert(id, blob),
+                Err(cause) => _ = state.failure.get_or_insert(cause),
+            }
+        }
+        state.threads -= 1;
+    }
+
+    /// Whether there are workers, and all of them see the program's own files.
+    fn is_shared(&self, plane: &DataPlane, stamp: &str) -> bool {
+        let (tell, told) = channel();
+        self.state().probe = Some(tell);
+        plane.session().probe(stamp.to_owned());
+        let answers = (1..).zip(std::iter::from_fn(|| told.recv_timeout(PROBE_MAX).ok()));
+        let mut same =
+            answers.map_while(|(count, (is_shared, all))| is_shared.then_some(count >= all));
+        plane.session().slots() > 0 && same.any(|is_last| is_last)
+    }
+
+    /// Packs all files, and has workers keep the blobs. Returns that of the listing.
+    fn entrust(&self, plane: &DataPlane) -> Result<BlobRef, String> {
+        let scan = self.source.scan()?;
+        let mut state = self.state();
+        let new: Vec<_> = scan.packs.keys().filter(|id| !state.blobs.contains_key(id)).collect();
+        state.unpacked.extend(new);
+        state.threads += threads();
+        drop(state);
+        std::thread::scope(|scope| {
+            (0..threads()).for_each(|_| _ = scope.spawn(|| self.work(plane)))
+        });
+        let state = self.state();
+        let blobs = scan.listing.packs.iter().map(|pack| state.blobs.get(&pack.id).cloned());
+        let mut blobs: Vec<_> = blobs
+            .collect::<Option<_>>()
+            .ok_or_else(|| state.failure.clone().unwrap_or_default())?;
+        drop(state);
+        let references: Vec<BlobRef> = blobs.iter().map(|(blob, _)| *blob).collect();
+        let (listing, offered) = put(plane, pack::of_listing(&scan.listing, &references))?;
+        blobs.push((listing, offered));
+        for (blob, offered) in blobs {
+            let entrusted = plane.session().entrust(&[], (&[blob], &[offered as KeepAlive]));
+            entrusted.map_err(|error| chain(&error))?;
+        }
+        Ok(listing)
+    }
+}
+
+fn threads() -> usize {
+    THREADS_MAX.min(machine::cores() as usize)
+}
+
+fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<Offered>), String> {
+    let holdings = plane.holdings().map_err(|error| chain(&error))?;
+    let offered = holdings.put(|store| store.put(blob)).map_err(|error| match &error {
+        // The cause names the file.
+        HoldError::Put(NotPut::Other(error)) => {
+            std::error::Error::source(error).map_or_else(|| chain(error), chain)
+        }
+        error => chain(error),
+    })?;
+    let stored = offered.stored().ok_or("the blob is not stored")?;
+    Ok((BlobRef { id: stored.id(), bytes: stored.manifest().bytes() }, Arc::new(offered)))
+}

@@ -1,0 +1,46 @@
+//! Tells the user that a tree is on its way: by a bar on a terminal, and by one line elsewhere.
+
+use std::io::IsTerminal;
+
+use allhands_common::id::WorkerId;
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+
+use crate::notice::notice;
+
+/// Less than this is there before anybody wonders.
+const SILENT_BYTES: u64 = 32 << 20;
+
+/// It follows the first worker that lacks much. The others get their chunks from that one, or it from them.
+#[derive(Debug, Default)]
+pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
+
+impl Progress {
+    pub(super) fn note(&mut self, name: &str, worker: WorkerId, missing_bytes: u64) {
+        match &self.0 {
+            None if missing_bytes > SILENT_BYTES => {
+                self.0 = Some((worker, begin(name, missing_bytes)))
+            }
+            Some((followed, bar)) if *followed == worker && !bar.is_finished() => {
+                bar.set_position(bar.length().unwrap_or(0).saturating_sub(missing_bytes));
+                if missing_bytes == 0 {
+                    self.end();
+                }
+            }
+            None | Some(_) => {}
+        }
+    }
+
+    pub(super) fn end(&self) {
+        self.0.iter().for_each(|(_, bar)| bar.finish_and_clear());
+    }
+}
+
+fn begin(name: &str, bytes: u64) -> ProgressBar {
+    if !std::io::stderr().is_terminal() {
+        notice(format_args!("sending {name} to the workers, once: {}", HumanBytes(bytes)));
+    }
+    let template = "allhands: sending {msg} {bar:20} {bytes}/{total_bytes}";
+    let style =
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::new(bytes).with_style(style).with_message(name.to_owned())
+}

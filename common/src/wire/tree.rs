@@ -1,0 +1,40 @@
+//! How a worker gets a *tree*, a set of the program's files, such as its Python environment.
+//!
+//! A variable of the batch names the tree. The program makes blobs of it only when a worker asks, so a shared file system
+//! costs nothing. The leader passes the messages on and keeps no record: a worker repeats its question until it has all.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::blob::BlobRef;
+use crate::id::{PackId, TreeId};
+
+/// The first protocol that has these messages.
+pub const TREES_VERSION: u16 = 17;
+
+/// Stands for a tree's listing, which names its packs.
+pub const LISTING: PackId = PackId([0; 16]);
+
+/// What a worker says to a program.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ToProgram {
+    /// Asks for the blobs of these packs. `missing_bytes` is what the worker has yet to unpack.
+    Want { tree: TreeId, packs: Vec<PackId>, missing_bytes: u64 },
+    /// The answer to [`FromProgram::Probe`]. The leader fills in how many workers it has asked.
+    Probed { tree: TreeId, is_shared: bool, workers: u32 },
+}
+
+/// What a program says to a worker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FromProgram {
+    /// Those of the wanted packs that are ready.
+    Packs { tree: TreeId, blobs: Vec<(PackId, BlobRef)> },
+    /// The program cannot read its files.
+    Failed { tree: TreeId, cause: String },
+    /// The program cannot be asked. The leader says this, or the worker's own loop.
+    Unreachable { tree: TreeId, cause: String },
+    /// Asks whether the worker sees the program's own files. `stamp` is the value of the tree's variable.
+    Probe { stamp: String },
+}

@@ -1,0 +1,52 @@
+//! Room in the store's quota for files that lie elsewhere.
+
+use super::Store;
+use super::error::{ReserveError, StoreFull};
+
+/// Counts against the quota until it is dropped.
+#[derive(Debug)]
+pub struct Claim {
+    store: Store,
+    bytes: u64,
+}
+
+impl Store {
+    /// Claims room, and evicts for it. Waits for a limited time for room that others use.
+    ///
+    /// # Errors
+    /// There is no room, even after evicting everything possible.
+    pub fn claim(&self, bytes: u64) -> Result<Claim, ReserveError> {
+        self.waiting_for_room(bytes, || self.claim_now(bytes).map_err(ReserveError::Full))
+    }
+
+    /// As [`Store::claim`], without waiting.
+    pub(crate) fn claim_now(&self, bytes: u64) -> Result<Claim, StoreFull> {
+        self.with_room(bytes)?.charge(bytes);
+        Ok(Claim { store: self.clone(), bytes })
+    }
+
+    /// Sets a callback that is asked when evicting blobs leaves no room. It drops a claim that is not needed, and returns
+    /// whether it had one. Only the first callback is kept.
+    pub fn when_short(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
+        _ = self.shared.when_full.release.set(Box::new(release));
+    }
+}
+
+impl Claim {
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Moves up to `bytes` into a claim of their own.
+    pub fn split_off(&mut self, bytes: u64) -> Self {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Self { store: self.store.clone(), bytes }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.store.lock().discharge(self.bytes);
+    }
+}

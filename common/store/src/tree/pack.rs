@@ -1,0 +1,179 @@
+//! The blobs of a tree: packs and the listing.
+//!
+//! ```text
+//! pack     = length u64 LE | encoded list of its files | the bytes of each file
+//! listing  = length u64 LE | encoded listing, and the blobs of its packs if the cluster keeps them
+//! blob     = one of these in blocks, each: length u32 LE | stored length u32 LE | stored bytes
+//! ```
+//!
+//! A block is compressed with LZ4, which keeps up with most networks. One that does not shrink is stored as it is, and then
+//! both lengths are equal.
+
+use std::fs::{File, FileTimes, Permissions};
+use std::io::{self, Cursor, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use allhands_common::blob::BlobRef;
+use allhands_common::codec;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::scan::{Entry, PackedFile};
+use super::{ListedPack, Listing, cannot, encoded, in_blocks};
+
+const BLOCK_BYTES: usize = 1 << 20;
+
+/// The longest listing, or list of a pack's files.
+const HEAD_BYTES_MAX: u64 = 256 << 20;
+
+/// The name of the list of files in an unpacked pack. The files are named by their places in it.
+const INDEX: &str = "index";
+
+/// The blob of a pack. Reading it fails if a file has changed since the scan.
+pub fn of_files(entries: &[Entry]) -> impl Read + Send {
+    let head = head(&entries.iter().map(|entry| &entry.file).collect::<Vec<_>>());
+    Blocks::new(head.chain(Contents { entries, open: None }), compress)
+}
+
+/// The blob of a listing. `blobs` are those of its packs, or none.
+pub fn of_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
+    Blocks::new(head(&(listing, blobs)), compress)
+}
+
+/// The inverse of [`of_listing`].
+///
+/// # Errors
+/// The blob is no listing.
+pub fn listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
+    read_head(&mut Blocks::new(blob, decompress))
+}
+
+/// Writes the files of a pack into an empty `folder`, read-only.
+pub(super) fn unpack(blob: &[u8], pack: ListedPack, folder: &Path) -> io::Result<()> {
+    let mut stream = Blocks::new(blob, decompress);
+    let files: Vec<PackedFile> = read_head(&mut stream)?;
+    if files.iter().fold(0u64, |sum, file| sum.saturating_add(in_blocks(file.bytes))) > pack.bytes {
+        return Err(damaged("it is longer than announced"));
+    }
+    // Python trusts bytecode if the time and length of its source are equal. So each version gets a time of its own,
+    // between 1980 and 2014.
+    let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
+    let time = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+    for (number, packed) in files.iter().enumerate() {
+        let path = folder.join(number.to_string());
+        let mut write = || {
+            let mut file = File::create_new(&path)?;
+            if io::copy(&mut (&mut stream).take(packed.bytes), &mut file)? < packed.bytes {
+                return Err(damaged("it ends early"));
+            }
+            file.set_times(time)?;
+            let mode = if packed.is_executable { 0o555 } else { 0o444 };
+            file.set_permissions(Permissions::from_mode(mode))
+        };
+        write().map_err(cannot("write", &path))?;
+    }
+    std::fs::write(folder.join(INDEX), encoded(&files))
+}
+
+/// The files that [`unpack`] has written.
+pub(super) fn index(folder: &Path) -> io::Result<Vec<PackedFile>> {
+    codec::decode_snapshot(&std::fs::read(folder.join(INDEX))?).map_err(damaged)
+}
+
+fn head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {
+    let bytes = encoded(value);
+    Cursor::new([&(bytes.len() as u64).to_le_bytes(), bytes.as_slice()].concat())
+}
+
+fn read_head<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
+    let (mut length, mut bytes) = ([0; 8], Vec::new());
+    stream.read_exact(&mut length)?;
+    stream.take(u64::from_le_bytes(length).min(HEAD_BYTES_MAX)).read_to_end(&mut bytes)?;
+    codec::decode_snapshot(&bytes).map_err(damaged)
+}
+
+fn damaged(cause: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("a pack is damaged: {cause}"))
+}
+
+/// The bytes of files, one after the other.
+struct Contents<'a> {
+    entries: &'a [Entry],
+    open: Option<io::Take<File>>,
+}
+
+impl Read for Contents<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while let Some((entry, rest)) = self.entries.split_first() {
+            let path = Path::new(&entry.file.path);
+            let file = match &mut self.open {
+                Some(file) => file,
+                None => {
+                    let file = File::open(path).map_err(cannot("read", path))?;
+                    self.open.insert(file.take(entry.file.bytes))
+                }
+            };
+            let read = file.read(into).map_err(cannot("read", path))?;
+            if read > 0 || into.is_empty() {
+                return Ok(read);
+            }
+            if !entry.is(&file.get_ref().metadata()?) {
+                let cause = "it has changed since the call: leave it unchanged while tasks need it";
+                return Err(cannot("send", path)(io::Error::other(cause)));
+            }
+            (self.entries, self.open) = (rest, None);
+        }
+        Ok(0)
+    }
+}
+
+/// A stream that `next` makes of another, block by block. An empty block is the end.
+struct Blocks<R> {
+    source: R,
+    next: fn(&mut dyn Read) -> io::Result<Vec<u8>>,
+    block: Cursor<Vec<u8>>,
+}
+
+impl<R> Blocks<R> {
+    const fn new(source: R, next: fn(&mut dyn Read) -> io::Result<Vec<u8>>) -> Self {
+        Self { source, next, block: Cursor::new(Vec::new()) }
+    }
+}
+
+impl<R: Read> Read for Blocks<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.block.position() == self.block.get_ref().len() as u64 {
+            self.block = Cursor::new((self.next)(&mut self.source)?);
+        }
+        self.block.read(into)
+    }
+}
+
+fn compress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut plain = Vec::new();
+    if source.take(BLOCK_BYTES as u64).read_to_end(&mut plain)? == 0 {
+        return Ok(plain);
+    }
+    let compressed = lz4_flex::block::compress(&plain);
+    let stored = if compressed.len() < plain.len() { &compressed } else { &plain };
+    let lengths = [plain.len(), stored.len()].map(|length| (length as u32).to_le_bytes());
+    Ok([lengths.as_flattened(), stored].concat())
+}
+
+fn decompress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut lengths = [[0; 4]; 2];
+    source.read_exact(lengths.as_flattened_mut()).map_err(damaged)?;
+    let [plain, stored] = lengths.map(|length| u32::from_le_bytes(length) as usize);
+    if plain.max(stored) > BLOCK_BYTES {
+        return Err(damaged("a block is too long"));
+    }
+    let mut bytes = vec![0; stored];
+    source.read_exact(&mut bytes).map_err(damaged)?;
+    if plain == stored {
+        Ok(bytes)
+    } else {
+        lz4_flex::block::decompress(&bytes, plain).map_err(damaged)
+    }
+}

@@ -1,0 +1,329 @@
+//! Walks the files of a [`Selection`], and groups them into packs. It reads no file except for what it needs to link.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use allhands_common::id::PackId;
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use super::libraries::{self, Loader};
+use super::{Kind, ListedPack, Listing, Selection, cannot, digest, in_blocks, secrets, stamp};
+
+/// The longest pack, so that packing, sending and unpacking overlap. A longer file is a pack by itself.
+const PACK_BYTES: u64 = 8 << 20;
+
+/// Most files of a tree. More are a mistake, such as a link to the root folder.
+const FILES_MAX: usize = 1_000_000;
+
+/// Most symbolic links on the way to a file, as in Linux.
+const LINKS_MAX: u32 = 40;
+
+/// The files of a tree, as they were at one time.
+#[derive(Debug)]
+pub struct Scan {
+    pub listing: Listing,
+    pub packs: BTreeMap<PackId, Vec<Entry>>,
+}
+
+/// One version of a file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Entry {
+    pub(super) file: PackedFile,
+    modified: (i64, i64),
+    /// Nobody can set these, so they differ after any change.
+    changed: (i64, i64),
+    inode: u64,
+}
+
+/// What a pack says of a file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PackedFile {
+    pub(super) path: OsString,
+    pub(super) bytes: u64,
+    pub(super) is_executable: bool,
+}
+
+impl Entry {
+    fn new(path: &Path, stat: &Metadata) -> Self {
+        let is_executable = stat.mode() & 0o100 != 0;
+        Self {
+            file: PackedFile { path: path.into(), bytes: stat.len(), is_executable },
+            modified: (stat.mtime(), stat.mtime_nsec()),
+            changed: (stat.ctime(), stat.ctime_nsec()),
+            inode: stat.ino(),
+        }
+    }
+
+    /// Whether the file still is this version. Its ctime does not count: uv changes that by linking it into another venv.
+    pub(super) fn is(&self, stat: &Metadata) -> bool {
+        Self { changed: self.changed, ..Self::new(self.file.path.as_ref(), stat) } == *self
+    }
+
+    /// Some files end their pack wherever it began, so that a new file does not shift all later packs.
+    fn ends_pack(&self) -> bool {
+        XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES / 2) < self.file.bytes
+    }
+
+    /// How long another write could leave the file's times as they are. Some file systems count whole seconds.
+    fn unsettled(&self, now: Duration) -> Duration {
+        let tick = Duration::from_millis(if self.changed.1 == 0 { 1020 } else { 20 });
+        let changed = Duration::new(self.changed.0.max(0) as u64, self.changed.1 as u32);
+        tick.saturating_sub(now.abs_diff(changed))
+    }
+}
+
+/// Lists the files. Blocks.
+///
+/// # Errors
+/// A root does not exist, or a folder cannot be read.
+pub fn scan(selection: &Selection) -> io::Result<Scan> {
+    let now = clock_gettime(ClockId::Realtime);
+    let now = Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32);
+    let walk = Walk::of(selection)?;
+    let unsettled = walk.groups.values().flatten().map(|entry| entry.unsettled(now)).max();
+    if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
+        // Files are read later than this, so what is read is what their times stand for.
+        #[expect(clippy::disallowed_methods, reason = "it waits for the file system's clock")]
+        std::thread::sleep(time);
+    }
+    Ok(walk.finish(selection))
+}
+
+#[derive(Debug, Default)]
+struct Walk {
+    /// Resolved roots, and those of them that are not walked yet.
+    roots: BTreeMap<PathBuf, Kind>,
+    unwalked: VecDeque<PathBuf>,
+    /// Files, by the package or root that they belong to.
+    groups: BTreeMap<PathBuf, Vec<Entry>>,
+    files: usize,
+    /// Files that may need libraries, and were not looked at yet.
+    unlinked: VecDeque<PathBuf>,
+    folders: BTreeSet<OsString>,
+    links: BTreeMap<OsString, OsString>,
+    /// The symbolic links that were met in folders, whose targets are not resolved yet.
+    unfollowed: Vec<(PathBuf, Kind)>,
+    is_environment: bool,
+    listing: Listing,
+}
+
+impl Walk {
+    fn of(selection: &Selection) -> io::Result<Self> {
+        let mut walk = Self { is_environment: selection.library_path.is_some(), ..Self::default() };
+        for (path, kind) in &selection.roots {
+            let resolved = walk.resolve(path.as_ref()).map_err(cannot("read", path.as_ref()))?;
+            match kind {
+                Kind::Empty => _ = walk.folders.insert(resolved.into()),
+                _ => walk.add_root(resolved, *kind),
+            }
+        }
+        walk.walk_roots()?;
+        walk.listing.digest = walk.digest();
+        if let Some(library_path) = &selection.library_path {
+            walk.link(Loader::new(library_path))?;
+        }
+        Ok(walk)
+    }
+
+    /// It leaves out the system's libraries, which each machine updates by itself.
+    fn digest(&self) -> [u8; 16] {
+        let of_group = |entries: &Vec<Entry>| {
+            digest(&entries.iter().map(|one| (&one.file, one.modified)).collect::<Vec<_>>())
+        };
+        digest(&(self.groups.values().map(of_group).collect::<Vec<_>>(), &self.links))
+    }
+
+    fn add_root(&mut self, path: PathBuf, kind: Kind) {
+        if !self.roots.contains_key(&path) {
+            self.roots.insert(path.clone(), kind);
+            self.unwalked.push_back(path);
+        }
+    }
+
+    /// Whether the walk of some root has met `path`, or has left it out on purpose.
+    fn covers(&self, path: &Path) -> bool {
+        path.ancestors().any(|folder| self.roots.contains_key(folder))
+    }
+
+    /// Resolves a path, and notes the links and folders on its way, so that it resolves alike in the tree.
+    fn resolve(&mut self, path: &Path) -> io::Result<PathBuf> {
+        let (mut done, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
+        loop {
+            let mut components = rest.components();
+            let Some(first) = components.next() else { return Ok(done) };
+            let mut after = components.as_path().to_owned();
+            match first {
+                Component::Normal(name) if done.join(name).symlink_metadata()?.is_symlink() => {
+                    links += 1;
+                    if links > LINKS_MAX {
+                        return Err(rustix::io::Errno::LOOP.into());
+                    }
+                    let target = fs::read_link(done.join(name))?;
+                    after = target.join(after);
+                    self.links.insert(done.join(name).into(), target.into());
+                }
+                Component::Normal(name) => done.push(name),
+                Component::ParentDir => {
+                    if !self.covers(&done) {
+                        self.folders.insert(done.clone().into());
+                    }
+                    done.pop();
+                }
+                Component::RootDir => done = "/".into(),
+                Component::CurDir | Component::Prefix(_) => {}
+            }
+            rest = after;
+        }
+    }
+
+    fn walk_roots(&mut self) -> io::Result<()> {
+        loop {
+            while let Some(root) = self.unwalked.pop_front() {
+                let stat = root.symlink_metadata().map_err(cannot("read", &root))?;
+                match stat.is_dir() {
+                    true => self.walk(&root, None, self.roots[&root])?,
+                    false => self.add_file(&root, &root, &stat)?,
+                }
+            }
+            let Some((link, kind)) = self.unfollowed.pop() else { return Ok(()) };
+            // A broken link stays broken.
+            let Ok(target) = self.resolve(&link) else { continue };
+            let is_secret =
+                target.iter().any(|name| secrets::is_secret_name(&name.to_string_lossy()))
+                    || target.metadata().is_ok_and(|stat| is_secret(&target, &stat, Kind::Own));
+            if !self.covers(&target) && !is_secret {
+                self.add_root(target, if kind == Kind::Own { kind } else { Kind::Installed });
+            }
+        }
+    }
+
+    /// `group` is `None` at the top of a root.
+    fn walk(&mut self, folder: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
+        let listed = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let mut entries = match listed {
+            // The program cannot use it either.
+            Err(error) if is_unavailable(&error) && group.is_some() => return Ok(()),
+            listed => listed.map_err(cannot("read", folder))?,
+        };
+        entries.retain(|entry| !self.stays(&entry.file_name(), kind, group.is_none()));
+        entries.sort_by_cached_key(fs::DirEntry::file_name);
+        if entries.is_empty() || group.is_none() {
+            self.folders.insert(folder.into());
+        }
+        for entry in entries {
+            let path = entry.path();
+            let stat = match entry.metadata() {
+                Err(error) if is_unavailable(&error) => continue,
+                stat => stat.map_err(cannot("read", &path))?,
+            };
+            let group = group.unwrap_or(if kind == Kind::Packages { &path } else { folder });
+            if self.roots.contains_key(&path) || is_secret(&path, &stat, kind) {
+                continue;
+            } else if stat.is_dir() {
+                self.walk(&path, Some(group), kind)?;
+            } else if stat.is_symlink() {
+                self.unfollowed.push((path, kind));
+            } else if stat.mode() & 0o004 != 0 || stamp::may_read(None, &path) {
+                self.add_file(&path, group, &stat)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an entry of a folder does not travel. `is_top`: the folder is a root.
+    fn stays(&self, name: &OsStr, kind: Kind, is_top: bool) -> bool {
+        let name = &*name.to_string_lossy();
+        let is_library = kind == Kind::StandardLibrary;
+        // Bytecode comes and goes as the program runs, and each worker makes its own.
+        name == "__pycache__"
+        || secrets::is_secret_name(name)
+        || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")
+        || is_library && name.ends_with(".a")
+// A log in an editable package would change on the way.
+|| self.is_environment && kind == Kind::Own && name.ends_with(".log")
+    }
+
+    fn add_file(&mut self, path: &Path, group: &Path, stat: &Metadata) -> io::Result<()> {
+        if !stat.is_file() {
+            return Ok(());
+        }
+        self.files += 1;
+        if self.files > FILES_MAX {
+            let cause =
+                format!("more than {FILES_MAX} files would travel: pack them into archives");
+            return Err(cannot("send", group)(io::Error::other(cause)));
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_root = self.roots.contains_key(path);
+        if self.is_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
+            self.unlinked.push_back(path.to_owned());
+        }
+        self.groups.entry(group.to_owned()).or_default().push(Entry::new(path, stat));
+        Ok(())
+    }
+
+    /// Adds the libraries that the files need, and those that these need. The first root is the interpreter.
+    fn link(&mut self, mut loader: Loader) -> io::Result<()> {
+        let mut is_first = true;
+        while let Some(path) = self.unlinked.pop_front() {
+            let Some(needs) = libraries::needs_of(&path) else { continue };
+            if std::mem::take(&mut is_first) {
+                loader.inherit(&path, &needs);
+            }
+            if needs.glibc > self.listing.glibc.as_ref().map(|(version, _)| *version) {
+                self.listing.glibc = needs.glibc.map(|version| (version, path.clone().into()));
+            }
+            for found in loader.find(&path, &needs) {
+                let Ok(library) = self.resolve(&found.path) else { continue };
+                let folder = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
+                if !found.is_relative && !self.listing.libraries.contains(&folder) {
+                    self.listing.libraries.push(folder);
+                }
+                if !self.covers(&library) {
+                    self.add_root(library, Kind::Installed);
+                }
+            }
+            self.walk_roots()?;
+        }
+        loader.sort(&mut self.listing.libraries);
+        Ok(())
+    }
+
+    fn finish(self, selection: &Selection) -> Scan {
+        let (mut listing, mut packs) = (self.listing, BTreeMap::new());
+        for group in self.groups.into_values() {
+            let mut bytes = 0;
+            let go_together = |one: &Entry, next: &Entry| {
+                bytes += one.file.bytes;
+                let has_room = bytes + next.file.bytes <= PACK_BYTES && !one.ends_pack();
+                bytes *= u64::from(has_room);
+                has_room
+            };
+            for entries in group.chunk_by(go_together) {
+                let id = PackId(digest(&entries));
+                let bytes = entries.iter().map(|entry| in_blocks(entry.file.bytes)).sum();
+                listing.packs.push(ListedPack { id, bytes });
+                packs.insert(id, entries.to_vec());
+            }
+        }
+        listing.selection = selection.clone();
+        listing.folders = self.folders.into_iter().collect();
+        listing.links = self.links.into_iter().collect();
+        Scan { listing, packs }
+    }
+}
+
+fn is_secret(path: &Path, stat: &Metadata, kind: Kind) -> bool {
+    kind == Kind::Own && stat.is_file() && secrets::is_secret_file(path, stat.len())
+}
+
+fn is_unavailable(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+}

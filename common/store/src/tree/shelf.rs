@@ -1,0 +1,283 @@
+//! A worker's unpacked packs, and the trees that are linked from them.
+//!
+//! ```text
+//! DIR/NUMBER/root/      a pack's files by number, or a tree's files by their paths
+//! DIR/NUMBER/seal       written last: what this is, and a digest of the lengths and times in `root`
+//! DIR/NUMBER/bytecode   of a tree: Python's prefix for bytecode. It leads to the next folder
+//! DIR/bytecode/         what tasks have compiled, by the original paths of the sources
+//! ```
+//!
+//! Nothing is synced, and a task with the worker's user could make a file writable. So an item is compared with its seal before it
+//! is used again, and is replaced if it differs. Items count against the room of the chunk store. Unused ones go when the
+//! store needs that room, the least recently used first.
+
+mod assemble;
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use allhands_common::codec;
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use super::stamp::User;
+use super::{ListedPack, Listing, cannot, encoded, pack};
+use crate::blobs::{Claim, ReserveError, Store};
+
+/// Most trees that are kept without being in use. Each edit of an editable package makes one.
+const IDLE_TREES_MAX: usize = 16;
+
+/// The room that a tree is charged for each folder.
+const FOLDER_BYTES: u64 = 4096;
+
+/// Names a pack or a tree on a shelf.
+pub type Key = [u8; 16];
+
+/// The packs and trees of a worker.
+#[derive(Debug)]
+pub struct Shelf {
+    folder: PathBuf,
+    /// Who runs tasks, if not this process's user.
+    user: Option<User>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// By the time of their last use.
+    items: BTreeMap<u64, Arc<Item>>,
+    /// The times of the items that are intact, as far as is known.
+    intact: BTreeMap<Key, u64>,
+    /// Counts uses, and numbers new items.
+    clock: u64,
+}
+
+/// A pack or a tree. It stays while a clone of its `Arc` exists.
+#[derive(Debug)]
+pub struct Item {
+    folder: PathBuf,
+    seal: Seal,
+    /// Of a tree. They share their files with it.
+    _packs: Vec<Arc<Self>>,
+    _room: Claim,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Seal {
+    key: Key,
+    bytes: u64,
+    /// Of a tree.
+    packs: Option<Vec<Key>>,
+    digest: u64,
+}
+
+impl Item {
+    /// The folder that stands for `/` in a tree.
+    pub fn root(&self) -> PathBuf {
+        self.folder.join("root")
+    }
+}
+
+impl Shelf {
+    /// Takes up what is in `folder`, and removes what is incomplete or has no room in `store`. Blocks.
+    ///
+    /// # Errors
+    /// The folder cannot be made or read.
+    pub fn open(folder: &Path, store: &Store, user: Option<User>) -> io::Result<Arc<Self>> {
+        make_folder(folder, 0o711)?;
+        let folder = folder.canonicalize()?;
+        let (mut state, mut found) = (State::default(), Vec::new());
+        for entry in fs::read_dir(&folder)? {
+            let path = entry?.path();
+            let number = path.file_name().and_then(|name| name.to_str()?.parse::<u64>().ok());
+            let Some(number) = number else { continue };
+            state.clock = state.clock.max(number);
+            let bytes = fs::read(path.join("seal")).unwrap_or_default();
+            match codec::decode::<Seal>(&bytes) {
+                Ok(seal) => found.push((number, path, seal)),
+                Err(_) => remove(&path),
+            }
+        }
+        // A tree is newer than its packs.
+        found.sort_by_key(|(number, ..)| *number);
+        for (_, folder, seal) in found {
+            let packs = seal.packs.iter().flatten().map(|key| state.get(key)).collect();
+            match (packs, store.claim_now(seal.bytes)) {
+                (Some(_packs), Ok(_room)) => _ = state.add(Item { folder, seal, _packs, _room }),
+                _ => remove(&folder),
+            }
+        }
+        let shelf = Arc::new(Self { folder, user, state: Mutex::new(state) });
+        let weak = Arc::downgrade(&shelf);
+        store.when_short(move || weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true)));
+        Ok(shelf)
+    }
+
+    /// The item with this key, if it is here and intact. Blocks while it looks at each of its files.
+    pub fn get(&self, key: &Key) -> Option<Arc<Item>> {
+        let item = self.lock().get(key)?;
+        if digest(&item.root()).is_ok_and(|digest| digest == item.seal.digest) {
+            return Some(item);
+        }
+        tracing::warn!(folder = ?item.folder, "files of a program were changed, and are replaced");
+        self.lock().intact.remove(key);
+        None
+    }
+
+    /// Unpacks a blob into room that was claimed for it. Blocks.
+    ///
+    /// # Errors
+    /// The blob is damaged, or cannot be written.
+    pub fn unpack(
+        &self,
+        key: Key,
+        pack: ListedPack,
+        blob: &[u8],
+        room: Claim,
+    ) -> io::Result<Arc<Item>> {
+        self.make(key, None, |folder| pack::unpack(blob, pack, &folder.join("root")).map(|()| room))
+    }
+
+    /// Links the packs of a listing into a tree. Blocks.
+    ///
+    /// # Errors
+    /// A path is invalid or cannot be made, or `store` has no room.
+    pub fn assemble(
+        &self,
+        key: Key,
+        listing: &Listing,
+        packs: Vec<Arc<Item>>,
+        store: &Store,
+    ) -> io::Result<Arc<Item>> {
+        let roots: Vec<PathBuf> = packs.iter().map(|pack| pack.root()).collect();
+        let tree = self.make(key, Some(packs), |folder| {
+            let folders = assemble::link(listing, &roots, &folder.join("root"))?;
+            if listing.selection.library_path.is_some() {
+                assemble::share_bytecode(folder, &self.folder.join("bytecode"), self.user)?;
+            }
+            let full = |error: ReserveError| io::Error::new(io::ErrorKind::StorageFull, error);
+            store.claim(folders * FOLDER_BYTES).map_err(full)
+        })?;
+        let is_tree = |item: &Item| item.seal.packs.is_some();
+        while self.lock().idle().filter(|(_, item)| is_tree(item)).count() > IDLE_TREES_MAX {
+            self.evict(is_tree);
+        }
+        Ok(tree)
+    }
+
+    /// Makes an item, whose folder `fill` fills.
+    fn make(
+        &self,
+        key: Key,
+        packs: Option<Vec<Arc<Item>>>,
+        fill: impl FnOnce(&Path) -> io::Result<Claim>,
+    ) -> io::Result<Arc<Item>> {
+        let folder = self.folder.join(self.lock().tick().to_string());
+        let make = || {
+            make_folder(&folder, 0o755)?;
+            make_folder(&folder.join("root"), 0o755)?;
+            let room = fill(&folder)?;
+            let packs = packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());
+            let digest = digest(&folder.join("root"))?;
+            let seal = Seal { key, bytes: room.bytes(), packs, digest };
+            fs::write(folder.join("seal"), encoded(&seal))?;
+            Ok((seal, room))
+        };
+        let (seal, _room) = make().inspect_err(|_: &io::Error| remove(&folder))?;
+        Ok(self.lock().add(Item { folder, seal, _packs: packs.unwrap_or_default(), _room }))
+    }
+
+    /// Removes the unused item that was used longest ago, of those that `may_go`. Returns whether there was one.
+    fn evict(&self, may_go: impl Fn(&Item) -> bool) -> bool {
+        let mut state = self.lock();
+        let oldest = state.idle().find(|(_, item)| may_go(item)).map(|(used, _)| used);
+        let Some((used, item)) = oldest.and_then(|used| state.items.remove_entry(&used)) else {
+            return false;
+        };
+        if state.intact.get(&item.seal.key) == Some(&used) {
+            state.intact.remove(&item.seal.key);
+        }
+        if state.items.is_empty() {
+            remove(&self.folder.join("bytecode"));
+        }
+        drop(state);
+        remove(&item.folder);
+        true
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    const fn tick(&mut self) -> u64 {
+        self.clock += 1;
+        self.clock
+    }
+
+    fn add(&mut self, item: impl Into<Arc<Item>>) -> Arc<Item> {
+        let (item, now) = (item.into(), self.tick());
+        self.intact.insert(item.seal.key, now);
+        self.items.insert(now, Arc::clone(&item));
+        item
+    }
+
+    /// Counts as a use.
+    fn get(&mut self, key: &Key) -> Option<Arc<Item>> {
+        let item = self.items.remove(self.intact.get(key)?)?;
+        Some(self.add(item))
+    }
+
+    fn idle(&self) -> impl Iterator<Item = (u64, &Item)> {
+        let idle = self.items.iter().filter(|(_, item)| Arc::strong_count(item) == 1);
+        idle.map(|(used, item)| (*used, &**item))
+    }
+}
+
+/// A digest of the names, lengths and times in a folder, in whichever order they are listed.
+fn digest(folder: &Path) -> io::Result<u64> {
+    let mut sum = 0u64;
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let stat = entry.metadata()?;
+        let state = match stat.is_dir() {
+            true => digest(&entry.path())?,
+            false => stat.len().rotate_left(32) ^ (stat.mtime() ^ stat.mtime_nsec() << 31) as u64,
+        };
+        let name = entry.file_name();
+        sum = sum.wrapping_add(XxHash3_64::oneshot_with_seed(state, name.as_encoded_bytes()));
+    }
+    Ok(sum)
+}
+
+/// Makes a folder with this mode, whatever the umask is.
+fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
+    fs::create_dir_all(path)
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
+        .map_err(cannot("make", path))
+}
+
+/// Only root can empty a read-only folder. For root this does nothing, as a task could put a link in a folder's place.
+fn make_writable(folder: &Path) {
+    if !rustix::process::geteuid().is_root() {
+        _ = fs::set_permissions(folder, Permissions::from_mode(0o755));
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        folders.for_each(|entry| make_writable(&entry.path()));
+    }
+}
+
+pub(super) fn remove(folder: &Path) {
+    _ = fs::remove_file(folder.join("seal"));
+    make_writable(folder);
+    if let Err(error) = fs::remove_dir_all(folder)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(?folder, %error, "cannot remove files of a program");
+    }
+}

@@ -1,0 +1,120 @@
+//! Builds a tree of hard links to the files of its packs.
+//!
+//! A program chooses the paths, and the worker may be root. So symbolic links are made last, and nothing is written
+//! through one.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use super::make_folder;
+use crate::tree::stamp::User;
+use crate::tree::{Listing, cannot, pack, within};
+
+/// Fills the empty folder `root` from the unpacked `packs`, and makes it read-only. Returns the number of its folders.
+pub(super) fn link(listing: &Listing, packs: &[PathBuf], root: &Path) -> io::Result<u64> {
+    let mut folders = Folders { root, made: BTreeSet::from([root.to_owned()]) };
+    let mut with_paths = Vec::new();
+    for pack in packs {
+        for (number, file) in pack::index(pack)?.into_iter().enumerate() {
+            let (from, to) = (pack.join(number.to_string()), folders.prepare(&file.path)?);
+            if listing.selection.library_path.is_some() && has_paths(&to) {
+                with_paths.push((from, File::create_new(&to).map_err(cannot("make", &to))?));
+            } else {
+                fs::hard_link(from, &to).map_err(cannot("make", &to))?;
+            }
+        }
+    }
+    for folder in &listing.folders {
+        let folder = folders.prepare(folder)?;
+        folders.make(&folder)?;
+    }
+    let links = listing.links.iter().map(|(link, target)| Ok((folders.prepare(link)?, target)));
+    for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
+        let target = Path::new(target);
+        let target = if target.is_absolute() { within(root, target) } else { target.into() };
+        symlink(target, &link).map_err(cannot("make", &link))?;
+    }
+    for (from, mut to) in with_paths {
+        to.write_all(&relocated(&fs::read(&from)?, root))?;
+        // A time of its own, for the sake of bytecode: the text differs from tree to tree.
+        let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(bytes(root)) >> 40);
+        to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
+        to.set_permissions(Permissions::from_mode(0o444))?;
+    }
+    for folder in &folders.made {
+        fs::set_permissions(folder, Permissions::from_mode(0o555))?;
+    }
+    Ok(folders.made.len() as u64)
+}
+
+/// Lets the tree in `folder` keep its bytecode in `shared`. So after an installation only the new package is compiled.
+pub(super) fn share_bytecode(folder: &Path, shared: &Path, user: Option<User>) -> io::Result<()> {
+    make_folder(shared, 0o755)?;
+    user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
+    let mut folders = Folders { root: folder, made: BTreeSet::from([folder.to_owned()]) };
+    symlink(shared, folders.prepare(within("/bytecode".as_ref(), folder.join("root")).as_ref())?)
+}
+
+struct Folders<'a> {
+    root: &'a Path,
+    made: BTreeSet<PathBuf>,
+}
+
+impl Folders<'_> {
+    /// The place of `path` in the tree. Makes the folders above it.
+    fn prepare(&mut self, path: &OsStr) -> io::Result<PathBuf> {
+        if Path::new(path).components().any(|component| component == Component::ParentDir) {
+            return Err(cannot("make", path.as_ref())(io::ErrorKind::InvalidFilename.into()));
+        }
+        let place = within(self.root, path);
+        let above = place.parent().filter(|above| above.starts_with(self.root));
+        above.map_or(Ok(()), |above| self.make(above))?;
+        Ok(place)
+    }
+
+    fn make(&mut self, folder: &Path) -> io::Result<()> {
+        let missing: Vec<&Path> =
+            folder.ancestors().take_while(|one| !self.made.contains(*one)).collect();
+        for folder in missing.into_iter().rev() {
+            make_folder(folder, 0o755)?;
+            self.made.insert(folder.to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// Whether this is a file by which Python finds its library, or an editable package.
+fn has_paths(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_installed = || path.parent().is_some_and(|folder| bytes(folder).ends_with(b"-packages"));
+    name == "pyvenv.cfg"
+        || (name.ends_with(".pth") || name.ends_with(".py") && name.contains("editable"))
+            && is_installed()
+}
+
+/// The text with `root` before each absolute path that the tree has.
+fn relocated(text: &[u8], root: &Path) -> Vec<u8> {
+    let mut new = Vec::new();
+    for piece in text.split_inclusive(|byte| b"\n'\"=".contains(byte)) {
+        let (space, rest) = piece.split_at(piece.len() - piece.trim_ascii_start().len());
+        let path =
+            [b"'", b"\""].iter().fold(rest, |rest, end| rest.strip_suffix(*end).unwrap_or(rest));
+        let path = path.trim_ascii_end();
+        let is_here = || within(root, OsStr::from_bytes(path)).exists();
+        new.extend(space);
+        if path.len() > 1 && path.starts_with(b"/") && is_here() {
+            new.extend(bytes(root));
+        }
+        new.extend(rest);
+    }
+    new
+}
+
+fn bytes(path: &Path) -> &[u8] {
+    path.as_os_str().as_bytes()
+}

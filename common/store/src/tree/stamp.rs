@@ -1,0 +1,73 @@
+//! The value of the variable that names a tree. It also identifies the tree's roots, so that a worker can tell at once
+//! whether it sees the very same files.
+//!
+//! ```text
+//! TREE BOOT           the tree's id, and the boot id of the program's machine
+//! INODE DEVICE PATH   a line for each root
+//! ```
+
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use allhands_common::id::TreeId;
+
+use super::Selection;
+use crate::file_system;
+
+/// Most roots in a stamp, which goes with each batch. A worker compares a tree with more by its listing.
+const ROOTS_MAX: usize = 64;
+
+/// A user and a group.
+pub type User = (u32, u32);
+
+/// Makes the stamp of a tree on this machine.
+pub fn of(tree: TreeId, selection: &Selection) -> String {
+    let mut stamp = format!("{tree} {}", boot());
+    let roots = Some(&selection.roots).filter(|roots| roots.len() <= ROOTS_MAX);
+    for (path, _) in roots.into_iter().flatten() {
+        let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
+        stamp += &format!("\n{inode} {device} {}", path.display());
+    }
+    stamp
+}
+
+/// The tree that a stamp names.
+pub fn tree(stamp: &str) -> Option<TreeId> {
+    stamp.split_once(' ')?.0.parse().ok()
+}
+
+/// Whether the roots here are those of the program, on the same machine or on a network file system, and `user` may read
+/// them. Equal inodes alone prove nothing: a disk may be the clone of another. Blocks.
+pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
+    let Some((head, roots)) = stamp.split_once('\n') else { return false };
+    let is_this_machine =
+        head.split_once(' ').is_some_and(|(_, id)| !id.is_empty() && id == boot());
+    let is_same = |line: &str| {
+        let (inode, rest) = line.split_once(' ')?;
+        let (device, path) = rest.split_once(' ')?;
+        let stat = fs::metadata(path).ok().filter(|stat| inode.parse() == Ok(stat.ino()))?;
+        let is_local = is_this_machine && device.parse() == Ok(stat.dev());
+        Some((is_local || file_system::is_shared(path.as_ref())) && may_read(user, path.as_ref()))
+    };
+    roots.split('\n').all(|line| is_same(line) == Some(true))
+}
+
+/// Whether `user` may read `path`, by the modes on the way to it. `None` is this process's user.
+pub fn may_read(user: Option<User>, path: &Path) -> bool {
+    let Some((user, group)) = user else {
+        return rustix::fs::access(path, rustix::fs::Access::READ_OK).is_ok();
+    };
+    let has = |stat: Metadata, bit: u32| match (stat.uid() == user, stat.gid() == group) {
+        (true, _) => stat.mode() & bit << 6 != 0,
+        (false, true) => stat.mode() & bit << 3 != 0,
+        (false, false) => stat.mode() & bit != 0,
+    };
+    let may = |path: &Path, bit| user == 0 || fs::metadata(path).is_ok_and(|stat| has(stat, bit));
+    let may_reach = |path: &Path| path.ancestors().skip(1).all(|folder| may(folder, 1));
+    may(path, 4) && may_reach(path) && fs::canonicalize(path).is_ok_and(|path| may_reach(&path))
+}
+
+fn boot() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}

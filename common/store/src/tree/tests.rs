@@ -1,0 +1,207 @@
+//! Trees from the scan to the shelf, within one process.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Read;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use allhands_common::id::{ClusterId, TreeId};
+use tempfile::TempDir;
+
+use super::scan::{Scan, scan};
+use super::shelf::{Item, Shelf};
+use super::{Kind, Selection, digest, pack, stamp, within};
+use crate::blobs::Store;
+
+struct Rig {
+    shelf: Arc<Shelf>,
+    store: Store,
+    /// The program's files.
+    own: PathBuf,
+    folder: TempDir,
+}
+
+impl Rig {
+    fn new(quota_bytes: u64) -> Self {
+        let folder = TempDir::new().unwrap();
+        let store = Store::open(&folder.path().join("blobs"), ClusterId::default(), quota_bytes);
+        let store = store.unwrap();
+        let shelf = Shelf::open(&folder.path().join("trees"), &store, None).unwrap();
+        Self { shelf, store, own: folder.path().canonicalize().unwrap().join("own"), folder }
+    }
+
+    fn write(&self, path: &str, text: impl AsRef<[u8]>) {
+        let path = self.own.join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn select(&self, paths: &[&str], kind: Kind) -> Selection {
+        let roots = paths.iter().map(|path| (self.own.join(path).into(), kind)).collect();
+        Selection { roots, library_path: None }
+    }
+
+    fn scan(&self, paths: &[&str], kind: Kind) -> Scan {
+        scan(&self.select(paths, kind)).unwrap()
+    }
+
+    fn bring(&self, scan: &Scan) -> std::io::Result<Arc<Item>> {
+        let packs = scan.listing.packs.iter().map(|listed| {
+            let mut blob = Vec::new();
+            pack::of_files(&scan.packs[&listed.id]).read_to_end(&mut blob)?;
+            let room = self.store.claim(listed.bytes).map_err(std::io::Error::other)?;
+            self.shelf.unpack(listed.id.0, *listed, &blob, room)
+        });
+        let packs = packs.collect::<Result<_, _>>()?;
+        self.shelf.assemble(digest(&scan.listing), &scan.listing, packs, &self.store)
+    }
+
+    fn path_in(&self, tree: &Item, path: &str) -> PathBuf {
+        within(&tree.root(), self.own.join(path))
+    }
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        super::shelf::remove(&self.folder.path().join("trees"));
+    }
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+fn new_packs(before: &Scan, after: &Scan) -> usize {
+    after.packs.keys().filter(|id| !before.packs.contains_key(id)).count()
+}
+
+#[test]
+fn a_tree_has_the_files_and_links_and_is_read_only() {
+    let rig = Rig::new(1 << 30);
+    let long: Vec<u8> = (0..3u32 << 19).map(|number| (number % 251) as u8).collect();
+    rig.write("data/long", &long);
+    rig.write("data/deep/empty", "");
+    rig.write("elsewhere/tool", "#!/bin/sh");
+    fs::set_permissions(rig.own.join("elsewhere/tool"), fs::Permissions::from_mode(0o700)).unwrap();
+    symlink(rig.own.join("elsewhere/tool"), rig.own.join("data/tool")).unwrap();
+    symlink("loop", rig.own.join("data/loop")).unwrap();
+    let tree = rig.bring(&rig.scan(&["data"], Kind::Own)).unwrap();
+    fs::remove_dir_all(&rig.own).unwrap();
+    assert_eq!(fs::read(rig.path_in(&tree, "data/long")).unwrap(), long);
+    assert_eq!(fs::read(rig.path_in(&tree, "data/tool")).unwrap(), b"#!/bin/sh");
+    let modes = ["data", "data/deep/empty", "data/tool"].map(|one| mode(&rig.path_in(&tree, one)));
+    assert_eq!(modes, [0o555, 0o444, 0o555]);
+}
+
+#[test]
+fn credentials_travel_only_when_they_are_named() {
+    let rig = Rig::new(1 << 30);
+    for secret in [".env", ".env.local", ".git/config", "deep/credentials.json", "../.aws/config"] {
+        rig.write(&format!("project/{secret}"), "secret");
+    }
+    rig.write("project/id_rsa", "-----BEGIN OPENSSH PRIVATE KEY-----");
+    rig.write("project/table.json", "[]");
+    symlink("../.aws", rig.own.join("project/cloud")).unwrap();
+    let names = |paths: &[&str]| -> BTreeSet<String> {
+        let entries = rig.scan(paths, Kind::Own).packs.into_values().flatten();
+        entries
+            .map(|one| Path::new(&one.file.path).file_name().unwrap().display().to_string())
+            .collect()
+    };
+    assert_eq!(names(&["project"]), ["table.json".into()].into());
+    assert_eq!(names(&["project", "project/.env"]), [".env".into(), "table.json".into()].into());
+}
+
+#[test]
+fn a_new_or_edited_package_is_the_only_new_pack() {
+    let rig = Rig::new(1 << 30);
+    ["a/x.py", "c/x.py"].iter().for_each(|path| rig.write(path, "1"));
+    let first = rig.scan(&[""], Kind::Packages);
+    rig.write("b/x.py", "1");
+    rig.write("a/__pycache__/x.pyc", "1");
+    let second = rig.scan(&[""], Kind::Packages);
+    assert_eq!(new_packs(&first, &second), 1);
+
+    // The edit keeps the length and the time of the file.
+    let edited = rig.own.join("c/x.py");
+    let time = fs::metadata(&edited).unwrap().modified().unwrap();
+    rig.write("c/x.py", "2");
+    fs::File::open(edited).unwrap().set_modified(time).unwrap();
+    assert_eq!(new_packs(&second, &rig.scan(&[""], Kind::Packages)), 1);
+}
+
+#[test]
+fn a_file_that_has_changed_since_the_scan_is_not_sent() {
+    let rig = Rig::new(1 << 30);
+    rig.write("table", "1");
+    let scan = rig.scan(&["table"], Kind::Own);
+    rig.write("table", "2");
+    let error = rig.bring(&scan).unwrap_err().to_string();
+    assert!(error.contains("own/table: it has changed"), "{error}");
+}
+
+#[test]
+fn a_tree_survives_a_restart_unless_a_task_has_changed_it() {
+    let mut rig = Rig::new(1 << 30);
+    rig.write("table", "1");
+    let scan = rig.scan(&["table"], Kind::Own);
+    drop(rig.bring(&scan).unwrap());
+    rig.shelf = Shelf::open(&rig.folder.path().join("trees"), &rig.store, None).unwrap();
+    let tree = rig.shelf.get(&digest(&scan.listing)).unwrap();
+    fs::set_permissions(rig.path_in(&tree, "table"), fs::Permissions::from_mode(0o644)).unwrap();
+    fs::write(rig.path_in(&tree, "table"), "2").unwrap();
+    assert!(rig.shelf.get(&digest(&scan.listing)).is_none());
+    assert!(rig.shelf.get(&scan.listing.packs[0].id.0).is_none());
+}
+
+#[test]
+fn only_unused_trees_are_evicted_for_room() {
+    let rig = Rig::new(5 << 20);
+    let [used, unused, new] = ["used", "unused", "new"].map(|name| {
+        rig.write(name, vec![0; 2 << 20]);
+        rig.scan(&[name], Kind::Own)
+    });
+    let held = rig.bring(&used).unwrap();
+    let evicted = rig.bring(&unused).unwrap().root();
+    rig.bring(&new).unwrap();
+    assert!(rig.path_in(&held, "used").exists() && !evicted.exists());
+}
+
+#[test]
+fn a_listing_cannot_write_outside_of_its_tree() {
+    let rig = Rig::new(1 << 30);
+    rig.write("table", "1");
+    let mut scan = rig.scan(&["table"], Kind::Own);
+    scan.listing.folders.push("/../../escaped".into());
+    assert!(rig.bring(&scan).is_err());
+    scan.listing.folders.clear();
+    scan.listing.links = vec![("/up".into(), "../..".into()), ("/up/escaped".into(), "x".into())];
+    assert!(rig.bring(&scan).is_err());
+    assert!(rig.folder.path().join("trees/escaped").symlink_metadata().is_err());
+}
+
+#[test]
+fn a_damaged_pack_is_an_error() {
+    let rig = Rig::new(1 << 30);
+    rig.write("table", "0123456789".repeat(20));
+    let scan = rig.scan(&["table"], Kind::Own);
+    let (listed, mut blob) = (scan.listing.packs[0], Vec::new());
+    pack::of_files(&scan.packs[&listed.id]).read_to_end(&mut blob).unwrap();
+    for length in 0..blob.len() {
+        let room = rig.store.claim(listed.bytes).unwrap();
+        assert!(rig.shelf.unpack(listed.id.0, listed, &blob[..length], room).is_err());
+    }
+}
+
+#[test]
+fn a_stamp_does_not_match_other_files_at_the_same_path() {
+    let rig = Rig::new(1 << 30);
+    rig.write("table", "1");
+    let stamp = stamp::of(TreeId::default(), &rig.select(&["table"], Kind::Own));
+    assert!(stamp::is_shared(&stamp, None));
+    rig.write("other", "1");
+    fs::rename(rig.own.join("other"), rig.own.join("table")).unwrap();
+    assert!(!stamp::is_shared(&stamp, None));
+}

@@ -1,0 +1,54 @@
+//! Passes questions about [trees](allhands_common::wire::tree) between workers and programs, and keeps no record of them.
+
+use allhands_common::id::{JobId, SessionId, WorkerId};
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::tree::{FromProgram, TREES_VERSION, ToProgram};
+use allhands_common::wire::worker::ToWorker;
+
+use super::Shell;
+
+impl Shell {
+    /// The registered workers whose release knows trees.
+    fn tree_workers(&self) -> impl Iterator<Item = WorkerId> {
+        let knows = |id: &WorkerId| self.knows_trees(*id);
+        self.links.registered.keys().copied().filter(knows)
+    }
+
+    fn knows_trees(&self, worker: WorkerId) -> bool {
+        self.links.of_worker(worker).is_some_and(|link| link.version >= TREES_VERSION)
+    }
+
+    /// Passes a worker's message to the program of `job`.
+    pub(super) fn tell_program(&self, worker: WorkerId, job: JobId, mut message: ToProgram) {
+        let known = self.state.jobs.get(&job).filter(|job| !job.was_attached());
+        let link = known.and_then(|job| self.links.sessions.get(&job.session));
+        let client = link.and_then(|link| self.links.clients.get(link));
+        if let ToProgram::Probed { workers, .. } = &mut message {
+            *workers = u32::try_from(self.tree_workers().count()).unwrap_or(u32::MAX);
+        }
+        match (client.filter(|client| client.version >= TREES_VERSION), message) {
+            (Some(client), message) => _ = client.out.send(ToClient::Tree(worker, message)),
+            // The program of an attached job comes back, or the job ends.
+            (None, ToProgram::Want { tree, .. })
+                if known.is_none_or(|job| job.detached.is_some()) =>
+            {
+                let cause = "the program has left".to_owned();
+                let answer = FromProgram::Unreachable { tree, cause };
+                self.links.send_to_worker(worker, ToWorker::Tree(job, answer));
+            }
+            (None, ToProgram::Want { .. } | ToProgram::Probed { .. }) => {}
+        }
+    }
+
+    /// Passes a program's message to one worker, or to all.
+    pub(super) fn tell_workers(&self, from: SessionId, to: Option<WorkerId>, said: &FromProgram) {
+        let job = self.state.jobs.iter().find(|(_, job)| job.session == from);
+        let Some((job, _)) = job else { return };
+        let send = |worker| self.links.send_to_worker(worker, ToWorker::Tree(*job, said.clone()));
+        match to {
+            Some(worker) if self.knows_trees(worker) => send(worker),
+            Some(_) => {}
+            None => self.tree_workers().for_each(send),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Asks a program for the blobs of a tree, fetches them like arrays, and unpacks them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::chain::chain;
+use allhands_common::id::{JobId, PackId, TreeId};
+use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
+use allhands_common::wire::worker::FromWorker;
+use allhands_scheduler::Spawn;
+use allhands_store::blobs::Claim;
+use allhands_store::tree::shelf::{Item, Key};
+use allhands_store::tree::{ListedPack, Listing, digest, pack};
+use tokio::sync::broadcast;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::{TreeError, Trees, blocking};
+use crate::fetch::Fetcher;
+
+/// The first and the longest pause between questions.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+
+/// Most packs on their way. Most are short, and each takes several round trips.
+const PACKS_MAX: usize = 32;
+
+/// Most packs in one question. It is repeated, by each worker.
+const ASKED_MAX: usize = 256;
+
+pub(super) struct Download<'a> {
+    trees: &'a Trees,
+    owner: &'a str,
+    job: JobId,
+    tree: TreeId,
+    answers: broadcast::Receiver<FromProgram>,
+    /// The blobs of the packs, as far as they are known.
+    blobs: BTreeMap<PackId, BlobRef>,
+    ask_at: Instant,
+    pause: Duration,
+}
+
+impl<'a> Download<'a> {
+    pub(super) fn new(trees: &'a Trees, spawn: &'a Spawn, tree: TreeId) -> Self {
+        let (owner, job, answers) = (&*spawn.owner, spawn.first_job, trees.answers.subscribe());
+        let (blobs, ask_at, pause) = (BTreeMap::new(), Instant::now(), PAUSES.0);
+        Self { trees, owner, job, tree, answers, blobs, ask_at, pause }
+    }
+
+    /// The tree's listing. `kept` is its blob, if the cluster keeps the tree for a detached job.
+    pub(super) async fn listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
+        self.blobs.extend(kept.map(|blob| (LISTING, blob)));
+        while !self.blobs.contains_key(&LISTING) {
+            self.ask(vec![LISTING], 0).await?;
+        }
+        let fetcher = self.trees.fetcher.clone();
+        let (listing, blobs) = read(fetcher, self.blobs[&LISTING], pack::listing).await?;
+        self.blobs.extend(listing.packs.iter().map(|pack| pack.id).zip(blobs));
+        Ok(listing)
+    }
+
+    /// All packs of the listing, unpacked.
+    pub(super) async fn packs(&mut self, listing: &Listing) -> Result<Vec<Arc<Item>>, TreeError> {
+        let shelf = Arc::clone(&self.trees.shelf);
+        let all: Vec<_> = listing.packs.iter().map(|pack| (*pack, self.key(pack))).collect();
+        let find = move |(pack, key): (ListedPack, Key)| shelf.get(&key).ok_or(pack);
+        let found: Vec<_> = blocking(move || all.into_iter().map(find).collect()).await;
+        let mut unknown: Vec<ListedPack> =
+            found.iter().filter_map(|one| one.clone().err()).collect();
+        let mut here: Vec<Arc<Item>> = found.into_iter().flatten().collect();
+        let mut missing_bytes: u64 = unknown.iter().map(|pack| pack.bytes).sum();
+        let store = self.trees.store.clone();
+        let room = blocking(move || store.claim(missing_bytes)).await;
+        let mut room = room.map_err(|error| TreeError::Unfit(chain(&error)))?;
+        tracing::info!(packs = unknown.len(), bytes = missing_bytes, "fetches files of a program");
+        let (mut known, mut running) = (VecDeque::new(), JoinSet::new());
+        let is_kept = unknown.iter().all(|pack| self.blobs.contains_key(&pack.id));
+        (self.ask_at, self.pause) = (Instant::now(), PAUSES.0);
+        loop {
+            known.extend(unknown.extract_if(.., |pack| self.blobs.contains_key(&pack.id)));
+            while running.len() < PACKS_MAX
+                && let Some(pack) = known.pop_front()
+            {
+                running.spawn_local(self.unpack(pack, room.split_off(pack.bytes)));
+            }
+            if unknown.is_empty() && running.is_empty() {
+                self.tell(Vec::new(), 0).await;
+                return Ok(here);
+            }
+            let wanted = unknown.iter().take(ASKED_MAX).map(|pack| pack.id).collect();
+            tokio::select! {
+                Some(done) = running.join_next() => {
+                    let (item, bytes) = done.map_err(io::Error::other)??;
+                    here.push(item);
+                    missing_bytes -= bytes;
+                }
+                // A question for nothing tells the program of the progress.
+                asked = self.ask(wanted, missing_bytes) => match asked {
+                    Err(_) if is_kept => {}
+                    asked => asked?,
+                },
+            }
+        }
+    }
+
+    fn key(&self, pack: &ListedPack) -> Key {
+        digest(&(self.owner, pack.id))
+    }
+
+    fn unpack(
+        &self,
+        pack: ListedPack,
+        room: Claim,
+    ) -> impl Future<Output = Result<(Arc<Item>, u64), TreeError>> + use<> {
+        let (shelf, key) = (Arc::clone(&self.trees.shelf), self.key(&pack));
+        let unpack = move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room)?, pack.bytes));
+        read(self.trees.fetcher.clone(), self.blobs[&pack.id], unpack)
+    }
+
+    /// Takes the next answer, or asks for `packs` if that is due first. Cancel-safe.
+    async fn ask(&mut self, packs: Vec<PackId>, missing_bytes: u64) -> Result<(), TreeError> {
+        let answer = tokio::select! {
+            answer = self.answers.recv() => answer.ok(),
+            () = sleep_until(self.ask_at) => {
+                self.tell(packs, missing_bytes).await;
+                self.ask_at = Instant::now() + self.pause;
+                self.pause = PAUSES.1.min(self.pause * 5 / 4);
+                None
+            }
+        };
+        match answer {
+            Some(FromProgram::Packs { tree, blobs }) if tree == self.tree => {
+                self.blobs.extend(blobs)
+            }
+            Some(FromProgram::Failed { tree, cause }) if tree == self.tree => {
+                return Err(TreeError::Failed(cause));
+            }
+            Some(FromProgram::Unreachable { tree, cause }) if tree == self.tree => {
+                return Err(TreeError::Unfit(cause));
+            }
+            Some(_) | None => {}
+        }
+        Ok(())
+    }
+
+    async fn tell(&self, packs: Vec<PackId>, missing_bytes: u64) {
+        let want = ToProgram::Want { tree: self.tree, packs, missing_bytes };
+        self.trees.fetcher.send(FromWorker::Tree(self.job, want)).await;
+    }
+}
+
+/// Fetches a blob, and calls `take` with its bytes on a blocking thread.
+async fn read<T: Send + 'static>(
+    fetcher: Fetcher,
+    blob: BlobRef,
+    take: impl FnOnce(&[u8]) -> io::Result<T> + Send + 'static,
+) -> Result<T, TreeError> {
+    let fetched = fetcher.fetch(blob.id, blob.bytes, 0..blob.bytes).await;
+    let hold = fetched.map_err(|error| TreeError::Failed(chain(&error)))?;
+    let take = move || {
+        let _hold = hold;
+        let stored = fetcher.store().get_part(&blob.id).ok_or(io::ErrorKind::NotFound)?;
+        take(&stored.map(0..blob.bytes).map_err(|error| io::Error::other(chain(&error)))?)
+    };
+    Ok(blocking(take).await?)
+}
