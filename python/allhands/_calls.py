@@ -105,6 +105,7 @@ class Caller:
         self._has_history = not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
+        self.look_at_files()
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
         self.group: str | None = options.get("group")
         self._said, self._may_share, self.retry_when = options, may_share, retry_when
@@ -135,6 +136,10 @@ class Caller:
         # Calls with another initializer get other processes.
         self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
         self._initializer, self._setup = [parcel], None
+
+    def look_at_files(self) -> None:
+        if self._session:
+            self._session.look_at_files()
 
     def look_around(self) -> "Setup":
         now = self._session.surroundings() if self._session else self._surroundings

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from allhands import _folders, _launcher, _native, _output, _plugin
+from allhands._environment import FILES_ROOT, FILES_TREE, Environment, warn_of_own_python
 from allhands._importer import Importer
 from allhands._pickling import Parcel
 from allhands._sources import Sources
@@ -78,13 +79,27 @@ class Surroundings(NamedTuple):
 class Observer:
     """Makes the program's context anew whenever something in it has changed."""
 
-    def __init__(self, env: Mapping[str, str], is_embedded: bool) -> None:
+    def __init__(
+        self,
+        env: Mapping[str, str],
+        is_embedded: bool,
+        environment: Environment | None,
+        files: list[str],
+    ) -> None:
         self._env, self._is_embedded = dict(env), is_embedded
+        self._environment, self._files = environment, files
         self._sources = Sources(travel=not is_embedded)
         self._packed: tuple[bytes, list[_native.Array]] | None = None
         self._first_variables = dict(posix.environ) if is_embedded else _inherited_variables()
         self._seen: tuple[object, ...] = ()
         self._last: Surroundings | None = None
+
+    def look_at_files(self) -> None:
+        """This runs once for a `Parallel`, a `map` or a single call, as it reads the disk."""
+        if self._environment and self._environment.is_stale(self._reloads()):
+            self._last = None
+        if self._files and (files := _native.name_files(self._files)) != self._env.get(FILES_TREE):
+            self._env[FILES_TREE], self._last = files, None
 
     def look(self) -> Surroundings:
         """This runs for each call."""
@@ -117,7 +132,13 @@ class Observer:
         context = Context(
             *names, _native.slots(), _output.levels(), folder, later, places, local, sources
         )
-        return Surroundings((pickle.dumps(context), arrays, []), env, _read_at_start(variables))
+        at_start = _read_at_start(variables)
+        if self._environment:
+            at_start |= self._environment.variables(self._reloads())
+        return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
+
+    def _reloads(self) -> tuple[int, float]:
+        return _plugin.reloads, self._sources.last_patch()
 
     def _pack(self, files: bytes) -> tuple[bytes, list[_native.Array]]:
         if len(files) <= REPEATED_BYTES_MAX:
@@ -195,7 +216,10 @@ class Adopter:
         if context.folder != last.folder:
             # Another machine may not have it.
             with suppress(OSError):
-                os.chdir(context.folder)
+                os.chdir(FILES_ROOT + context.folder)
+            if FILES_ROOT:
+                # Packages with compiled parts do not travel as text.
+                sys.path.append(FILES_ROOT + context.folder)
         if context.local is not None:
             before = last.local or Local(list(sys.path), b"", "")
             if context.local.path != before.path:
@@ -211,6 +235,7 @@ class Adopter:
             if context.local is None and self._importer.files:
                 self._importer.mirror(hashlib.sha256(context.sources).hexdigest()[:16])
         self._last = context
+        warn_of_own_python()
         return context
 
     def _set_variables(self, before: Variables, now: Variables) -> None:

@@ -127,8 +127,8 @@ class Entry:
 
 def _options() -> _native.Options:
     """Those of any other call, so that a long result needs no process of its own."""
-    env = {} if _session.in_task() else _session.session().surroundings().env
-    return _native.Options(env | _nesting.ALONE)
+    now = None if _session.in_task() else _session.session().surroundings()
+    return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)
 
 
 def _wait(step: _native.Execution, timeout: float | None) -> tuple[bool, Parcel] | None:

@@ -5,6 +5,7 @@ unless the class says itself how it is pickled.
 """
 
 import functools
+import os
 import pickle
 import traceback
 from concurrent.futures.process import BrokenProcessPool
@@ -44,8 +45,22 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
         trace += f"Only the globals travel that a call's functions name: name {error.name} in one"
     if type(error) is ValueError and "read-only" in parts.text:
         trace += "Long arrays arrive read-only, and on a cluster so does a memmap: return results"
+    if isinstance(error, FileNotFoundError):
+        _note_local_file(error)
     error.__cause__ = RemoteTraceback(f"\n{trace}")
     return error
+
+
+def _note_local_file(error: FileNotFoundError) -> None:
+    # NumPy has the path only in its text.
+    path = error.filename or str(error).removesuffix(" not found.")
+    is_program_of_cluster = "ALLHANDS_CLUSTER" in os.environ
+    if is_program_of_cluster and isinstance(path, str | os.PathLike) and os.path.exists(path):
+        near = os.path.relpath(path)
+        error.add_note(
+            f"This machine has {path}, and the worker does not: call "
+            f"allhands.init(files=[{near!r}]), and open it by that relative path"
+        )
 
 
 def _parts(error: BaseException) -> Parts:

@@ -172,6 +172,7 @@ class Executor(futures.Executor):
                 if self._maps:
                     # One that waits for its input has seen older contents.
                     self._pool.caller.arrays.forget()
+                self._pool.caller.look_at_files()
                 return self._pool.submit(name_of(fn), (fn, args, kwargs))
             finally:
                 self._pool.caller.arrays.forget()

@@ -12,11 +12,12 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
+from allhands._environment import moved
 from allhands._sources import Files, loaded_text
 
 
 class Importer:
-    """The modules keep the paths that they have with the program."""
+    """The modules keep the paths that they have with the program, unless their data has moved."""
 
     def __init__(self) -> None:
         self.files: Files = {}
@@ -58,7 +59,10 @@ class Importer:
         if name not in self.files:
             return None
         file, text = self.files[name]
-        spec = importlib.util.spec_from_file_location(name, file, loader=_Loader(name, file, text))
+        loader = _Loader(name, file, text)
+        spec = importlib.util.spec_from_file_location(name, moved(file), loader=loader)
+        if spec and spec.submodule_search_locations:
+            spec.submodule_search_locations[:] = [os.path.dirname(moved(file))]
         if spec and spec.submodule_search_locations and self._mirror:
             spec.submodule_search_locations.append(f"{self._mirror}/{name.replace('.', '/')}")
         return spec
@@ -71,6 +75,9 @@ class _Loader(SourceFileLoader):
 
     def get_data(self, path: str) -> bytes:
         return self._text if path == self.path else super().get_data(path)
+
+    def get_resource_reader(self, name: str | None = None) -> Any:
+        return SourceFileLoader(self.name, moved(self.path)).get_resource_reader(self.name)
 
     def set_data(self, *arguments: Any, **options: Any) -> None:
         """No bytecode is written: the program might load it after a quick edit."""

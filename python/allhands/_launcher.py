@@ -1,24 +1,29 @@
 """How a worker starts an executor of this program: a shell script, then Python."""
 
 import hashlib
+import os
 import re
 import shlex
+import site
 import sys
 from contextlib import suppress
 from pathlib import Path
 
+from allhands import _environment
 from allhands._errors import ClusterError
 from allhands._native import VERSION
+from allhands._sources import is_installed
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 # Any Python 3 can read this. Pickled functions are bytecode, which crashes another version.
 _CODE = """\
-import sys
+import os, sys
 sys.path[:] = {path}
+unsent = os.environ.get("ALLHANDS_PYTHON_TREE_ERROR")
 def refuse(wanted, found):
-    sys.stderr.write("the program has %s, and %s on this worker has %s: install the same on both, "
-        "or declare the script's dependencies (PEP 723)\\n" % (wanted, sys.executable, found))
+    sys.stderr.write(unsent or "the program has %s, and %s on this worker has %s: install the same "
+        "on both, or declare the script's dependencies (PEP 723)" % (wanted, sys.executable, found))
     sys.exit(78)
 if "%d.%d" % sys.version_info[:2] != "{python}":
     refuse("Python {python}", "Python %d.%d" % sys.version_info[:2])
@@ -30,6 +35,20 @@ if allhands.__version__ != "{version}":
     refuse("allhands {version}", "allhands " + allhands.__version__)
 import allhands._runner
 allhands._runner.main()
+"""
+
+# The program's installed entries in its order, the interpreter's own, and the worker's.
+# A worker that has neither the files nor a copy sets no root.
+_PATH = """list(dict.fromkeys(filter(None, [
+    *[root + one for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
+        for one in {entries}],
+    *sys.path, *os.environ.pop("ALLHANDS_PYTHON_OWN", "").split(":")])))"""
+
+# Prints the folders of packages, if this Python was set up for the program.
+_OWN_PACKAGES = """\
+import importlib.util, sys
+if "%d.%d" % sys.version_info[:2] == "{python}" and importlib.util.find_spec("allhands"):
+    print(":".join(one for one in sys.path if one.endswith("-packages")))
 """
 
 
@@ -50,13 +69,20 @@ def arguments() -> list[str]:
 
 def script(metadata: str) -> str:
     constraints = _constraints(metadata) if metadata else ""
+    packages = _environment.package_folders()
+    entries = [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
+    entries = [one for one in entries if one in packages or is_installed(f"{one}/")]
+    path = _PATH.format(entries=ascii(entries))
     variables = {
         "interpreter": sys.executable,
         "version": PYTHON,
         "metadata": metadata,
         "constraints": constraints,
         "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
-        "code": _CODE.format(path="filter(None, sys.path)", python=PYTHON, version=VERSION),
+        "code": _CODE.format(path=path, python=PYTHON, version=VERSION),
+        "own_packages": _OWN_PACKAGES.format(python=PYTHON),
+        "user_base": site.USER_BASE or "/nowhere",
+        "conda": sys.base_prefix if _environment.is_conda() else "",
     }
     head = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
     return f"#!/bin/sh\n{head}{Path(__file__).with_name('launch.sh').read_text()}"

@@ -246,6 +246,18 @@ def note_said() -> None:
     """The running task has logged or warned."""
 
 def directory() -> str: ...
+def name_environment(
+    installed: list[str],
+    library: list[str],
+    packages: list[str],
+    own: list[str],
+    library_path: list[str],
+) -> str:
+    """The value of the variable that names these files. `installed` begins with the interpreter."""
+
+def name_files(paths: list[str]) -> str:
+    """The value of the variable that names these files, as they are now."""
+
 def retire() -> None:
     """End this executor after its task. If it has none, a signal has to wake its main thread."""
 

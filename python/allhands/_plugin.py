@@ -53,8 +53,8 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
     return context
 
 
-#: Counts the imports since this package's.
-imports = 0
+#: Count the imports since this package's, and the reloads among them.
+imports = reloads = 0
 
 
 def install() -> None:
@@ -66,7 +66,7 @@ def install() -> None:
 
 class _Watcher:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        global imports
+        global imports, reloads
         others = sys.meta_path[sys.meta_path.index(self) + 1 :]
         found = (one.find_spec(name, path, target) for one in others if hasattr(one, "find_spec"))
         spec = next(filter(None, found), None)
@@ -75,6 +75,7 @@ class _Watcher:
         imports += 1
         _sources.note_import(spec)
         if target is not None:
+            reloads += 1
             _sources.note_reload(spec)
         if name == "joblib":
             execute = spec.loader.exec_module

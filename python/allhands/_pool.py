@@ -132,6 +132,7 @@ class Pool:
 
     def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
         """Queue a map, whose calls start after those submitted before it."""
+        self.caller.look_at_files()
         mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
         _session.streams[id(self)] = self
         mapping.run.pause(True)

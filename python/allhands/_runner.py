@@ -20,6 +20,7 @@ from typing import Any, TypeAlias
 from allhands import (
     _coroutines,
     _ending,
+    _environment,
     _exceptions,
     _native,
     _nesting,
@@ -43,6 +44,7 @@ MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
 
 
 def main() -> None:
+    _environment.hide_libraries()
     _template.serve()
     # The last words of a process that crashes are in the error of its task.
     faulthandler.enable(all_threads=False)
@@ -273,8 +275,9 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
     try:
         return read(call)
     except ModuleNotFoundError as error:
+        python = "the program's Python" if _environment.PYTHON_ROOT else f"{sys.executable} there"
         error.add_note(
-            f"A call needs it on {os.uname().nodename}: install it for {sys.executable} there, or "
+            f"A call needs it on {os.uname().nodename}: install it for {python}, or "
             "declare the script's dependencies (PEP 723)"
         )
         raise

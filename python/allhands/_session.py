@@ -10,13 +10,14 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, overload
 
 from allhands import _launcher, _native, _output, _script, _template
 from allhands._arrays import Arrays, in_flight, recent
 from allhands._context import Context, Observer, Surroundings
+from allhands._environment import FILES_ROOT, Environment
 from allhands._errors import ClusterError
 from allhands._pickling import Parcel, pack, unpack
 from allhands._text import error_text
@@ -31,7 +32,9 @@ UPLOAD_SECONDS_MAX = 600
 
 
 class Session:
-    def __init__(self, slots: int | None, env: Mapping[str, str], name: str | None) -> None:
+    def __init__(
+        self, slots: int | None, env: Mapping[str, str], name: str | None, files: list[str]
+    ) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
@@ -55,7 +58,8 @@ class Session:
         # A worker of release 0.1.0 would keep its executors for the next run.
         env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
-        self._observer = Observer(env, self.is_embedded)
+        stays = self.is_embedded or metadata or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
+        self._observer = Observer(env, self.is_embedded, None if stays else Environment(), files)
 
     def uploads(self) -> dict[object, tuple[_native.Execution, Parcel]]:
         """The long results of cached calls that no worker has taken yet."""
@@ -63,6 +67,12 @@ class Session:
             if execution.done():
                 self._uploads.pop(key, None)
         return self._uploads
+
+    def look_at_files(self) -> None:
+        """Let the next calls have the packages and the listed files as they are now."""
+        if not self.is_embedded:
+            with _lock:
+                self._observer.look_at_files()
 
     def surroundings(self) -> Surroundings:
         """The context as it is now, and the variables of executors."""
@@ -97,16 +107,25 @@ _session: Session | None = None
 
 
 def init(
-    *, slots: int | None = None, env: Mapping[str, str] | None = None, name: str | None = None
+    *,
+    slots: int | None = None,
+    env: Mapping[str, str] | None = None,
+    name: str | None = None,
+    files: Iterable[str | os.PathLike[str]] = (),
 ) -> None:
     """Begin the session. Without this the first call begins it.
 
     `slots` is how many tasks run at once without a cluster, by default one for each core.
     `env` are environment variables for tasks. `name` is the job's, by default the script's.
+    `files` are files and folders that tasks open by their relative paths. Workers get a copy.
     """
     global _session
     if slots is not None and slots < 1:
         raise ValueError(f"slots must be at least 1, not {slots}")
+    paths = list(map(os.path.abspath, [files] if isinstance(files, str | os.PathLike) else files))
+    for path in paths:
+        # A wrong name is an error without a cluster too.
+        os.stat(path)
     with _lock:
         if entered is not None:
             raise ClusterError(
@@ -115,7 +134,7 @@ def init(
             )
         if _session is not None:
             raise ClusterError("the session has begun: call allhands.init() before the first call")
-        _session = Session(slots, env or {}, name)
+        _session = Session(slots, env or {}, name, paths)
         if multiprocessing.parent_process() is not None:
             from multiprocessing.util import Finalize
 
@@ -209,9 +228,9 @@ def is_embedded() -> bool:
 
 def directory() -> str:
     """The working directory. In a task on a machine that lacks the program's, the program's."""
-    if entered is not None and not os.path.isdir(entered.folder):
+    if entered is not None and not FILES_ROOT and not os.path.isdir(entered.folder):
         return entered.folder
-    return os.getcwd()
+    return os.getcwd().removeprefix(FILES_ROOT)
 
 
 def slots() -> int:

@@ -181,6 +181,13 @@ class Sources:
                 return True
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
+    def last_patch(self) -> float:
+        """The newest file that `%autoreload` has taken up, of packages with compiled parts."""
+        if AUTORELOAD not in sys.modules or len(self._staying) == 1:
+            return 0
+        names = [name for name in list(sys.modules) if name.partition(".")[0] in self._staying]
+        return max(_autoreloaded(names).values(), default=0)
+
     def update(self) -> bool:
         """Pick up new imports and reloads. Returns whether `files` changed."""
         before, modules = dict(self.files), dict(sys.modules)
@@ -238,7 +245,7 @@ class Sources:
         for name, path in self._modules(folder, prefix):
             with suppress(OSError):
                 if path.endswith(".so"):
-                    # A package with compiled parts has to be installed on workers.
+                    # A package with compiled parts travels with the environment, or as files.
                     self._staying.add(name.partition(".")[0])
                 elif name not in self.files and os.stat(path).st_size <= self._room:
                     self.files[name] = path, Path(path).read_bytes()

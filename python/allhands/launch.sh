@@ -1,10 +1,11 @@
-# What a worker starts for a Python program: it finds or makes an environment, and becomes its interpreter.
+# What a worker starts for a Python program: it becomes the interpreter of the environment that the worker has
+# brought, or else finds or makes one.
 # `_launcher.py` writes the variables before it.
 set -eu
 
 # 78 tells the worker that these words say all.
 refuse() {
-    echo "$1" >&2
+    echo "${ALLHANDS_PYTHON_TREE_ERROR:-$1}" >&2
     exit 78
 }
 
@@ -13,9 +14,19 @@ refuse() {
 beside_worker=$(dirname "${ALLHANDS_WORKER_COMMAND:-$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)}")
 find_program() { PATH=$(dirname "$interpreter"):$beside_worker:$PATH command -v "$1"; }
 
+root=${ALLHANDS_PYTHON_TREE_ROOT:-}
+copy=$root$interpreter
 [ -x "$interpreter" ] || interpreter=$(find_program "python$version" || find_program python3) || interpreter=
 
-if [ -n "$metadata" ]; then
+if [ -n "$root" ]; then
+    # Tasks may import packages that were installed only on the workers.
+    ALLHANDS_PYTHON_OWN=$([ -z "$interpreter" ] || "$interpreter" -c "$own_packages" 2>/dev/null) || true
+    export ALLHANDS_PYTHON_OWN PYTHONPYCACHEPREFIX="${root%/*}/bytecode" PYTHONUSERBASE="$root$user_base"
+    [ -z "$ALLHANDS_PYTHON_TREE_LIBRARIES" ] || export LD_LIBRARY_PATH="$ALLHANDS_PYTHON_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+    # Conda has written its own path into the files that would find these.
+    [ -z "$conda" ] || export SSL_CERT_FILE="${SSL_CERT_FILE:-$root$conda/ssl/cacert.pem}" PYTHONTZPATH="${PYTHONTZPATH:-$root$conda/share/zoneinfo}"
+    interpreter=$copy
+elif [ -n "$metadata" ]; then
     # The user of tasks may have no home.
     home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
     (umask 077 && mkdir -p "$home") || refuse "$home cannot be made: ALLHANDS_ENVIRONMENTS names another folder"

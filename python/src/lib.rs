@@ -19,6 +19,7 @@ mod plain;
 mod plan;
 mod run;
 mod session;
+mod trees;
 mod wait;
 
 #[pyo3::pymodule]
@@ -51,6 +52,8 @@ mod _native {
     use crate::run::{Part, Run};
     #[pymodule_export]
     use crate::session::{Lines, directory, round_trip, shutdown, slots, start, wait_all};
+    #[pymodule_export]
+    use crate::trees::{name_environment, name_files};
     #[pymodule_export]
     use crate::wait::poll_with;
 

@@ -16,11 +16,11 @@ COMMAND = Path(sys.executable).with_name("allhands")
 class DevCluster:
     """`allhands dev` with two workers of one slot."""
 
-    def __init__(self, folder, coordinators, *flags):
+    def __init__(self, folder, coordinators, *flags, command=(COMMAND,)):
         self.folder = folder / "cluster"
         size = [f"--coordinators={coordinators}", "--workers=2", "--slots=1"]
         with open(folder / "said", "w") as said:
-            command = [COMMAND, "dev", "--dir", self.folder, *size, *flags]
+            command = [*command, "dev", "--dir", self.folder, *size, *flags]
             self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=said)
         is_ready = self._process.stdout.readline()
         self._said = (folder / "said").read_text()

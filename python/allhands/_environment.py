@@ -1,0 +1,197 @@
+"""Which files are this program's Python environment, and where an executor finds them.
+
+A worker that lacks them gets a copy in a *tree*, a folder that stands for `/`.
+"""
+
+import os
+import re
+import shlex
+import sys
+import tempfile
+import time
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from allhands import _native
+from allhands._sources import is_installed
+
+#: The variables that name the trees of the environment, and of the files given to `init`.
+PYTHON_TREE, FILES_TREE = "ALLHANDS_PYTHON_TREE", "ALLHANDS_FILES_TREE"
+
+#: In an executor: where those are. Empty if the files are at their own paths.
+PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE}_ROOT", "")
+FILES_ROOT = os.environ.get(f"{FILES_TREE}_ROOT", "")
+
+#: The share of the time that may go into watching the data files of editable packages.
+WATCHING_SHARE = 0.05
+
+
+class Environment:
+    """Gives the environment a new name after an installation, a reload, or an edit of data.
+
+    An edit of code does not count by itself: the program still runs what it has loaded.
+    """
+
+    def __init__(self) -> None:
+        self._times: dict[str, int] = {}
+        self._editable: list[str] = []
+        self._data: dict[str, int] = {}
+        self._next_look = 0.0
+        self._seen: tuple[object, ...] = ()
+        self._variables: dict[str, str] = {}
+
+    def is_stale(self, reloads: object) -> bool:
+        """Whether `variables` may give another name. This is quick enough for each call."""
+        if self._editable and (begun := time.monotonic()) >= self._next_look:
+            self._data = _data_times(self._editable)
+            self._next_look = begun + (time.monotonic() - begun) / WATCHING_SHARE
+        is_installing = any(_time(folder) != at for folder, at in self._times.items())
+        return is_installing or self._seen[1:] != (reloads, self._data)
+
+    def variables(self, reloads: object) -> dict[str, str]:
+        self._times = {folder: _time(folder) for folder in package_folders()}
+        packages = {folder: _names(folder) for folder in self._times}
+        # A package may be replaced by another build of the same version.
+        installed = {
+            (folder, name, name.endswith("-info") and _time(f"{folder}/{name}"))
+            for folder, names in packages.items()
+            for name in names
+        }
+        if (installed, reloads, self._data) != self._seen:
+            self._editable = sorted({one for item in packages.items() for one in _editable(*item)})
+            self._data = _data_times(self._editable)
+            self._seen = installed, reloads, self._data
+            if os.path.isfile(sys.executable):
+                self._variables = {PYTHON_TREE: _name(list(packages), self._editable)}
+        return self._variables
+
+
+def _data_times(packages: list[str]) -> dict[str, int]:
+    return {
+        path: _time(path)
+        for package in packages
+        for folder, _, names in os.walk(package)
+        if not folder.endswith("/__pycache__")
+        for name in names
+        if not name.startswith(".") and not name.endswith((".py", ".so", ".log", "~"))
+        for path in [f"{folder}/{name}"]
+    }
+
+
+def _time(path: str) -> int:
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return 0
+
+
+def package_folders() -> list[str]:
+    """The entries of `sys.path` into which packages were installed."""
+    library = os.path.dirname(os.__file__)
+    folders = [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
+    return [
+        folder
+        for folder in folders
+        if folder != library and not folder.endswith("/lib-dynload") and os.path.exists(folder)
+        if is_installed(f"{folder}/") or _is_target(folder)
+    ]
+
+
+def _is_target(folder: str) -> bool:
+    """Whether `pip install --target` has filled a folder that is not the project's."""
+    is_project = folder in (os.path.abspath(sys.path[0]), _native.directory())
+    return not is_project and any(name.endswith(".dist-info") for name in _names(folder))
+
+
+def _names(folder: str) -> set[str]:
+    with suppress(OSError):
+        return set(os.listdir(folder)) - {"__pycache__"}
+    return set()
+
+
+def _name(packages: list[str], editable: list[str]) -> str:
+    version = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    installed = [sys.executable, getattr(sys, "_base_executable", "")]
+    installed += [f"{sys.prefix}/pyvenv.cfg", f"{sys.base_prefix}/include/{version}"]
+    library = [os.path.dirname(os.__file__)]
+    library += [one for one in map(str, sys.path) if one.endswith("/lib-dynload")]
+    # Packages put their other data files there, and libraries that they load by name.
+    prefixes = [sys.prefix] if sys.prefix != sys.base_prefix else []
+    prefixes += [sys.base_prefix] if is_conda() else []
+    shared = [f"{prefix}/{name}" for prefix in prefixes for name in ("lib", "share", "ssl")]
+    roots = installed, library, [*packages, *shared], editable
+    found = [list(filter(os.path.exists, dict.fromkeys(some))) for some in roots]
+    search = os.environ.get("LD_LIBRARY_PATH", "").split(":")
+    return _native.name_environment(found[0], found[1], found[2], found[3], search)
+
+
+def is_conda() -> bool:
+    return os.path.isdir(f"{sys.base_prefix}/conda-meta")
+
+
+def _editable(folder: str, names: set[str]) -> Iterator[str]:
+    """The packages that a `.pth` file or an import hook in `folder` points to."""
+    for name in names:
+        is_hook = name.endswith(".py") and "editable" in name
+        if not is_hook and not name.endswith(".pth"):
+            continue
+        with suppress(OSError):
+            text = os.fsdecode(Path(folder, name).read_bytes())
+            lines = [] if is_hook else text.splitlines()
+            for line in lines:
+                if line.strip() and not line.startswith(("#", "import ", "import\t")):
+                    yield from _packages_in(os.path.join(folder, line.rstrip()))
+            for path in re.findall(r"""['"](/[^'"\n]+)['"]""", text) if is_hook else ():
+                is_module = path.endswith((".py", ".so")) or _is_package(path)
+                yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
+
+
+def _packages_in(folder: str) -> Iterator[str]:
+    """Not the whole folder, which may be a repository. Its modules travel as text."""
+    for name in () if is_installed(f"{folder}/") else _names(folder):
+        path = os.path.join(folder, name)
+        is_namespace = os.path.basename(folder) == "src" and os.path.isdir(path)
+        if name.endswith(".so") or (name.isidentifier() and (is_namespace or _is_package(path))):
+            yield path
+
+
+def _is_package(folder: str) -> bool:
+    return os.path.isfile(f"{folder}/__init__.py")
+
+
+def moved(path: str) -> str:
+    """In an executor: where a tree has the folder of one of the program's modules."""
+    for root in filter(None, (FILES_ROOT, PYTHON_ROOT)):
+        if os.path.exists(root + path):
+            return root + path
+    return FILES_ROOT + path if os.path.isdir(FILES_ROOT + os.path.dirname(path)) else path
+
+
+def warn_of_own_python() -> None:
+    """In an executor's first task: its packages may differ from the program's."""
+    if cause := os.environ.pop(f"{PYTHON_TREE}_ERROR", None):
+        text = f"tasks use the worker's own {sys.executable} and its packages: {cause}"
+        warnings.warn(text, RuntimeWarning, stacklevel=1)
+
+
+def hide_libraries() -> None:
+    """Keep the tree's libraries from the programs that tasks start, except from Python itself."""
+    ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
+    if not ours or not both.startswith(ours):
+        return
+    with suppress(OSError):
+        wrapper = Path(tempfile.mkdtemp(prefix="python-"), os.path.basename(sys.executable))
+        command = f'LD_LIBRARY_PATH={shlex.quote(both)} exec {shlex.quote(sys.executable)} "$@"'
+        wrapper.write_text(f"#!/bin/sh\n{command}\n")
+        wrapper.chmod(0o700)
+        if not os.access(wrapper, os.X_OK):
+            return
+        sys.executable = str(wrapper)
+        if spawn := sys.modules.get("multiprocessing.spawn"):
+            spawn.set_executable(sys.executable)
+        # The loader has read it at the start.
+        del os.environ["LD_LIBRARY_PATH"]
+        if theirs := both.removeprefix(ours).lstrip(":"):
+            os.environ["LD_LIBRARY_PATH"] = theirs

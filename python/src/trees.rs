@@ -1,0 +1,34 @@
+//! Names the files that workers need. Each function returns the value of a variable for executors.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use allhands::interpreter::{RootKind, Selection, trees};
+use pyo3::prelude::*;
+
+use crate::error::of_cluster;
+
+/// `installed` begins with the interpreter.
+#[pyfunction]
+pub(crate) fn name_environment(
+    installed: Vec<OsString>,
+    library: Vec<OsString>,
+    packages: Vec<OsString>,
+    own: Vec<OsString>,
+    library_path: Vec<OsString>,
+) -> PyResult<String> {
+    let kinds = [
+        (installed, RootKind::Installed),
+        (library, RootKind::StandardLibrary),
+        (packages, RootKind::Packages),
+        (own, RootKind::Own),
+    ];
+    let roots =
+        kinds.into_iter().flat_map(|(paths, kind)| paths.into_iter().map(move |path| (path, kind)));
+    Ok(trees::environment(Selection { roots: roots.collect(), library_path: Some(library_path) })?)
+}
+
+#[pyfunction]
+pub(crate) fn name_files(py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<String> {
+    py.detach(|| trees::files(&paths)).map_err(|error| of_cluster(error.into()))
+}

@@ -1,0 +1,193 @@
+"""The program's environment and files travel to workers that see none of them."""
+
+import os
+import shutil
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import cloudpickle
+import pytest
+from support import COMMAND, DevCluster
+
+import allhands
+
+#: Covers the folders before `--`, and runs the rest without the rights of root.
+HIDE = """
+    while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
+    exec unshare --map-user=1000 --map-group=1000 "$@"
+"""
+
+SHOW_ERROR = """
+            try:
+                allhands.task(abs)(1)
+            except allhands.TaskError as error:
+                print(error)
+"""
+
+
+@pytest.fixture(scope="module")
+def hidden(tmp_path_factory):
+    """A folder, and a cluster whose workers see neither that nor this Python."""
+    unshare = ["unshare", "--map-root-user", "--mount"]
+    if subprocess.run([*unshare, "true"], check=False).returncode:
+        pytest.skip("this system allows no user namespaces")
+    laptop, folder = tmp_path_factory.mktemp("laptop"), tmp_path_factory.mktemp("workers")
+    python = os.path.dirname(os.__file__) if sys.base_prefix == "/usr" else sys.base_prefix
+    hide = [*unshare, "sh", "-c", HIDE, "sh", laptop, sys.prefix, python, "--"]
+    command = [*hide, shutil.copy(COMMAND, folder)]
+    with DevCluster(folder, 1, "--apart", command=command) as cluster:
+        yield laptop, cluster.folder
+    subprocess.run(["chmod", "-R", "u+w", folder], check=True)
+    shutil.rmtree(folder)
+    shutil.rmtree(laptop)
+
+
+class Laptop:
+    """A venv with allhands, and a project that uses it."""
+
+    def __init__(self, folder, cluster):
+        self.project, self.cluster, venv = folder / "project", cluster, folder / "venv"
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
+        self.python, (self.packages,) = venv / "bin/python", venv.glob("lib/*/site-packages")
+        for package in allhands, cloudpickle:
+            (self.packages / package.__name__).symlink_to(Path(package.__file__).parent)
+
+    def write(self, path, text):
+        path = self.project / path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+    def run(self, text, **env):
+        self.write("program.py", textwrap.dedent(text))
+        env = os.environ | {"ALLHANDS_CLUSTER": str(self.cluster)} | env
+        command = [self.python, "program.py"]
+        ended = subprocess.run(command, cwd=self.project, env=env, capture_output=True, text=True)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
+
+
+@pytest.fixture
+def laptop(hidden, request):
+    return Laptop(hidden[0] / request.node.name, hidden[1])
+
+
+def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
+    laptop.write(laptop.packages / "plain/__init__.py", "")
+    laptop.write(laptop.packages / "plain/word.txt", "installed")
+    laptop.write(laptop.packages / "editable.pth", str(laptop.project / "repository"))
+    laptop.write("repository/edited/__init__.py", "")
+    laptop.write("repository/edited/word.txt", "editable")
+    laptop.write("repository/edited/.env", "TOKEN=1")
+    said = laptop.run("""
+        import importlib.resources, os, pathlib, subprocess, sys, allhands
+        allhands._environment.WATCHING_SHARE = float("inf")
+        @allhands.task
+        def word(package):
+            return (importlib.resources.files(package) / "word.txt").read_text()
+        @allhands.task
+        def look():
+            import sqlite3, ssl
+            plain, edited = map(importlib.resources.files, ["plain", "edited"])
+            child = subprocess.call([sys.executable, "-c", "import plain, ssl"])
+            return word("plain"), (edited / ".env").is_file(), os.access(plain, os.W_OK), child
+        print(*look(), word("edited"))
+        pathlib.Path("repository/edited/word.txt").write_text("edited")
+        print(word("edited"))
+    """)
+    assert said == "installed False False 0 editable\nedited\n"
+
+
+def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
+    laptop.write(laptop.packages / "changing.py", "NUMBER = 1")
+    begin = f"""
+        import importlib, os, pathlib, allhands
+        packages = pathlib.Path({str(laptop.packages)!r})
+        number = allhands.task(lambda: __import__("changing").NUMBER)
+        def edit(value):
+            before = os.stat(packages / "changing.py")
+            (packages / "changing.py").write_text(f"NUMBER = {{value}}")
+            os.utime(packages / "changing.py", ns=(before.st_atime_ns, before.st_mtime_ns))
+        print(number())
+    """
+    upgrade = """
+        edit(2)
+        (packages / "changing-2.dist-info").mkdir()
+        print(number())
+        edit(3)
+        importlib.reload(__import__("changing"))
+        print(number())
+        edit(4)
+    """
+    assert laptop.run(begin + upgrade) == "1\n2\n3\n"
+    assert laptop.run(begin) == "4\n"
+
+
+def test_named_files_travel_as_they_are_at_each_call(laptop):
+    laptop.write("data/table.txt", "first")
+    laptop.write("other.txt", "")
+    said = laptop.run("""
+        import pathlib, allhands
+        allhands.init(files=["data"])
+        table = pathlib.Path("data/table.txt")
+        print(*allhands.Parallel()([allhands.delayed(table.read_text)()]))
+        with allhands.Executor() as pool:
+            table.write_text("again")
+            print(pool.submit(table.read_text).result())
+            print(*pool.submit(open, "other.txt").exception().__notes__)
+    """).splitlines()
+    assert said[:2] == ["first", "again"]
+    assert "allhands.init(files=['other.txt'])" in said[2]
+
+
+def test_a_detached_job_keeps_its_environment_and_files(laptop):
+    laptop.write(laptop.packages / "kept.py", "WORD = 'package'")
+    laptop.write("word.txt", "file")
+    job = laptop.run("""
+        import allhands
+        allhands.init(files="word.txt")
+        def read():
+            return __import__("kept").WORD, open("word.txt").read()
+        with allhands.detached("later") as job:
+            job.submit(allhands.task(read, delay=1))
+        print(job.id)
+    """)
+    (laptop.packages / "kept.py").unlink()
+    said = laptop.run(f"import allhands; print(*next(allhands.job({job}).results()).result())")
+    assert said == "package file\n"
+
+
+def test_a_library_for_a_newer_glibc_is_named(laptop):
+    library = Path(shutil.which("true") or "").read_bytes()
+    (laptop.packages / "new.so").write_bytes(library.replace(b"GLIBC_2.", b"GLIBC_9."))
+    said = laptop.run(f"""
+            import allhands{SHOW_ERROR}""")
+    assert "site-packages/new.so needs glibc 9." in said
+    assert "PEP 723" in said
+
+
+def test_an_environment_that_exceeds_the_store_is_refused(laptop):
+    with open(laptop.packages / "weights", "wb") as file:
+        file.truncate(shutil.disk_usage(laptop.cluster).total)
+    said = laptop.run(f"""
+            import allhands{SHOW_ERROR}""")
+    assert "cannot bring the Python environment of program.py to worker" in said
+    assert "--store-bytes" in said
+
+
+def test_the_environment_stays_if_the_program_says_so(laptop):
+    text = f"""
+            import allhands{SHOW_ERROR}"""
+    said = laptop.run(text, ALLHANDS_SEND_ENVIRONMENT="0")
+    assert "install" in said
+
+
+def test_a_worker_that_has_the_files_gets_nothing(program, dev, tmp_path):
+    text = """
+        import os, sys, allhands
+        allhands.init(files=["program.py"])
+        print(*allhands.task(lambda: (sys.prefix, os.getcwd()))())
+    """
+    assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == f"{sys.prefix} {tmp_path}\n"
+    assert not list(dev.folder.glob("**/trees/*"))
