@@ -78,7 +78,7 @@ mod tests {
             ("openraft=debug", "openraft=debug,warn", ""),
             ("allhands_worker", "allhands_worker=trace,openraft=error,warn", ""),
             ("inof", "inof=trace,openraft=error,warn", "`inof` is read as a module name"),
-            ("quinn=inof", "info", "`quinn=inof` is no filter"),
+            ("quinn=inof", "info", "ignoring the invalid filter `quinn=inof`"),
         ] {
             let mut said = String::new();
             let filter = parse(text, "info", |warning| said += &warning);

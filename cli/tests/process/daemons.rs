@@ -112,7 +112,7 @@ fn unresponsive_coordinator_is_logged_periodically() {
     let says = |what: &str| (1..=2).any(|id| three.said(id).contains(what)).then_some(());
     eventually(silent, || says(silent));
     let _third = three.start(3);
-    eventually("it answers again", || says("answers again coordinator=3"));
+    eventually("it answers again", || says("reachable again coordinator=3"));
     for id in 1..=2 {
         let said = three.said(id);
         // Once in 30 s, and the machine may be slow.

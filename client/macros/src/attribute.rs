@@ -443,7 +443,7 @@ mod tests {
         assert_eq!(ignored(quote!(cache)).unwrap(), 0);
         assert_eq!(ignored(quote!(cache(ignore(product), max_age = "1h"))).unwrap(), 0b10);
         ignored(quote!(cache(ignore(produce)))).unwrap_err();
-        assert!(self::error(quote!(cache(ignore()))).ends_with("parameters to leave out"));
+        assert!(self::error(quote!(cache(ignore()))).ends_with("out of the cache key"));
         assert!(self::error(quote!(depends_on())).ends_with("tasks that it calls as functions"));
     }
 
@@ -453,7 +453,7 @@ mod tests {
         assert!(error(quote!(memo, defer)).ends_with("use only one of them"));
         assert!(error(quote!(group = "")).starts_with("a group name"));
         assert!(error(quote!(when = busy)).ends_with("needs `retries = n`"));
-        assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is said twice");
+        assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is given twice");
         assert!(error(quote!(timeout = "5 parsecs")).starts_with("a time is a number"));
         assert_eq!(error(quote!(codec = "json")), "a codec is \"bincode\" or \"cbor\"");
         assert!(error(quote!(priority = 40000)).starts_with("a priority must be between"));
