@@ -113,11 +113,33 @@ def init(
     name: str | None = None,
     files: Iterable[str | os.PathLike[str]] = (),
 ) -> None:
-    """Begin the session. Without this the first call begins it.
+    """Connect to the cluster with these settings. Without `init`, the first call connects.
 
-    `slots` is how many tasks run at once without a cluster, by default one for each core.
-    `env` are environment variables for tasks. `name` is the job's, by default the script's.
-    `files` are files and folders that tasks open by their relative paths. Workers get a copy.
+    Parameters
+    ----------
+    slots : int, optional
+        How many tasks run at once without a cluster. By default one for each core.
+    env : mapping of str to str, optional
+        Environment variables for all tasks.
+    name : str, optional
+        The job's name in the dashboard. By default the script's.
+    files : iterable of paths
+        Files and folders that tasks open by their relative paths. Workers get a read-only copy.
+
+    Raises
+    ------
+    ClusterError
+        If the program is connected already, or the cluster cannot be reached.
+    FileNotFoundError
+        If one of `files` does not exist.
+
+    Examples
+    --------
+    >>> import allhands, os
+    >>> allhands.shutdown()
+    >>> allhands.init(env={"COLOUR": "red"})
+    >>> allhands.task(os.getenv)("COLOUR")
+    'red'
     """
     global _session
     if slots is not None and slots < 1:

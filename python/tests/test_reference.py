@@ -17,7 +17,7 @@ NAMES = doctests.public_names()
 
 #: Users get these from functions, and do not call their constructors.
 NOT_CONSTRUCTED = {"Detached", "Execution", "Job", "MemorizedResult"}
-WITHOUT_EXAMPLE = {"Execution.id", "init"}
+WITHOUT_EXAMPLE = {"Execution.id"}
 DETACHED = [name for name in NAMES if name.partition(".")[0].lower() in ("detached", "job")]
 
 
