@@ -456,13 +456,14 @@ impl Segment {
         Ok(out.into())
     }
 
-    /// Builds one segment of the rows of several. `None` if their codecs differ, or one is corrupt.
+    /// Builds one segment of the rows of several. `None` if their codecs differ, or one is corrupt or a stub: the first
+    /// row of a stub speaks for all.
     pub fn concat<'a>(segments: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
         let mut builder = None;
         for bytes in segments {
             let segment = Self::parse(bytes.clone()).ok()?;
             let builder = builder.get_or_insert_with(|| SegmentBuilder::new(segment.codec));
-            if segment.codec != builder.codec() {
+            if segment.codec != builder.codec() || stub::Stub::of(&segment).is_some() {
                 return None;
             }
             for index in 0..segment.tasks {

@@ -81,6 +81,12 @@ mod tests {
     const ORIGIN: Origin = Origin::Outcomes(AttemptId { term: Term(2), number: 3 });
 
     #[test]
+    fn stubs_are_not_concatenated() {
+        let stubs = [0, 5].map(|first| Stub::segment(ORIGIN, TaskRange::new(first, first + 5), 99));
+        assert_eq!(Segment::concat(&stubs), None);
+    }
+
+    #[test]
     fn stub_slice_keeps_its_segment_and_a_proportional_size() {
         let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
