@@ -287,12 +287,10 @@ class Parallel:
         14
         """
         if self._shares_memory or self._is_inline():
-            values: Iterable[Any] | None = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
+            values: Iterable[Any] = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
         else:
-            timeout = self._time_left(time.monotonic())
-            values = _reduce.reduce(self._caller(is_single=True), calls, function, timeout)
-        if values is None:
-            raise self._overdue()
+            caller, timeout = self._caller(is_single=True), self._time_left(time.monotonic())
+            values = _reduce.reduce(caller, calls, function, timeout, self._overdue)
         return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
 
     def _is_inline(self) -> bool:

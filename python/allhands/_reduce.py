@@ -17,10 +17,11 @@ def reduce(
     calls: Iterable[Call],
     function: Callable[[Any, Any], Any],
     timeout: float | None,
-) -> list[Any] | None:
+    overdue: Callable[[], Exception],
+) -> list[Any]:
     """Return a list with the combined result, which is empty if there are no calls.
 
-    Returns None if no task finishes for `timeout` seconds.
+    Raises `overdue()` if no task finishes for `timeout` seconds.
     """
     sent: list[Sent] = []
 
@@ -38,10 +39,13 @@ def reduce(
                 submit(name_of(function), (_combine, (function, some), {}), False)
                 for some in groups
             ]
-        return [last.result() for last in level] if _wait(sent, timeout) else None
-    finally:
+        if not _wait(sent, timeout):
+            raise overdue()
+        return [last.result() for last in level]
+    except BaseException:
         for one in sent:
             one.execution.cancel()
+        raise
 
 
 def _wait(sent: list[Sent], timeout: float | None) -> bool:

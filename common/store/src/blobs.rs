@@ -66,6 +66,7 @@ pub use gather::GatherError;
 pub use guest::link_or_copy;
 pub use in_use::InUse;
 pub use index::Usage;
+pub(crate) use index::in_blocks;
 use index::{Index, IndexedBlob};
 use layout::Layout;
 pub use owner::{Owner, ParseOwnerError};

@@ -95,11 +95,6 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-/// The disk space that a file of this length takes.
-const fn in_blocks(bytes: u64) -> u64 {
-    bytes.div_ceil(4096).saturating_mul(4096)
-}
-
 /// Adds what was tried, and with which file, to an error.
 fn cannot(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))

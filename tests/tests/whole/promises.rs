@@ -15,7 +15,7 @@ fn each_promise_names_a_test_that_exists() {
     let (promises, mistakes) = check(&page);
     assert!(mistakes.is_empty(), "docs/PROMISES.md:\n{}", mistakes.join("\n"));
     // A column with another name would have nothing checked.
-    assert!(promises >= 80, "{promises}");
+    assert!(promises >= 90, "{promises}");
 }
 
 #[test]

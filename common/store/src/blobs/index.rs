@@ -19,7 +19,7 @@ const BLOCK_BYTES: u64 = 4096;
 const PLACES_MAX: usize = 4;
 
 /// Rounds up to whole blocks.
-pub(super) fn in_blocks(bytes: u64) -> u64 {
+pub(crate) fn in_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
 }
 

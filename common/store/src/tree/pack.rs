@@ -21,7 +21,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::scan::{Entry, PackedFile};
-use super::{ListedPack, Listing, cannot, encoded, in_blocks};
+use super::{ListedPack, Listing, cannot, encoded};
+use crate::blobs::in_blocks;
 
 const BLOCK_BYTES: usize = 1 << 20;
 

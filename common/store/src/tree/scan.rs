@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::libraries::{self, Loader};
-use super::{Kind, ListedPack, Listing, Selection, cannot, digest, in_blocks, secrets, stamp};
+use super::{Kind, ListedPack, Listing, Selection, cannot, digest, secrets, stamp};
+use crate::blobs::in_blocks;
 
 /// The longest pack, so that packing, sending and unpacking overlap. A longer file is a pack by itself.
 const PACK_BYTES: u64 = 8 << 20;

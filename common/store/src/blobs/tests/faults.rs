@@ -260,7 +260,7 @@ fn full_disk_is_detected_at_allocation() {
     let big = content(1, 200_000);
     let refused = store.reserve(&manifest(&big));
     // Its entry is there by then.
-    let needed = index::in_blocks(200_000);
+    let needed = in_blocks(200_000);
     assert!(matches!(refused, Err(ReserveError::DiskFull { bytes, .. }) if bytes == needed));
     let refused = store.put_bytes(&big);
     assert!(matches!(refused, Err(PutError::DiskFull { bytes: 0, .. })), "{refused:?}");

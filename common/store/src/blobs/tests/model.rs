@@ -135,7 +135,7 @@ impl Model {
     /// What these chunks of a blob take.
     fn space(which: usize, chunks: impl IntoIterator<Item = u32>) -> u64 {
         let bytes = |index| SIZES[which].min((index as usize + 1) * CHUNK) - index as usize * CHUNK;
-        chunks.into_iter().map(|index| index::in_blocks(bytes(index) as u64)).sum()
+        chunks.into_iter().map(|index| in_blocks(bytes(index) as u64)).sum()
     }
 
     /// What a blob takes, with its entry.
