@@ -379,12 +379,8 @@ impl Backlog {
         let fixed = policy.batch_size;
         let place = untouched(batch, class);
         // With threads the cap depends on the worker, so `assignment` checks it.
-        if policy.n_jobs != -1 && policy.prefer == Prefer::Processes {
-            let cap = policy.cap(workers.slots());
-            let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
-            if cap < workers.slots() && self.call_usage(attempts, batch).tasks() >= most {
-                return None;
-            }
+        if policy.prefer == Prefer::Processes && self.is_at_cap(attempts, batch, workers.slots()) {
+            return None;
         }
         let Some(active) = self.get(&id) else {
             // No task was ever assigned, so all are pending.

@@ -372,6 +372,16 @@ fn n_jobs_caps_all_batches_of_a_call_together() {
 }
 
 #[test]
+fn threads_use_up_a_cap_that_equals_the_slots() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.open_part(JobId(0), 0, 0, threaded(2));
+    assert_eq!(threads(&leader.append(0, range(0, 2))), [(1, 2)].into());
+    leader.register(2, Resources::cpus(1), vec![]);
+    leader.open_part(JobId(0), 1, 0, Policy { n_jobs: 2, ..Policy::default() });
+    assert_eq!(runs(&leader.append(1, range(0, 2))), []);
+}
+
+#[test]
 fn dispatched_range_carries_its_deadlines() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { deadline_ms: Some(5000), batch_size: Some(2), ..Policy::default() };

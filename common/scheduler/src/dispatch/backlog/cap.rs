@@ -34,13 +34,6 @@ pub(in crate::dispatch) struct CallUsage {
     pub(in crate::dispatch) lanes: SortedMap<WorkerId, u32>,
 }
 
-impl CallUsage {
-    /// How many tasks may be running.
-    pub(in crate::dispatch) fn tasks(&self) -> u32 {
-        self.ranges + self.lanes.values().sum::<u32>()
-    }
-}
-
 const fn call_of(batch: &Batch) -> CallId {
     (batch.job, batch.call)
 }
@@ -69,6 +62,25 @@ impl Backlog {
             *lanes = (*lanes).max(threads);
         }
         out
+    }
+
+    /// Whether the call of a batch may start no more tasks, on a cluster of `slots` slots.
+    pub(in crate::dispatch) fn is_at_cap(
+        &self,
+        attempts: &Attempts,
+        batch: &Batch,
+        slots: u32,
+    ) -> bool {
+        let policy = &batch.spec.policy;
+        if policy.n_jobs == -1 {
+            return false;
+        }
+        let cap = policy.cap(slots);
+        let CallUsage { ranges, lanes } = self.call_usage(attempts, batch);
+        // Processes cannot outnumber the slots, so their ranges may queue at workers. Threads can.
+        let binds = cap < slots || !lanes.is_empty();
+        let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
+        binds && ranges + lanes.values().sum::<u32>() >= most
     }
 
     /// Whether a batch is registered as capped, and its call's range count is right.

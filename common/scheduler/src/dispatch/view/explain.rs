@@ -204,12 +204,8 @@ impl Dispatcher {
                 return Explanation::Deciding;
             }
         }
-        let cap = policy.cap(self.workers.slots());
-        if policy.n_jobs != -1
-            && cap < self.workers.slots()
-            && self.backlog.call_usage(&self.attempts, batch).tasks() >= cap
-        {
-            return Explanation::AtCap { cap };
+        if self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
+            return Explanation::AtCap { cap: policy.cap(self.workers.slots()) };
         }
         if let Some(workers) = self.workers.awaited() {
             return Explanation::Resuming { workers };
