@@ -108,6 +108,7 @@ class Caller:
         self.look_at_files()
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
         self.group: str | None = options.get("group")
+        self.is_idempotent: bool = options.get("idempotent", True)
         self._said, self._may_share, self.retry_when = options, may_share, retry_when
         self._initializer = self._inherited[1:] if self._inherited else []
         self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
@@ -229,7 +230,7 @@ class Caller:
                 _nesting.thread.link = execution
             return execution
 
-        return Sent(submit(), submit)
+        return Sent(submit(), submit if self.is_idempotent else None)
 
 
 class Setup(NamedTuple):

@@ -2,10 +2,12 @@
 
 import functools
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Any
 
 from allhands import _native
-from allhands._calls import Call, Caller, Sent, checked, name_of, named
+from allhands._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
+from allhands._errors import ResultLostError
 from allhands._execution import Execution
 
 #: The results that one task combines.
@@ -23,42 +25,112 @@ def reduce(
 
     Raises `overdue()` if no task finishes for `timeout` seconds.
     """
-    sent: list[Sent] = []
-
-    def submit(name: str, call: Call, is_leaf: bool) -> Execution[Any]:
-        packed = caller.pack(name, call, retry_when=caller.retry_when if is_leaf else _never)
-        awaited = [] if is_leaf else packed.parcel[2]
-        sent.append(caller.send(named(name, None), packed, caller.text(call), awaited))
-        return Execution(sent[-1].execution)
-
+    tree = _Tree(caller, function)
     try:
-        level = [submit(name_of(call[0]), call, True) for call in map(checked, calls)]
+        level = [tree.leaf(call) for call in map(checked, calls)]
         while len(level) > 1:
-            groups = (level[at : at + TOGETHER] for at in range(0, len(level), TOGETHER))
-            level = [
-                submit(name_of(function), (_combine, (function, some), {}), False)
-                for some in groups
-            ]
-        if not _wait(sent, timeout):
-            raise overdue()
-        return [last.result() for last in level]
+            level = [tree.join(level[at : at + TOGETHER]) for at in range(0, len(level), TOGETHER)]
+        return [tree.result(root, timeout, overdue) for root in level]
     except BaseException:
-        for one in sent:
-            one.execution.cancel()
+        tree.cancel()
         raise
 
 
-def _wait(sent: list[Sent], timeout: float | None) -> bool:
-    """Raise the first exception at once: the tree would pass it on only when all calls have run."""
-    watch, left = _native.Watch(), len(sent)
-    for number, one in enumerate(sent):
-        watch.add(number, one.execution)
-    while left and (ended := watch.wait(timeout)):
-        left -= len(ended)
-        for number in ended:
-            if sent[number].execution.failed():
-                Execution(sent[number].execution).result()
-    return not left
+@dataclass(eq=False, slots=True)
+class _Node:
+    name: str
+    text: str = ""
+    #: The call of a leaf. Other nodes combine their children.
+    call: Packed | None = None
+    children: "list[_Node]" = field(default_factory=list)
+    parent: "_Node | None" = None
+    #: Its latest submission, as an index into the tree's executions.
+    number: int = -1
+    losses: int = 0
+
+
+class _Tree:
+    """Each result has one reader, so any rerun may replace one that was lost with its worker."""
+
+    def __init__(self, caller: Caller, function: Callable[[Any, Any], Any]) -> None:
+        self._caller, self._function = caller, function
+        self._executions: list[_native.Execution] = []
+        self._running: dict[int, _Node] = {}
+        self._watch = _native.Watch()
+
+    def leaf(self, call: Call) -> _Node:
+        name = name_of(call[0])
+        packed = self._caller.pack(name, call, retry_when=self._caller.retry_when)
+        return self._submit(_Node(name, self._caller.text(call), packed))
+
+    def join(self, children: list[_Node]) -> _Node:
+        node = _Node(name_of(self._function), children=children)
+        for child in children:
+            child.parent = node
+        return self._submit(node)
+
+    def result(self, root: _Node, timeout: float | None, overdue: Callable[[], Exception]) -> Any:
+        """Raise the first exception at once: the tree would pass it on only when all have run."""
+        while True:
+            while self._running:
+                ended = self._watch.wait(timeout)
+                if not ended:
+                    raise overdue()
+                for number in sorted(ended):
+                    node = self._running.pop(number, None)
+                    if node is not None and self._executions[number].failed():
+                        self._recover(node)
+            try:
+                return self._execution(root).result()
+            except ResultLostError as error:
+                self._rerun([root], error)
+
+    def cancel(self) -> None:
+        for execution in self._executions:
+            execution.cancel()
+
+    def _recover(self, node: _Node) -> None:
+        """Raise the error of a failed node, unless one of its inputs was lost."""
+        for child in node.children:
+            if self._executions[child.number].failed():
+                return self._recover(child)
+        try:
+            self._execution(node).result()
+        except ResultLostError as error:
+            if not node.children:
+                raise
+            self._rerun(node.children, error)
+        return None
+
+    def _rerun(self, siblings: list[_Node], error: ResultLostError) -> None:
+        """Resubmit nodes whose results may be lost, and their ancestors."""
+        for node in siblings:
+            node.losses += 1
+            if node.losses > LOSSES_MAX or not self._caller.is_idempotent:
+                raise error
+            self._submit(node)
+        above = siblings[0].parent
+        while above is not None:
+            above = self._submit(above).parent
+
+    def _execution(self, node: _Node) -> Execution[Any]:
+        return Execution(self._executions[node.number])
+
+    def _submit(self, node: _Node) -> _Node:
+        if node.number >= 0:
+            self._running.pop(node.number, None)
+            self._executions[node.number].cancel()
+        packed, awaited = node.call, []
+        if packed is None:
+            call: Call = _combine, (self._function, [*map(self._execution, node.children)]), {}
+            packed = self._caller.pack(node.name, call, retry_when=_never)
+            node.text, awaited = self._caller.text(call), packed.parcel[2]
+        execution = self._caller.send(named(node.name, None), packed, node.text, awaited).execution
+        node.number = len(self._executions)
+        self._executions.append(execution)
+        self._running[node.number] = node
+        self._watch.add(node.number, execution)
+        return node
 
 
 def _combine(function: Callable[[Any, Any], Any], executions: list[Execution[Any]]) -> Any:

@@ -157,6 +157,28 @@ def test_lost_nondeterministic_result_is_recomputed(program, tmp_path):
         assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
 
 
+def test_reduce_recomputes_a_lost_nondeterministic_result(program, tmp_path):
+    text = """
+        import os, signal, time, allhands
+        def draw(n):
+            if n == 16 and not os.path.lexists("worker"):
+                os.symlink(str(os.getppid()), "worker")
+            if n == 17 and not os.path.exists("killed"):
+                while not os.path.lexists("worker"):
+                    time.sleep(0.01)
+                # The result of call 16 is committed meanwhile.
+                time.sleep(0.5)
+                open("killed", "w").close()
+                os.kill(int(os.readlink("worker")), signal.SIGKILL)
+            return [os.urandom(3 << 20)] if n == 16 else []
+        calls = map(allhands.delayed(draw), range(18))
+        [drawn] = allhands.Parallel(batch_size=1).reduce(calls, list.__add__)
+        print(len(drawn) >> 20)
+    """
+    with DevCluster(tmp_path, 1, "--apart") as dev:
+        assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
+
+
 def test_ctrl_c_while_an_array_is_fetched(program, tmp_path):
     text = """
         import os, signal, sys, allhands
