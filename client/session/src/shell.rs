@@ -201,7 +201,7 @@ impl Shell {
 
     fn next_alarm(&self) -> Instant {
         let deadline = self.client.next_deadline().into_iter();
-        let submits = self.session.submits_idle_at();
+        let submits = self.session.submits_due_at();
         deadline.chain(self.beat).chain(submits).chain(self.reporting.due()).min().unwrap_or(NEVER)
     }
 

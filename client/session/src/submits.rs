@@ -70,8 +70,9 @@ struct Table {
     open: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
-    /// The loop was already woken.
+    /// The loop was already woken, or will look when its pause ends.
     noted: bool,
+    pause_ends: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.
     foreign: Foreign,
     /// Long results being fetched, and the promises that wait for each.

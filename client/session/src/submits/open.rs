@@ -26,6 +26,13 @@ pub(super) const OPEN_MAX: usize = 16;
 /// appear to run for ever.
 pub(super) const IDLE: Duration = Duration::from_secs(1);
 
+/// Far from the cluster, the loop collects calls for this part of a round trip before it sends more. Otherwise each call of a
+/// slow loop, as in Python, is an entry of the log.
+const PAUSES_IN_ROUND_TRIP: u32 = 8;
+
+/// A pause that would be shorter is left out: a timer cannot keep it.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+
 /// Most appends to one batch. Each leaves a record in the state until its tasks have ended.
 const APPENDS_MAX: u32 = 512;
 
@@ -190,7 +197,6 @@ impl Session {
     /// Cuts all open segments, and takes the queued events.
     pub(crate) fn take_submits(&self, now: Instant) -> Vec<Event> {
         let mut table = self.submits.table();
-        table.noted = false;
         for at in 0..table.open.len() {
             table.cut_at(at);
             let OpenBatch { writer, seen, .. } = &mut table.open[at];
@@ -198,12 +204,16 @@ impl Session {
                 *seen = Some((writer.tasks(), now));
             }
         }
+        let pause = self.round_trip() / PAUSES_IN_ROUND_TRIP;
+        table.noted = pause >= PAUSE_MIN && !table.events.is_empty();
+        table.pause_ends = table.noted.then(|| now + pause);
         std::mem::take(&mut table.events)
     }
 
-    /// When the next open batch becomes idle.
-    pub(crate) fn submits_idle_at(&self) -> Option<Instant> {
-        self.submits.table().open.iter().filter_map(OpenBatch::idle_at).min()
+    /// When the loop's pause ends, or the next open batch becomes idle.
+    pub(crate) fn submits_due_at(&self) -> Option<Instant> {
+        let table = self.submits.table();
+        table.open.iter().filter_map(OpenBatch::idle_at).chain(table.pause_ends).min()
     }
 
     /// Seals the idle batches.

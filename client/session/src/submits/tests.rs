@@ -104,6 +104,20 @@ fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
 }
 
 #[test]
+fn calls_to_a_far_cluster_are_collected_for_an_eighth_of_the_round_trip() {
+    let session = session();
+    session.round_trip_us.store(80_000, std::sync::atomic::Ordering::Relaxed);
+    let first = submit(&session, "one", &[]).unwrap();
+    let batch = first.of().task.batch;
+    assert_eq!(seen(&session, 0), [("open", batch, 0), ("append", batch, 1)]);
+    assert_eq!(session.submits_due_at(), Some(Instant(10_000)));
+    let _more = [(); 3].map(|()| submit(&session, "one", &[]).unwrap());
+    assert_eq!(seen(&session, 10_000), [("append", batch, 3)]);
+    assert_eq!(seen(&session, 20_000), []);
+    assert!(!session.submits.table().noted, "the next call wakes the loop at once");
+}
+
+#[test]
 fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
     let session = session();
     let a = submit(&session, "one", &[]).unwrap();
@@ -154,7 +168,7 @@ fn idle_batch_is_sealed_and_released_with_its_last_execution() {
     let promise = submit(&session, "one", &[]).unwrap();
     let batch = promise.of().task.batch;
     assert_eq!(seen(&session, 5).len(), 2);
-    let idle = session.submits_idle_at().unwrap();
+    let idle = session.submits_due_at().unwrap();
     assert_eq!(idle, Instant(5) + IDLE);
     // Somebody joins meanwhile.
     submit(&session, "one", &[]).unwrap();
@@ -162,7 +176,7 @@ fn idle_batch_is_sealed_and_released_with_its_last_execution() {
     session.seal_idle_submits(idle);
     assert_eq!(seen(&session, 9), []);
     session.seal_idle_submits(Instant(9) + IDLE);
-    assert_eq!((seen(&session, 10), session.submits_idle_at()), (vec![("seal", batch, 0)], None));
+    assert_eq!((seen(&session, 10), session.submits_due_at()), (vec![("seal", batch, 0)], None));
     drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
     assert!(session.has_submitted(batch), "it is not over");
