@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use allhands_common::id::WorkerId;
+use allhands_common::limit::{HEARTBEAT_MS, RANGE_MS};
 use allhands_common::wire::record::End;
 
 use crate::phase::{Bar, Phase, bars};
 use crate::run::Run;
 
 /// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less ran one after the other.
-const LATE_US: u64 = 50_000;
+const LATE_US: u64 = (HEARTBEAT_MS + RANGE_MS) * 1000;
 
 /// Limit on the lanes of one worker, which may run more threads than it has slots.
 const LANES_MAX: usize = 1024;

@@ -11,6 +11,8 @@ use dagre::layout::types::{GraphLabel, LabelPos, Point};
 use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};
 use maud::{Markup, html};
 
+use super::colour::Colour;
+
 /// Limit on arrows: more are unreadable. Those with the most tasks are drawn.
 const EDGES_MAX: usize = 120;
 
@@ -28,6 +30,7 @@ pub(crate) struct Node {
     pub(crate) link: String,
     pub(crate) is_group: bool,
     pub(crate) has_failed: bool,
+    pub(crate) colour: Colour,
 }
 
 /// A relation's CSS class, its label, and its explanation in the legend.
@@ -114,7 +117,7 @@ fn draw_node(node: &Node, lines: &[String], place: &NodeLabel) -> Markup {
         }
     };
     html! {
-        a.node.(if node.has_failed { "fails" } else { "runs" }) href=(node.link) {
+        a.node.(if node.has_failed { "fails" } else { node.colour.class() }) href=(node.link) {
             title { (node.title) }
             @if node.is_group { (card(4.0)) }
             (card(0.0))

@@ -11,6 +11,7 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use super::task::state;
+use crate::draw::colour::Colour;
 use crate::draw::graph::{Edges, Node, draw};
 use crate::layout::{task_link, with};
 
@@ -56,6 +57,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
                 link: with(&Params { open: Some(name.clone()), skip: 0 }),
                 is_group: counts.tasks > 1,
                 has_failed: counts.failed > 0,
+                colour: Colour::of(run, name),
             })
         })
         .collect();
@@ -91,6 +93,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
             link,
             is_group: false,
             has_failed: span.stretch.failed > 0,
+            colour: Colour::of(run, run.function_path(span)),
         })
     }));
     let batches = run.spans.iter().filter_map(|span| Some((span.stretch.batch, node_of(span)?)));
