@@ -36,7 +36,9 @@ pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use failed::kind_status;
 pub(crate) use once::{forget_what_was_read, read as read_argument};
 pub(crate) use shape::{digest as shape_digest, needs_names};
-pub(crate) use text::{arguments_text, error_text, is_only_shown, stand_ins_text, value_text};
+pub(crate) use text::{
+    arguments_text, error_text, is_only_shown, shown_array, stand_ins_text, value_text,
+};
 
 use std::any::type_name;
 

@@ -192,7 +192,9 @@ impl fmt::Display for Cause {
                     (None, Some(code)) => write!(f, "its executor exited with code {code}")?,
                     (None, None) => f.write_str("its executor vanished")?,
                 }
-                write!(f, " (occurrences: {deaths})")?;
+                if *deaths > 1 {
+                    write!(f, ", in {deaths} tries")?;
+                }
                 if !stderr_tail.is_empty() {
                     write!(f, "; its last output: {stderr_tail}")?;
                 }

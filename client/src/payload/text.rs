@@ -1,8 +1,8 @@
 //! Formats encoded arguments for a task's error message, on demand.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::{self, Write};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use allhands_common::execution::StandIn;
 use serde::Serialize;
@@ -60,14 +60,24 @@ pub(crate) fn arguments_text(texts: &mut [String], names: &[&str]) -> String {
 thread_local! {
     /// `Some` while an executor decodes an argument only to format it. Holds the text of the array in that argument, if any.
     static ARRAY: RefCell<Option<String>> = const { RefCell::new(None) };
+    static IS_FORMATTING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether an array is decoded only to be formatted, and so must not be fetched. Its shape then becomes the argument's text.
 pub(crate) fn is_only_shown(element: &str, shape: &[u64]) -> bool {
     ARRAY.with_borrow_mut(|array| {
-        array.iter_mut().for_each(|text| *text = format!("<array {element}{shape:?}>"));
+        array.iter_mut().for_each(|text| *text = array_text(element, shape));
         array.is_some()
     })
+}
+
+/// The text of an array, if it is serialised only to be formatted. Its handle would mean nothing to the reader.
+pub(crate) fn shown_array(element: &str, shape: &[u64]) -> Option<String> {
+    IS_FORMATTING.get().then(|| array_text(element, shape))
+}
+
+fn array_text(element: &str, shape: &[u64]) -> String {
+    format!("<array {element}{shape:?}>")
 }
 
 /// Formats the error in an `Err` through its `Serialize`. `bytes` is the encoded `result`.
@@ -88,8 +98,12 @@ fn inner_text(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
 
 fn shown(text: fmt::Arguments<'_>) -> String {
     let mut short = Truncated { text: String::new(), is_full: false };
+    // The flag must not outlast a panic of the user's `Serialize`: later arrays would be encoded as text.
+    IS_FORMATTING.set(true);
     // The only error is that the text is full. The formatter may go on writing after it.
-    _ = short.write_fmt(text);
+    let written = catch_unwind(AssertUnwindSafe(|| _ = short.write_fmt(text)));
+    IS_FORMATTING.set(false);
+    written.unwrap_or_else(|panic| resume_unwind(panic));
     if short.is_full {
         short.text.push('…');
     }

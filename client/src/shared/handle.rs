@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Shared, identity, size_of_element};
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::into_arg::IntoArg;
-use crate::payload::{Arg, ArgWriter, EncodeError, canonical, is_only_shown};
+use crate::payload::{Arg, ArgWriter, EncodeError, canonical, is_only_shown, shown_array};
 
 /// The most axes of an array: more than any real use needs.
 const AXES_MAX: usize = 16;
@@ -35,6 +35,9 @@ impl<T: Pod> Serialize for Shared<[T]> {
 
         if canonical::is_written() {
             return identity::write(self, serializer);
+        }
+        if let Some(text) = shown_array(std::any::type_name::<T>(), &self.shape) {
+            return serializer.collect_str(&text);
         }
         mention::note(&self.mapping, &self.bytes);
         let content = self.mapping.travels_as().map_err(S::Error::custom)?;

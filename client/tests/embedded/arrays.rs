@@ -19,6 +19,17 @@ fn numbers(count: u64) -> Vec<u64> {
 }
 
 #[allhands::test]
+fn error_shows_an_array_argument_by_its_shape() {
+    fn last((_, part): (u8, Shared<[u64]>)) -> u64 {
+        part[part.len()]
+    }
+    let cluster = Cluster::embedded().slots(1).start().unwrap();
+    let shared = cluster.put(&numbers(8)).unwrap();
+    let error = Parallel::new().on(&cluster).run([delayed(last)((1, shared))]).unwrap_err();
+    assert!(error.to_string().contains("last((1, <array u64[8]>))"), "{error}");
+}
+
+#[allhands::test]
 fn tasks_read_slices_of_a_stored_array() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let array = numbers(1 << 20);

@@ -44,7 +44,10 @@ pub struct Node {
 
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.role, self.name)
+        match self.role {
+            Role::Coordinator => write!(f, "the relay of {}", self.name),
+            role => write!(f, "{role} {}", self.name),
+        }
     }
 }
 
