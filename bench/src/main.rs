@@ -20,7 +20,7 @@ use clap::{Parser, ValueEnum};
 /// What is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Workload {
-    /// A batch of calls that do nothing.
+    /// A batch of calls that do nothing; beside it rayon in one process.
     Noop,
     /// One call after the other, each awaited; beside it a bare round trip over a Unix socket.
     Latency,

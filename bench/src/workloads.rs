@@ -19,9 +19,11 @@ pub(crate) mod startup;
 mod transfer;
 mod wide;
 
+use std::hint::black_box;
 use std::time::Instant;
 
 use allhands::prelude::*;
+use rayon::prelude::*;
 
 use crate::cluster::Measured;
 use crate::measure::Line;
@@ -74,7 +76,14 @@ fn noop_batch(arguments: &Arguments) -> anyhow::Result<()> {
     let tasks = arguments.tasks.unwrap_or(1_000_000);
     let measured = Measured::start(arguments)?;
     warm(&measured, arguments.workers)?;
+    let threads = usize::try_from(arguments.workers)?;
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build()?;
     for rep in 0..arguments.repeats {
+        let begun = Instant::now();
+        let all = (0..usize::try_from(tasks)?).into_par_iter().map(|n| black_box(noop(n as u64)));
+        black_box(pool.install(|| all.collect::<Vec<_>>()));
+        Line::new("rayon", "noop", tasks, rep, begun.elapsed()).print()?;
+
         let begun = Instant::now();
         let results = Parallel::new().on(&measured.cluster).run((0..tasks).map(delayed(noop)))?;
         let took = begun.elapsed();
