@@ -195,7 +195,8 @@ def take_turn(name: str) -> None:
     for job, make in JOBS.items():
         function, items = make()
         results = timed(job, system.map, function, items)
-        assert len(results) == len(items) and np.all(results[-1] == function(items[-1]))
+        assert len(results) == len(items)
+        assert np.all(results[-1] == function(items[-1]))
         del results, items
     system.call(spin, 0.3)
     timed(SINGLE, lambda: [system.call(abs, n) for n in range(500)])
@@ -268,7 +269,8 @@ def main() -> None:
     parser.add_argument("--turn", choices=SYSTEMS, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.turn:
-        return take_turn(options.turn)
+        take_turn(options.turn)
+        return
     bench = Path(__file__).parent.parent / "target/release/allhands-bench"
     if not bench.exists():
         sys.exit(f"cannot find {bench}: run `cargo build --release -p allhands-bench`")

@@ -219,7 +219,7 @@ class Caller:
     ) -> "Sent":
         def submit() -> _native.Execution:
             if self._session is not None and self._session.has_ended:
-                raise ClusterError("the session has ended, or belongs to the parent of this fork")
+                raise ClusterError(_session.ENDED)
             options, is_link = call.setup.options, False
             if self._inherited and _nesting.is_deep() and not self._may_share:
                 chain, is_link = _nesting.chain()

@@ -78,7 +78,7 @@ class Entry:
         try:
             return None if parcel is None else (unpack(parcel)[0],)
         except Exception as error:
-            _warn(f"the cached result of {self._name} cannot be read, and is computed: {error!r}")
+            _warn(f"cannot read the cached result of {self._name}, so it is recomputed: {error!r}")
             return None
 
     @contextmanager
@@ -104,7 +104,7 @@ class Entry:
         except TaskCancelledError:
             raise
         except Exception as error:
-            _warn(f"the result of {self._name} is not cached: {error!r}")
+            _warn(f"cannot cache the result of {self._name}: {error!r}")
             return False
         return True
 

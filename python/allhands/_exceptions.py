@@ -137,7 +137,7 @@ def _exception(parts: Parts, breaks_pool: bool = False) -> BaseException:
             # Its text needs an attribute that has stayed behind.
             error = _make(_subclass(type(error), __str__=lambda _: parts.text), parts)
         return error
-    return TaskError(f"a task has raised an exception that cannot be made here: {parts.line}")
+    return TaskError(f"cannot unpickle the exception that a task raised: {parts.line}")
 
 
 def _make(kind: type[BaseException], parts: Parts) -> BaseException:

@@ -277,7 +277,7 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
     except ModuleNotFoundError as error:
         python = "the program's Python" if _environment.PYTHON_ROOT else f"{sys.executable} there"
         error.add_note(
-            f"A call needs it on {os.uname().nodename}: install it for {python}, or "
+            f"The module is missing on worker {os.uname().nodename}: install it for {python}, or "
             "declare the script's dependencies (PEP 723)"
         )
         raise

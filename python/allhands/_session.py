@@ -30,6 +30,11 @@ INSTALL_SECONDS_MAX = 900
 #: How long the program's end waits for a worker to take the long result of a cached call.
 UPLOAD_SECONDS_MAX = 600
 
+ENDED = (
+    "cannot submit the call: this Parallel or Executor was created before allhands.shutdown() or "
+    "a fork. Create a new one"
+)
+
 
 class Session:
     def __init__(
@@ -78,7 +83,7 @@ class Session:
         """The context as it is now, and the variables of executors."""
         with _lock:
             if self.has_ended:
-                raise ClusterError("the session has ended, or belongs to the parent of this fork")
+                raise ClusterError(ENDED)
             return self._observer.look()
 
 
@@ -151,11 +156,13 @@ def init(
     with _lock:
         if entered is not None:
             raise ClusterError(
-                "only the program can do this. A task calls others on its own thread, not on "
-                "threads or forks that it has started"
+                "cannot connect to the cluster from inside a task. A task can submit calls only "
+                "on its own thread, not on threads or processes that it started"
             )
         if _session is not None:
-            raise ClusterError("the session has begun: call allhands.init() before the first call")
+            raise ClusterError(
+                "already connected: call allhands.init() once, before the first call"
+            )
         _session = Session(slots, env or {}, name, paths)
         if multiprocessing.parent_process() is not None:
             from multiprocessing.util import Finalize

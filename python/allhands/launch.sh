@@ -3,7 +3,7 @@
 # `_launcher.py` writes the variables before it.
 set -eu
 
-# 78 tells the worker that these words say all.
+# Exit code 78 makes the worker report this message alone.
 refuse() {
     echo "${ALLHANDS_PYTHON_TREE_ERROR:-$1}" >&2
     exit 78
@@ -29,7 +29,7 @@ if [ -n "$root" ]; then
 elif [ -n "$metadata" ]; then
     # The user of tasks may have no home.
     home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
-    (umask 077 && mkdir -p "$home") || refuse "$home cannot be made: ALLHANDS_ENVIRONMENTS names another folder"
+    (umask 077 && mkdir -p "$home") || refuse "cannot create $home: set ALLHANDS_ENVIRONMENTS to another folder"
     [ "$(stat -c %u "$home")" = "$(id -u)" ] || refuse "$home belongs to another user: remove it"
     folder=$home/$digest
     if [ ! -e "$folder/ready" ]; then

@@ -215,7 +215,7 @@ def test_key_ignores_a_functions_changes_to_its_own_closure(memory):
 
 
 def test_a_result_that_cannot_be_pickled_is_returned(memory):
-    with pytest.warns(Warning, match="is not cached"):
+    with pytest.warns(Warning, match="cannot cache the result"):
         assert memory.eval(threading.Lock).acquire()
 
 

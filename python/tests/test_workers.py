@@ -77,7 +77,7 @@ def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
 
 
 def test_a_byte_order_mark_does_not_hide_the_dependencies(remote):
-    with pytest.raises(AssertionError, match="is no TOML"):
+    with pytest.raises(AssertionError, match="invalid TOML"):
         remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
 
 
