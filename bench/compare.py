@@ -62,8 +62,8 @@ def look_up(table: dict[int, str], key: int) -> str:
     return table[key]
 
 
-def mean_of_row(array: Any, row: int) -> float:
-    return float(array[row].mean())
+def sum_of_row(array: Any, row: int) -> int:
+    return int(array[row].sum())
 
 
 #: Each makes a function and its arguments. The clock starts after that.
@@ -79,7 +79,7 @@ JOBS: dict[str, Callable[[], tuple[Function, Sequence[Any]]]] = {
         range(1_000),
     ),
     "16 calls that share an array of 128 MB": lambda: (
-        partial(mean_of_row, np.random.default_rng(1).random((16, 1_000_000))),
+        partial(sum_of_row, np.arange(16_000_000).reshape(16, -1)),
         range(16),
     ),
 }
