@@ -26,7 +26,7 @@ INLINE_BYTES_MAX = 1 << 20
 PART_BYTES_MIN = 16 << 10
 
 #: Without a cluster a longer array is copied to a plain file: nobody needs its hash.
-PLAIN_BYTES_MIN = 32 << 20
+PLAIN_BYTES_MIN = 1 << 20
 
 #: The copies of the program's last arrays, by `id`, for as long as these live. They take disk.
 recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
