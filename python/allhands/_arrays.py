@@ -26,7 +26,9 @@ INLINE_BYTES_MAX = 1 << 20
 PART_BYTES_MIN = 16 << 10
 
 #: Without a cluster a longer array is copied to a plain file: nobody needs its hash.
-PLAIN_BYTES_MIN = 1 << 20
+PLAIN_BYTES_MIN = 32 << 20
+#: The same for the arguments of one call. In globals, the hash tells that nothing has changed.
+PLAIN_ARGUMENT_BYTES_MIN = 1 << 20
 
 #: The copies of the program's last arrays, by `id`, for as long as these live. They take disk.
 recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
@@ -83,6 +85,7 @@ class Arrays:
         self.inline_bytes_max = inline_bytes_max
         self.writable = writable
         self.stored_bytes = 0
+        self.plain_bytes_min = PLAIN_BYTES_MIN
         #: How many calls the program expects to run at once, if it has said so.
         self.workers = 0
         self._as_memmap = as_memmap
@@ -102,9 +105,10 @@ class Arrays:
         self._opened.clear()
         self._copied = None
 
-    def put(self, content: bytes | memoryview) -> Array:
+    def put(self, content: bytes | memoryview, needs_hash: bool = False) -> Array:
         self.stored_bytes += len(content)
-        folder, is_plain = self._folder, self.same_machine and len(content) >= PLAIN_BYTES_MIN
+        folder = None if needs_hash else self._folder
+        is_plain = self.same_machine and len(content) >= self.plain_bytes_min
         if folder and (folder.parent or is_plain) and (array := folder.put(content)):
             return array
         try:
@@ -130,7 +134,8 @@ class Arrays:
         known = self._copied.get(array) if array else None
         is_same = known is not None and address_of(known) == address_of(view)
         if array is None or not (is_same or array.equals(view)):
-            array = in_flight[key] = self.put(view)
+            # A pickle is made again to find changes, and only a hash says that there are none.
+            array = in_flight[key] = self.put(view, needs_hash=isinstance(content, bytes))
         if isinstance(content, memoryview):
             self._copied[array] = view
         return array

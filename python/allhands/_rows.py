@@ -21,7 +21,7 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from allhands import _native, _nesting, _prelude, _script
-from allhands._arrays import Arrays
+from allhands._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
 from allhands._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
 from allhands._context import REPEATED_BYTES_MAX
 from allhands._globals import ArgumentPickler
@@ -230,7 +230,7 @@ class Rows:
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
         try:
-            parcel = pickler.pack((None if is_own else call[0], call[1], call[2]))
+            parcel = pickler.pack_row((None if is_own else call[0], call[1], call[2]))
         except _ByValue as missing:
             value = missing.value
             if not self._definitions_left or not (
@@ -303,6 +303,13 @@ class _RowPickler(ArgumentPickler):
     def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
         super().__init__(arrays)
         self._definitions = definitions
+
+    def pack_row(self, row: object) -> Parcel:
+        self.arrays.plain_bytes_min = PLAIN_ARGUMENT_BYTES_MIN
+        try:
+            return self.pack(row)
+        finally:
+            self.arrays.plain_bytes_min = PLAIN_BYTES_MIN
 
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, DEFINITIONS):

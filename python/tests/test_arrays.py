@@ -12,7 +12,7 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._arrays import PLAIN_BYTES_MIN, Arrays, _mapped_path
+from allhands._arrays import PLAIN_BYTES_MIN, Arrays, Folder, _mapped_path
 from allhands._pickling import pack, unpack
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -34,7 +34,7 @@ def stored(monkeypatch):
     """The lengths of what this process stores."""
     lengths, put = [], Arrays.put
     monkeypatch.setattr(
-        Arrays, "put", lambda self, data: lengths.append(len(data)) or put(self, data)
+        Arrays, "put", lambda self, data, **how: lengths.append(len(data)) or put(self, data, **how)
     )
     return lengths
 
@@ -79,6 +79,13 @@ def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path)
     run = library.Parallel(2, "allhands", temp_folder=tmp_path / "new")
     assert run([delayed(look)(matrix)] * 3) == [(matrix.sum(), [matrix.nbytes])] * 3
     until(lambda: not os.listdir(tmp_path / "new"))
+
+
+def test_unchanged_long_pickle_keeps_its_fingerprint_with_a_temp_folder(tmp_path):
+    call(abs, 1)
+    arrays, table = Arrays(folder=Folder(str(tmp_path))), list(range(1000))
+    first, again = (pack(table, arrays, 100)[1][0].fingerprint() for _ in range(2))
+    assert first == again
 
 
 def test_arrays_beyond_the_temp_folder_limit_still_arrive(tmp_path):
