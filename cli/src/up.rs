@@ -3,6 +3,7 @@
 //! `up` logs in to all hosts, which install the command and tell their addresses. Then each gets a [`plan`], and starts its
 //! daemons ([`host`](crate::host)). Every step can be repeated, so running it again mends what is down.
 
+use std::io::{IsTerminal as _, stdout};
 use std::sync::{Mutex, PoisonError};
 
 use allhands_common::net::place::CLUSTER_VARIABLE;
@@ -37,6 +38,15 @@ struct Met {
 }
 
 pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
+    try_up(command).inspect_err(|error| {
+        if !error.is::<SomeHostsFailed>() && !stdout().is_terminal() {
+            // `eval` of no output would succeed, and the script's program would run without a cluster.
+            _ = output::line("false");
+        }
+    })
+}
+
+fn try_up(command: &Up) -> anyhow::Result<()> {
     check(&command.worker_flags)?;
     let mut folder = Folder::open(&command.of.path()?)?;
     let started = start(command, &mut folder);
@@ -174,6 +184,7 @@ fn settle(
     });
     let asked = command.coordinators.map(|asked| asked as usize);
     if exists && asked.is_none_or(|asked| asked == had) {
+        check_addresses(command, folder)?;
         return Ok(wanted);
     }
     let count = asked.unwrap_or_else(|| if named.is_empty() { had.max(1) } else { 1 });
@@ -189,8 +200,26 @@ fn settle(
             met.len()
         );
     }
+    if had > 0 {
+        output::say(format_args!("the earlier cluster has ended, so a new one starts"));
+    }
     folder.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
     Ok(wanted)
+}
+
+/// Refuses to move a coordinator: the log and all hosts have its address.
+fn check_addresses(command: &Up, folder: &Folder) -> anyhow::Result<()> {
+    for Destination { name, address } in &command.hosts {
+        let host = folder.saved.hosts.iter().find(|host| host.name == *name);
+        let Some((_, at)) = host.and_then(|host| folder.coordinator_on(host)) else { continue };
+        let stays = address.as_ref().is_none_or(|address| at.starts_with(&format!("{address}:")))
+            && command.port.is_none_or(|port| at.ends_with(&format!(":{port}")));
+        ensure!(
+            stays,
+            "cannot move the coordinator on {name} from {at}: run `allhands down` first"
+        );
+    }
+    Ok(())
 }
 
 /// Names the coordinators' hosts as gateways, as far as `ssh` reaches them now.

@@ -240,8 +240,8 @@ fn place(
         }
         let is_list = !value.contains('/') && value.split(',').all(|place| place.contains(':'));
         if !is_list && place::command_of(value).is_none() {
-            let known = "neither a directory that `allhands init` or `allhands dev` has made, nor a \
-                         list of HOST:PORT";
+            let known = "neither a directory nor a list of HOST:PORT: run `allhands up`, or \
+                         unset the variable to run on this machine";
             return Err(wrong(format!("{value} is {known}")));
         }
         let identity = identity.ok_or_else(|| {

@@ -1,6 +1,7 @@
 //! The process that runs a host's daemons, and starts again those that end. They end with it, however it ends.
 //!
-//! At SIGTERM, or when the cluster is [idle](super::idle), it stops them and removes the host's directory.
+//! When the cluster is [idle](super::idle), or its Slurm job ends, it stops them and removes the host's directory. Any other
+//! SIGTERM may be a reboot, and leaves the files.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -48,7 +49,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         }
         output::line("ready")?;
         let is_over = tokio::select! {
-            _ = end.recv() => true,
+            _ = end.recv() => plan.in_step,
             _ = make_way.recv() => false,
             kept = keep(dir, &plan, &mut supervisor) => kept.map(|()| true)?,
         };

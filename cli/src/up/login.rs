@@ -169,6 +169,7 @@ fn shell(host: &Host) -> Command {
     let Some(job) = &host.job else {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "ConnectTimeout=20", "-o", "ClearAllForwardings=yes"]);
+        ssh.args(["-o", "RemoteCommand=none"]);
         if !io::stdin().is_terminal() {
             ssh.args(["-o", "BatchMode=yes"]);
         }

@@ -101,6 +101,18 @@ fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
     assert!(code == Some(0) && said.contains("b: a worker with 7 slots"), "{said}");
     eventually("both workers", || (laptop.ready() == ["a", "b"]).then_some(()));
 
+    let (code, _, said) = laptop.up("a=127.0.0.2");
+    assert!(code == Some(1) && said.contains("cannot move the coordinator on a"), "{said}");
+
+    // A reboot sends SIGTERM.
+    let cluster = fs::read(laptop.path(".allhands-up/admin/ca.pem")).unwrap();
+    for host in laptop.hosts() {
+        output(allhands(["host", "end"]).arg(host));
+    }
+    let (code, _, said) = laptop.up("a=127.0.0.1");
+    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(fs::read(laptop.path(".allhands-up/admin/ca.pem")).unwrap(), cluster);
+
     output(&mut laptop.command("down"));
     assert!(laptop.hosts().is_empty() && !laptop.path(".allhands-up").exists());
     laptop.await_clean_hosts();
@@ -117,7 +129,7 @@ fn a_cluster_that_cannot_start_leaves_nothing() {
         ("--coordinators 3 a=127.0.0.1", "cannot start 3 coordinators"),
     ] {
         let (code, out, said) = laptop.up(words);
-        assert!(code == Some(1) && out.is_empty() && said.contains(cause), "{words}: {said}");
+        assert!(code == Some(1) && out == "false\n" && said.contains(cause), "{words}: {said}");
         assert!(!laptop.path(".allhands-up").exists(), "{words}");
         laptop.await_clean_hosts();
     }

@@ -33,6 +33,7 @@ impl Gateway {
     pub fn ssh(&self, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
+        ssh.args(["-o", "RemoteCommand=none"]);
         ssh.args(options).args(["--", &self.host]);
         ssh
     }
