@@ -15,7 +15,13 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from allhands import _folders, _launcher, _native, _output, _plugin
-from allhands._environment import FILES_ROOT, FILES_TREE, Environment, warn_of_own_python
+from allhands._environment import (
+    FILES_ROOT,
+    FILES_TREE,
+    Environment,
+    guard_searches,
+    warn_of_own_python,
+)
 from allhands._importer import Importer
 from allhands._pickling import Parcel
 from allhands._sources import Sources
@@ -202,6 +208,8 @@ class Adopter:
         self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", {}, {}, None, b"")
         #: The values that the program's changes have replaced.
         self._replaced: Variables = {}
+        if FILES_ROOT:
+            sys.addaudithook(guard_searches)
 
     def adopt(self, parcel: Parcel) -> Context:
         """Apply what has changed. The rest stays as an initializer or a task has left it."""

@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from allhands import _native
 from allhands._sources import is_installed
@@ -26,6 +27,12 @@ FILES_ROOT = os.environ.get(f"{FILES_TREE}_ROOT", "")
 
 #: The share of the time that may go into watching the data files of editable packages.
 WATCHING_SHARE = 0.05
+
+#: How deep an editable package may lie in namespace packages, as in `google.cloud.storage`.
+NAMESPACES_MAX = 2
+
+#: The audit events of the functions that find nothing in a missing folder, without an error.
+_SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
 
 
 class Environment:
@@ -148,13 +155,21 @@ def _editable(folder: str, names: set[str]) -> Iterator[str]:
                 yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
 
 
-def _packages_in(folder: str) -> Iterator[str]:
+def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
     """Not the whole folder, which may be a repository. Its modules travel as text."""
     for name in () if is_installed(f"{folder}/") else _names(folder):
         path = os.path.join(folder, name)
-        is_namespace = os.path.basename(folder) == "src" and os.path.isdir(path)
-        if name.endswith(".so") or (name.isidentifier() and (is_namespace or _is_package(path))):
+        if name.endswith(".so") and not namespaces:
             yield path
+        elif name.isidentifier() and os.path.isdir(path):
+            # Beside `src`, a folder of modules may be one of scripts.
+            has_modules = "src" in Path(path).parts[-2 - namespaces : -1] and any(
+                one.endswith((".py", ".so")) for one in _names(path)
+            )
+            if has_modules or _is_package(path):
+                yield path
+            elif namespaces < NAMESPACES_MAX:
+                yield from _packages_in(path, namespaces + 1)
 
 
 def _is_package(folder: str) -> bool:
@@ -167,6 +182,18 @@ def moved(path: str) -> str:
         if os.path.exists(root + path):
             return root + path
     return FILES_ROOT + path if os.path.isdir(FILES_ROOT + os.path.dirname(path)) else path
+
+
+def guard_searches(event: str, args: tuple[Any, ...]) -> None:
+    """An audit hook of executors: refuse to search the named files at the program's own path."""
+    if event in _SEARCHES and isinstance(args[0], str | os.PathLike):
+        path = os.fsdecode(args[0])
+        folder = re.split(r"/[^/]*[*?[]", path)[0] if event == "glob.glob" else path
+        if folder[:1] == "/" and os.path.isdir(FILES_ROOT + folder) and not os.path.exists(folder):
+            raise FileNotFoundError(
+                f"cannot search {folder}: this worker has the files of allhands.init(files=...) "
+                "elsewhere. Use a path relative to the working directory"
+            )
 
 
 def warn_of_own_python() -> None:

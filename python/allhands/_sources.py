@@ -5,6 +5,7 @@ A module is the program's own if it is Python source that was not installed.
 
 import importlib.util
 import os
+import re
 import sys
 import time
 import traceback
@@ -28,6 +29,9 @@ Files: TypeAlias = dict[str, tuple[str, bytes]]
 #: them: its folders may hold anything.
 UNIMPORTED_BYTES_MAX = 16 << 20
 UNIMPORTED_NAMES_MAX = 20_000
+
+#: Modules with these names travel only if the program has imported them.
+_SECRET = re.compile(r"(^|[._])(credentials|secrets?|local_settings)($|\.)")
 
 #: The attribute of a module's spec that has its text, or None if the file was edited unseen.
 _TEXT = "_allhands_text"
@@ -247,6 +251,8 @@ class Sources:
                 if path.endswith(".so"):
                     # A package with compiled parts travels with the environment, or as files.
                     self._staying.add(name.partition(".")[0])
+                elif _SECRET.search(name):
+                    continue
                 elif name not in self.files and os.stat(path).st_size <= self._room:
                     self.files[name] = path, Path(path).read_bytes()
                     self._room -= len(self.files[name][1])

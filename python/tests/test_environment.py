@@ -12,6 +12,7 @@ import pytest
 from support import COMMAND, DevCluster
 
 import allhands
+from allhands._environment import _packages_in
 
 #: Covers the folders before `--`, and runs the rest without the rights of root.
 HIDE = """
@@ -127,8 +128,9 @@ def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
 def test_named_files_travel_as_they_are_at_each_call(laptop):
     laptop.write("data/table.txt", "first")
     laptop.write("other.txt", "")
+    laptop.write("credentials.py", "")
     said = laptop.run("""
-        import pathlib, allhands
+        import glob, os, pathlib, allhands
         allhands.init(files=["data"])
         table = pathlib.Path("data/table.txt")
         print(*allhands.Parallel()([allhands.delayed(table.read_text)()]))
@@ -136,9 +138,23 @@ def test_named_files_travel_as_they_are_at_each_call(laptop):
             table.write_text("again")
             print(pool.submit(table.read_text).result())
             print(*pool.submit(open, "other.txt").exception().__notes__)
+            print(pool.submit(os.path.getmtime, table).result() == table.stat().st_mtime)
+            print(pool.submit(glob.glob, os.path.abspath("data/*.txt")).exception())
+            print(pool.submit(__import__, "credentials").exception())
     """).splitlines()
     assert said[:2] == ["first", "again"]
     assert "allhands.init(files=['other.txt'])" in said[2]
+    assert said[3] == "True"
+    assert said[4].startswith(f"cannot search {laptop.project}/data: ")
+    assert said[5] == "No module named 'credentials'"
+
+
+def test_editable_install_has_its_namespace_packages_and_no_other_folder(tmp_path):
+    for file in "corp/two/__init__.py", "scripts/run.py", "src/loose/one.py", "src/runs/a.csv":
+        (tmp_path / file).parent.mkdir(parents=True)
+        (tmp_path / file).touch()
+    assert sorted(_packages_in(f"{tmp_path}")) == [f"{tmp_path}/corp/two", f"{tmp_path}/src/loose"]
+    assert list(_packages_in(f"{tmp_path}/src")) == [f"{tmp_path}/src/loose"]
 
 
 def test_a_detached_job_keeps_its_environment_and_files(laptop):

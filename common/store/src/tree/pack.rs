@@ -58,11 +58,18 @@ pub(super) fn unpack(blob: &[u8], pack: ListedPack, folder: &Path) -> io::Result
     if files.iter().fold(0u64, |sum, file| sum.saturating_add(in_blocks(file.bytes))) > pack.bytes {
         return Err(damaged("it is longer than announced"));
     }
-    // Python trusts bytecode if the time and length of its source are equal. So each version gets a time of its own,
+    // Python trusts bytecode if the time and length of its source are equal. So each version of a module gets a time of its own,
     // between 1980 and 2014.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
-    let time = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
     for (number, packed) in files.iter().enumerate() {
+        let since_1970 = match packed.path.as_encoded_bytes().ends_with(b".py") {
+            true => Duration::from_secs(seconds),
+            false => Duration::new(
+                packed.modified.0.clamp(0, 1 << 40) as u64,
+                packed.modified.1.clamp(0, 999_999_999) as u32,
+            ),
+        };
+        let time = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + since_1970);
         let path = folder.join(number.to_string());
         let mut write = || {
             let mut file = File::create_new(&path)?;

@@ -37,7 +37,6 @@ pub struct Scan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Entry {
     pub(super) file: PackedFile,
-    modified: (i64, i64),
     /// Nobody can set these, so they differ after any change.
     changed: (i64, i64),
     inode: u64,
@@ -49,14 +48,16 @@ pub(super) struct PackedFile {
     pub(super) path: OsString,
     pub(super) bytes: u64,
     pub(super) is_executable: bool,
+    /// Seconds and nanoseconds since 1970.
+    pub(super) modified: (i64, i64),
 }
 
 impl Entry {
     fn new(path: &Path, stat: &Metadata) -> Self {
         let is_executable = stat.mode() & 0o100 != 0;
+        let modified = (stat.mtime(), stat.mtime_nsec());
         Self {
-            file: PackedFile { path: path.into(), bytes: stat.len(), is_executable },
-            modified: (stat.mtime(), stat.mtime_nsec()),
+            file: PackedFile { path: path.into(), bytes: stat.len(), is_executable, modified },
             changed: (stat.ctime(), stat.ctime_nsec()),
             inode: stat.ino(),
         }
@@ -135,9 +136,8 @@ impl Walk {
 
     /// It leaves out the system's libraries, which each machine updates by itself.
     fn digest(&self) -> [u8; 16] {
-        let of_group = |entries: &Vec<Entry>| {
-            digest(&entries.iter().map(|one| (&one.file, one.modified)).collect::<Vec<_>>())
-        };
+        let of_group =
+            |entries: &Vec<Entry>| digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>());
         digest(&(self.groups.values().map(of_group).collect::<Vec<_>>(), &self.links))
     }
 

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 /// Files and folders with credentials, or with the history of a project.
-const NAMES: [&str; 16] = [
+const NAMES: [&str; 17] = [
     ".aws",
     ".azure",
     ".condarc",
@@ -18,6 +18,7 @@ const NAMES: [&str; 16] = [
     ".hg",
     ".kube",
     ".netrc",
+    ".npmrc",
     ".pgpass",
     ".pypirc",
     ".ssh",
@@ -29,19 +30,22 @@ const KEY_BYTES_MAX: u64 = 16 << 10;
 
 /// Whether a file or folder of this name stays, wherever it is.
 pub(super) fn is_secret_name(name: &str) -> bool {
-    NAMES.contains(&name) || name.starts_with(".env.")
+    NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
 }
 
 /// Whether a file of the user's own stays. Installed packages have such files as public test data.
 pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let (stem, suffix) = name.rsplit_once('.').unwrap_or((&name, ""));
-    let is_named_so = matches!(stem.trim_start_matches('.'), "credentials" | "secrets");
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let name = [".bak", ".old", "~"].iter().fold(&*name, |name, end| name.trim_end_matches(end));
+    let (stem, suffix) = name.rsplit_once('.').unwrap_or((name, ""));
+    let is_named_so = matches!(stem.trim_start_matches('.'), "credentials" | "secrets")
+        || stem.starts_with("client_secret");
+    // Only likely names are searched: a folder of data has thousands of small files.
+    let may_be_key = matches!(suffix, "" | "json" | "key" | "p8" | "pem") || stem.ends_with("key");
     match suffix {
         "env" | "p12" | "pfx" => true,
-        "" | "ini" | "json" | "toml" | "yaml" | "yml" if is_named_so => true,
-        "" | "json" | "key" | "pem" => bytes <= KEY_BYTES_MAX && has_private_key(path),
-        _ => false,
+        "" | "csv" | "ini" | "json" | "toml" | "txt" | "yaml" | "yml" if is_named_so => true,
+        _ => may_be_key && bytes <= KEY_BYTES_MAX && has_private_key(path),
     }
 }
 

@@ -101,7 +101,9 @@ fn credentials_travel_only_when_they_are_named() {
     for secret in [".env", ".env.local", ".git/config", "deep/credentials.json", "../.aws/config"] {
         rig.write(&format!("project/{secret}"), "secret");
     }
-    rig.write("project/id_rsa", "-----BEGIN OPENSSH PRIVATE KEY-----");
+    for key in ["id_rsa", "id_rsa.bak", "KEY.PEM", "Auth.p8", "server.key.txt"] {
+        rig.write(&format!("project/{key}"), "-----BEGIN OPENSSH PRIVATE KEY-----");
+    }
     rig.write("project/table.json", "[]");
     symlink("../.aws", rig.own.join("project/cloud")).unwrap();
     let names = |paths: &[&str]| -> BTreeSet<String> {
