@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -90,6 +91,19 @@ impl Resources {
         self.memory_bytes += part.memory_bytes;
         for (name, count) in &part.custom {
             *self.custom.entry(name.clone()).or_insert(0) += count;
+        }
+    }
+}
+
+/// An amount of memory, for people.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Size(pub u64);
+
+impl fmt::Display for Size {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            0..0x4000_0000 => write!(f, "{} MiB", self.0.div_ceil(1 << 20)),
+            bytes => write!(f, "{:.2} GiB", bytes as f64 / f64::from(1 << 30)),
         }
     }
 }

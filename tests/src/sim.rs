@@ -19,6 +19,7 @@ mod direct;
 mod executor;
 mod graph;
 mod leader;
+mod memory;
 mod oracle;
 pub(crate) mod rng;
 mod scripts;

@@ -9,7 +9,7 @@
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
 //! * `temporary` has the directories for their temporary files.
-//! * `timeouts` reads the cell to find tasks that run too long.
+//! * `timeouts` reads the cell to find tasks that run too long, `meter` measures what they use.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
@@ -20,6 +20,7 @@ mod escaped;
 mod gpus;
 mod handle;
 mod inbox;
+pub(crate) mod meter;
 mod outbox;
 pub mod output;
 mod postmortem;
@@ -40,7 +41,7 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::wire::executor::ToExecutor;
-use allhands_scheduler::{ExecutorEvent, Load, PIECES_MAX, Share, Spawn};
+use allhands_scheduler::{ExecutorEvent, ExecutorSample, Load, PIECES_MAX, Share, Spawn};
 use allhands_store::open_files;
 use tokio::sync::mpsc;
 
@@ -232,6 +233,16 @@ impl Pool {
             }
         }
         self.flush();
+    }
+
+    /// The executors that have a process, for a sample.
+    pub(crate) fn subjects(&self) -> Vec<meter::Subject> {
+        let subjects = self.handles.values().filter_map(|handle| {
+            let (executor, (running, _)) = (handle.executor, postmortem::running(handle));
+            let sample = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
+            Some((sample, handle.process.get()?))
+        });
+        subjects.collect()
     }
 
     /// How many executors there are.

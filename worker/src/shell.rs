@@ -25,6 +25,7 @@ use crate::blobs::Blobs;
 use crate::direct::ClientLinks;
 use crate::fetch::Plane;
 use crate::idle::{Idle, Tie, Wish};
+use crate::pool::meter::Meter;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
 use crate::programs::{Heard, Holders, Programs, Step};
@@ -150,6 +151,7 @@ pub async fn run(
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
         pool,
+        meter: Meter::default(),
         executors,
         programs,
         blobs,
@@ -175,6 +177,7 @@ struct Shell {
     agent: Agent,
     session: Session,
     pool: Pool,
+    meter: Meter,
     executors: mpsc::Receiver<(ExecutorId, ExecutorEvent)>,
     programs: Programs,
     /// `None` in an embedded cluster.
@@ -215,13 +218,15 @@ impl Shell {
             let deadline = deadline.map(|at| self.began + Duration::from_micros(at.0));
             let look = self.idle.as_ref().map(Idle::next_look);
             let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until, look];
-            let deadline = deadlines.into_iter().flatten().min();
+            self.meter.advance(self.agent.wants_samples(), || self.pool.subjects());
+            let deadline = deadlines.into_iter().flatten().chain(self.meter.due()).min();
             let event = tokio::select! {
                 Some((executor, event)) = self.executors.recv() => self.handle_executor_event(executor, event),
                 news = self.session.next() => match news {
                     Some(news) => self.handle_session_event(news),
                     None => break,
                 },
+                Some(sample) = self.meter.next() => Some(AgentEvent::Sampled(sample)),
                 step = self.programs.next() => self.step(step),
                 message = next_fetch_message(&mut self.plane) => {
                     self.pass_on(message);
@@ -393,6 +398,7 @@ impl Shell {
             AgentAction::Opened { executor, batches } => self.pool.opened(executor, batches),
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
             AgentAction::LetGo { attempt, range } => self.blobs.settled(attempt, range),
+            AgentAction::Warn(text) => tracing::warn!("{text}"),
             AgentAction::Exit => {}
         }
         None

@@ -27,6 +27,7 @@ mod limits;
 mod load;
 mod lost;
 mod members;
+mod memory;
 mod operator;
 mod owners;
 mod places;
@@ -89,6 +90,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         limits::tasks_use_the_working_directory_of_the_program,
         surroundings::tasks_inherit_locale_time_zone_stack_and_logger,
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,
+        memory::tasks_that_exceed_the_offered_memory_run_one_after_the_other,
+        memory::only_the_task_that_exceeds_its_control_group_fails,
         operator::operator_lists_and_cancels_jobs,
         operator::worker_is_addressed_by_its_name,
         operator::operator_sees_why_a_call_failed_after_its_program_ended,
@@ -168,6 +171,7 @@ fn main() {
         surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),
+        memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
         _ => {}
     }
     let trials = all().into_iter().map(trial).collect();

@@ -15,8 +15,10 @@ mod drain;
 mod executors;
 mod gpus;
 mod holdings;
+mod memory;
 mod orders;
 mod reports;
+mod samples;
 mod schedule;
 mod starts;
 mod suspended;
@@ -48,9 +50,11 @@ use calls::{Calls, PendingCancel};
 use direct::Direct;
 use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
+use memory::Memory;
 
 use crate::sorted::{SortedMap, SortedSet};
 pub use direct::{ClientEvent, JobClient};
+pub use samples::{ExecutorSample, Sample};
 pub use schedule::PIECES_MAX;
 
 /// How long a worker without a leader keeps running its tasks.
@@ -95,6 +99,8 @@ pub enum AgentEvent {
     Drain,
     /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
     Leaving(bool),
+    /// What the executors use now; see [`Agent::wants_samples`].
+    Sampled(Sample),
 }
 
 /// An event from an executor.
@@ -153,6 +159,8 @@ pub enum ExecutorEvent {
         /// Shown to the user.
         reason: String,
     },
+    /// The kernel has killed the executor for lack of memory. `Died` follows.
+    OutOfMemory,
     /// The executor's process has ended.
     Died {
         /// Tasks that it was running.
@@ -198,6 +206,8 @@ pub enum AgentAction {
     Cancel { executor: ExecutorId, attempt: AttemptId },
     /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
     LetGo { attempt: AttemptId, range: TaskRange },
+    /// Write a warning into the worker's log.
+    Warn(String),
     /// The worker has drained: the daemon can exit.
     Exit,
 }
@@ -284,6 +294,7 @@ pub struct Agent {
     next_executor: ExecutorId,
     /// Resources that no executor occupies.
     free: Resources,
+    memory: Memory,
     /// Outcomes that were reported, and their bytes.
     owed: SortedMap<(AttemptId, u32), Owed>,
     owed_bytes: usize,
@@ -322,6 +333,7 @@ impl Agent {
         Self {
             free: config.resources.clone(),
             config,
+            memory: Memory::default(),
             term: Term(0),
             registered: false,
             may_send_measurements: false,
@@ -398,6 +410,7 @@ impl Agent {
             AgentEvent::Client(client, event) => self.handle_client_event(client, event),
             AgentEvent::Drain => self.drain(out),
             AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
+            AgentEvent::Sampled(sample) => self.sampled(now, &sample, out),
         }
     }
 
@@ -481,9 +494,9 @@ impl Agent {
         let starting = self.starting_attempts();
         let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
         let leaving = self.leaving.map(Measurement::Leaving);
-        if self.may_send_measurements && (starting.is_some() || leaving.is_some()) {
-            let all = starting.into_iter().chain(leaving).collect();
-            out.push(AgentAction::Send(FromWorker::Measured(all)));
+        let all: Vec<_> = [starting, leaving, self.needs()].into_iter().flatten().collect();
+        if self.may_send_measurements && !all.is_empty() {
+            out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
         }
     }
 }

@@ -31,8 +31,8 @@ use planted::planted;
 
 pub use action::{Action, Asker};
 pub use agent::{
-    Agent, AgentAction, AgentConfig, AgentEvent, ClientEvent, ExecutorEvent, JobClient, Load,
-    PIECES_MAX, Share, Spawn,
+    Agent, AgentAction, AgentConfig, AgentEvent, ClientEvent, ExecutorEvent, ExecutorSample,
+    JobClient, Load, PIECES_MAX, Sample, Share, Spawn,
 };
 pub use command::{Charge, Command, Entry};
 pub use dispatch::{Config, Dispatcher, Ending, Explanation, Violation};

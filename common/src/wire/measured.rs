@@ -18,6 +18,8 @@ pub enum Measurement {
     Starting(Vec<AttemptId>),
     /// Whether the worker has been idle for its `--idle-timeout`, and leaves as soon as it keeps no blob.
     Leaving(bool),
+    /// The bytes of memory that a task needs, for the batches of these attempts.
+    Needs(Vec<(AttemptId, u64)>),
 }
 
 /// Encoded measurements.

@@ -4,6 +4,7 @@
 //! job's allocation in environment variables.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use rustix::system::sysinfo;
 
@@ -18,12 +19,85 @@ pub fn cores() -> u32 {
 pub fn memory_bytes() -> u64 {
     let machine = sysinfo();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
-    let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
-    let files = limits(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
     // A group without a limit has `max`, or a number larger than any machine's memory.
-    let limits =
-        files.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+    let limits = own_limits().into_iter().filter_map(|file| text(&file).trim().parse().ok());
     limits.chain(Allocation::of(variable).memory_bytes).fold(all, u64::min)
+}
+
+/// The memory of the machine, or of the control group that has least left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Room {
+    /// The lowest limit; 0 if it is unknown.
+    pub total_bytes: u64,
+    /// With the caches that the kernel can drop.
+    pub free_bytes: u64,
+    /// Whether the machine has free swap.
+    pub may_swap: bool,
+}
+
+/// Reads how much memory is left.
+#[derive(Debug)]
+pub struct Gauge {
+    limits: Vec<PathBuf>,
+}
+
+impl Gauge {
+    #[expect(clippy::new_without_default, reason = "it reads files")]
+    pub fn new() -> Self {
+        Self { limits: own_limits() }
+    }
+
+    pub fn read(&self) -> Room {
+        self.read_with(text)
+    }
+
+    fn read_with(&self, text: impl Fn(&Path) -> String) -> Room {
+        let machine = text("/proc/meminfo".as_ref());
+        let bytes = |name| field(&machine, name).unwrap_or(0) << 10;
+        let (total_bytes, free_bytes) = (bytes("MemTotal:"), bytes("MemAvailable:"));
+        let mut room = Room { total_bytes, free_bytes, may_swap: bytes("SwapFree:") > 0 };
+        let number = |file: &Path| text(file).trim().parse::<u64>().ok();
+        for file in &self.limits {
+            let Some(limit) = number(file).filter(|limit| *limit < total_bytes) else { continue };
+            let (used, caches) = match file.ends_with("memory.max") {
+                true => ("memory.current", ["active_file", "inactive_file"]),
+                false => ("memory.usage_in_bytes", ["total_active_file", "total_inactive_file"]),
+            };
+            let stat = text(&file.with_file_name("memory.stat"));
+            let cached: u64 = caches.iter().filter_map(|name| field(&stat, name)).sum();
+            let used = number(&file.with_file_name(used)).unwrap_or(0).saturating_sub(cached);
+            room.total_bytes = room.total_bytes.min(limit);
+            room.free_bytes = room.free_bytes.min(limit.saturating_sub(used));
+        }
+        room
+    }
+}
+
+/// How many processes the kernel has killed for lack of memory: in this process's control group, or else on the machine.
+pub fn out_of_memory_kills() -> u64 {
+    static FILE: LazyLock<PathBuf> = LazyLock::new(|| {
+        let names = ["memory.events", "memory.oom_control"];
+        let groups = own_limits().into_iter();
+        let mut files = groups.flat_map(|limit| names.map(|name| limit.with_file_name(name)));
+        files.find(|file| file.exists()).unwrap_or_else(|| "/proc/vmstat".into())
+    });
+    field(&text(&FILE), "oom_kill").unwrap_or(0)
+}
+
+/// The number after `name`, in a file of the kernel that has one on each line.
+pub fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|word| *word == name).and_then(|_| words.next()?.parse().ok())
+    })
+}
+
+fn text(file: &Path) -> String {
+    std::fs::read_to_string(file).unwrap_or_default()
+}
+
+fn own_limits() -> Vec<PathBuf> {
+    limits(&text("/proc/self/cgroup".as_ref()), &text("/proc/self/mountinfo".as_ref()))
 }
 
 /// The allocation of this process's Slurm job.
@@ -128,6 +202,28 @@ mod tests {
         // From another namespace of control groups, and where there are none.
         assert_eq!(files("0::/../other", UNIFIED), ["/sys/fs/cgroup/memory.max"]);
         assert_eq!(files("0::/", ""), [""; 0]);
+    }
+
+    #[test]
+    fn tightest_cgroup_decides_what_is_free_and_caches_count_as_free() {
+        let text = |file: &Path| {
+            String::from(match file.to_str().unwrap() {
+                "/proc/meminfo" => "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 0 kB\n",
+                "/2/a/memory.max" => "max\n",
+                "/2/memory.max" | "/1/memory.limit_in_bytes" => "2000\n",
+                "/2/memory.current" | "/1/memory.usage_in_bytes" => "1900\n",
+                "/2/memory.stat" => "file 700\ninactive_file 300\nactive_file 200\n",
+                "/1/memory.stat" => "active_file 1\ntotal_inactive_file 300\ntotal_active_file 9\n",
+                _ => "",
+            })
+        };
+        let read = |files: &[&str]| {
+            let room = Gauge { limits: files.iter().map(Into::into).collect() }.read_with(text);
+            (room.total_bytes, room.free_bytes)
+        };
+        assert_eq!(read(&["/2/a/memory.max"]), (8192, 6144));
+        assert_eq!(read(&["/2/a/memory.max", "/2/memory.max"]), (2000, 600));
+        assert_eq!(read(&["/1/memory.limit_in_bytes"]), (2000, 409));
     }
 
     #[test]

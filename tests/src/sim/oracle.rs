@@ -501,6 +501,9 @@ impl Oracle {
                 Cause::Lost { workers } => {
                     !calm && workers > SYSTEM_RETRIES && self.worker_faults >= workers.into()
                 }
+                Cause::Unplaceable { message } if message.starts_with("it took") => {
+                    task.deaths > 0 || policy.caching.is_some()
+                }
                 Cause::Unplaceable { .. } => {
                     let able =
                         self.machines.iter().filter(|has| policy.resources.fits(has)).count();

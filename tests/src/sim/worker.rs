@@ -217,6 +217,10 @@ impl World {
             // Simulated tasks ignore the answer to a poll.
             AgentAction::NotYet { .. } => {}
             AgentAction::Give { executor, given } => return self.give(number, executor, &given),
+            AgentAction::Warn(text) if text.ends_with("runs again") => {
+                self.stats.count("evictions")
+            }
+            AgentAction::Warn(_) => {}
             AgentAction::Exit => {
                 self.stats.count("workers drained");
                 self.end_process(number, 500 * MS);

@@ -78,6 +78,8 @@ pub(super) enum Happening {
     TellClient(usize, Term),
     /// A client takes its next step.
     ClientActs(usize),
+    /// Workers measure their memory, with this seed.
+    Sample(u64),
     /// A fault occurs.
     Break(Fault),
 }
@@ -174,6 +176,7 @@ impl World {
         for fault in FAULTS {
             world.plan_fault(fault);
         }
+        world.plan_samples(seed);
         world
     }
 
@@ -288,6 +291,7 @@ impl World {
             Happening::TellWorker(worker, term) => self.tell_worker(worker, term),
             Happening::TellClient(client, term) => self.tell_client(client, term),
             Happening::ClientActs(client) => self.client_acts(client),
+            Happening::Sample(seed) => self.sample(seed),
             Happening::Break(fault) => self.break_something(fault),
         }
     }

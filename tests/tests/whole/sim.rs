@@ -46,6 +46,8 @@ fn every_seed_keeps_the_invariants_and_is_deterministic() {
         "fault: messages repeated",
         "fault: messages overtaken",
         "fault: executors killed by their task",
+        "fault: executors killed by the kernel",
+        "evictions",
         "fault: false starts of executors",
         "fault: direct links cut",
         "fault: direct links that do not come up",

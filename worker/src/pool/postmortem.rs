@@ -37,11 +37,18 @@ pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     (running, culprit)
 }
 
+/// Whether the kernel has killed the executor for lack of memory. It had made `kills_before` such kills when that started.
+pub(super) fn ran_out_of_memory(status: Option<ExitStatus>, kills_before: u64) -> bool {
+    status.and_then(|status| status.signal()) == Some(Signal::KILL.as_raw())
+        && machine::out_of_memory_kills() > kills_before
+}
+
 /// Why the executor died. `status` is `None` if it never started. `changed` finds a mapped file in place that was modified.
 pub(super) fn cause(
     kill_reason: Option<KillReason>,
     status: Option<ExitStatus>,
     was_ready: bool,
+    is_out_of_memory: bool,
     stderr_tail: String,
     changed: impl FnOnce() -> Option<PathBuf>,
 ) -> Cause {
@@ -52,7 +59,7 @@ pub(super) fn cause(
         Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
         Some(KillReason::Broken(why)) => why,
         Some(KillReason::Refused(message)) => return Cause::Program { message },
-        None if was_ready => String::new(),
+        None if was_ready || is_out_of_memory => String::new(),
         None if status.and_then(|status| status.code()) == Some(REFUSES) => {
             return Cause::Program { message: stderr_tail.trim().to_owned() };
         }
@@ -67,8 +74,8 @@ pub(super) fn cause(
     {
         return Cause::SourceChanged { path: path.display().to_string() };
     }
-    let why = match signal == Some(Signal::KILL.as_raw()) {
-        // The kernel's out-of-memory killer leaves no other trace.
+    let why = match signal == Some(Signal::KILL.as_raw()) && !is_out_of_memory {
+        // Not every kernel counts its kills, and daemons such as earlyoom kill too.
         true => format!(
             "{why} Memory may have run out: this machine has {:.1} GiB for all its tasks. \
              Declare with `resources` how much a task needs",

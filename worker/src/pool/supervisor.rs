@@ -19,7 +19,7 @@ use allhands_common::wire::note::Note;
 use allhands_scheduler::{ExecutorEvent, Spawn};
 use allhands_store::cell::monotonic_us;
 use allhands_store::scratch::Directory;
-use allhands_store::{open_files, passing};
+use allhands_store::{machine, open_files, passing};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -89,6 +89,7 @@ impl Supervisor {
     pub(super) async fn run(self, mut spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
         let scratch = temporary::make(format!("x{}", self.handle.executor), &self.config);
         let leases = self.provide_trees(&mut spawn).await;
+        let kills_before = machine::out_of_memory_kills();
         let (status, was_ready, stderr_tail) = match (&scratch, &of_job) {
             _ if leases.is_none() => (None, false, String::new()),
             (Err(error), _) | (_, Err(error)) => {
@@ -107,7 +108,12 @@ impl Supervisor {
         let kill_reason = self.handle.kill_reason.take();
         let told = kill_reason == Some(KillReason::Requested);
         let changed = || self.handle.lent.changed(&self.config.blobs);
-        let cause = postmortem::cause(kill_reason, status, was_ready, stderr_tail, changed);
+        let ran_out = kill_reason.is_none() && postmortem::ran_out_of_memory(status, kills_before);
+        let cause =
+            postmortem::cause(kill_reason, status, was_ready, ran_out, stderr_tail, changed);
+        if ran_out {
+            self.emit(ExecutorEvent::OutOfMemory).await;
+        }
         if was_ready || told {
             tracing::debug!(executor = %self.handle.executor, %cause, "an executor exited");
         } else {

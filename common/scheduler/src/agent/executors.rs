@@ -16,6 +16,8 @@ use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
 use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
+use super::memory::{End, Footprint};
+use super::samples::Watched;
 use super::starts::Phase;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
@@ -55,6 +57,8 @@ pub(super) struct Executor {
     /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free, or while
     /// it lends its slots. Custom resources stay taken while a task is blocked.
     pub(super) taken: Resources,
+    pub(super) footprint: Footprint,
+    pub(super) watched: Watched,
     /// When its work last changed, or it became idle.
     pub(super) since: Instant,
     /// Nothing is stolen from it before this time, because the last steal got nothing.
@@ -77,6 +81,16 @@ pub(super) struct Loaded {
 
 /// A task of an attempt, by its index in the batch.
 pub(super) type TaskKey = (AttemptId, u32);
+
+/// Whose fault an executor's death is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Blame {
+    Task(TaskKey),
+    /// One of its tasks.
+    Unknown,
+    /// It had to make room.
+    Nobody,
+}
 
 /// Stands for a long or unknown run time.
 const LONG_NS: u64 = 1 << 40;
@@ -112,6 +126,8 @@ impl Executor {
             resumed: SortedSet::new(),
             need: Resources::cpus(0),
             taken: Resources::cpus(0),
+            footprint: Footprint::default(),
+            watched: Watched::default(),
             since: now,
             no_steal_until: now,
             ending: false,
@@ -238,6 +254,7 @@ impl Agent {
                 }
                 self.release_if_idle(id);
                 self.measure(attempt, range.len(), run_us);
+                self.task_ended(id, attempt);
                 let mut mentions = mentions;
                 if let Some(known) = self.attempts.get(&attempt) {
                     mentions.extend(known.chain_mentions(range));
@@ -279,8 +296,15 @@ impl Agent {
             }
             ExecutorEvent::Finished { attempt } => self.finished(now, id, attempt),
             ExecutorEvent::Taken { attempt, range } => self.taken(now, id, attempt, range),
+            ExecutorEvent::OutOfMemory => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    // Beside others, a death before the start says nothing about the program.
+                    executor.ending |= executor.footprint.has_company;
+                    executor.footprint.end.get_or_insert(End::RanOut);
+                }
+            }
             ExecutorEvent::Died { running, culprit, cause } => {
-                self.died(id, &running, culprit, &cause);
+                self.died(id, &running, culprit, &cause, out);
             }
         }
     }
@@ -347,6 +371,7 @@ impl Agent {
         running: &[(AttemptId, u32)],
         culprit: Option<(AttemptId, u32)>,
         cause: &Cause,
+        out: &mut Vec<AgentAction>,
     ) {
         let Some(executor) = self.executors.remove(&id) else { return };
         self.free.add(&executor.taken);
@@ -369,18 +394,23 @@ impl Agent {
         let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
         // The task that timed out may have ended at the last moment, and another may have started.
         let is_late = matches!(cause, Cause::TimedOut { .. });
-        let culprit = culprit.or(stopped).or(match running {
-            [only] if !is_late => Some(*only),
-            _ => None,
-        });
+        let is_for_memory = executor.footprint.end.is_some() && !is_late && stopped.is_none();
+        let verdict = is_for_memory.then(|| self.judge_memory(&executor, running, cause, out));
+        let blame = match (culprit.or(stopped), running) {
+            (Some(task), _) => Blame::Task(task),
+            _ if verdict == Some(None) => Blame::Nobody,
+            (None, [only]) if !is_late => Blame::Task(*only),
+            (None, _) => Blame::Unknown,
+        };
+        let cause = verdict.as_ref().and_then(Option::as_ref).unwrap_or(cause);
         for Loaded { piece, open, .. } in &executor.loads {
-            self.salvage(piece.attempt, open, running, culprit, cause, false);
+            self.salvage(piece.attempt, open, running, blame, cause, false);
         }
         // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::of(TaskRange::new(*index, *index + 1));
-            self.salvage(*attempt, &open, running, culprit, cause, true);
+            self.salvage(*attempt, &open, running, blame, cause, true);
         }
         self.drain_rest();
     }
@@ -391,7 +421,7 @@ impl Agent {
         id: AttemptId,
         open: &RangeSet,
         running: &[TaskKey],
-        culprit: Option<TaskKey>,
+        blame: Blame,
         cause: &Cause,
         waited: bool,
     ) {
@@ -403,17 +433,16 @@ impl Agent {
         let begun = running.iter().filter(|(of, _)| *of == id).map(|(_, index)| *index + 1).max();
         for (_, index) in running.iter().filter(|(of, index)| *of == id && open.contains(*index)) {
             let one = TaskRange::new(*index, *index + 1);
-            let innocent = culprit.is_some_and(|culprit| culprit != (id, *index));
+            let is_culprit = blame == Blame::Task((id, *index));
+            let innocent = !is_culprit && blame != Blame::Unknown;
             if innocent && idempotent && !cancelled {
                 continue;
             }
             rest.remove(one);
-            let how = match culprit {
+            let how = match is_culprit {
                 _ if cancelled => RangeEnd::Cancelled,
-                Some(culprit) if culprit == (id, *index) => {
-                    RangeEnd::Killed { cause: cause.clone() }
-                }
-                Some(_) | None => RangeEnd::Bystander,
+                true => RangeEnd::Killed { cause: cause.clone() },
+                false => RangeEnd::Bystander,
             };
             self.end(id, one, how);
         }

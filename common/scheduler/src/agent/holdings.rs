@@ -13,6 +13,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::{Ended, FromWorker, Held, RangeEnd, Shared};
 use bytes::Bytes;
 
+use super::memory::Grants;
 use super::{Agent, AgentAction};
 
 /// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
@@ -29,6 +30,7 @@ pub(super) struct Batch {
     pub(super) forgotten: bool,
     /// The last measured time per task, in nanoseconds.
     pub(super) task_ns: Option<u64>,
+    pub(super) grants: Grants,
 }
 
 impl Batch {

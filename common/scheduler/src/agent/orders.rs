@@ -64,6 +64,7 @@ impl Agent {
             ToWorker::Jobs(jobs) => {
                 self.may_send_measurements = true;
                 self.keep_jobs(&jobs);
+                self.memory.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
             }
             ToWorker::Arguments(arguments) => self.take_arguments(arguments),
@@ -90,8 +91,8 @@ impl Agent {
                 let (batch, shared) = (shared.batch, Arc::from(shared));
                 let known = self.batches.remove(&batch);
                 let attempts = known.as_ref().map_or(0, |known| known.attempts);
-                let task_ns = known.and_then(|known| known.task_ns);
-                let known = Batch { shared, attempts, forgotten: false, task_ns };
+                let (task_ns, grants) = known.map(|it| (it.task_ns, it.grants)).unwrap_or_default();
+                let known = Batch { shared, attempts, forgotten: false, task_ns, grants };
                 self.batches.insert(batch, known);
             }
             Order::Run(run) => self.take_run(now, run),

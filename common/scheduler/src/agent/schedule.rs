@@ -32,13 +32,21 @@ impl Agent {
     /// Gives waiting pieces to executors.
     pub(super) fn schedule(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut kept = VecDeque::new();
+        // A task that waits for much memory would never get it if the rest of its batch kept starting.
+        let mut held_up = None;
         while let Some(piece) = self.waiting.pop_front() {
+            let batch = self.attempts.get(&piece.attempt).map(|known| known.batch);
             if self
                 .attempts
                 .get(&piece.attempt)
                 .is_some_and(|known| known.starts_mid_chain(piece.range))
             {
                 self.end(piece.attempt, piece.range, RangeEnd::Returned);
+            } else if held_up.is_some() && held_up == batch {
+                kept.push_back(piece);
+            } else if !self.has_memory_for(piece, out) {
+                held_up = held_up.or_else(|| self.grant_of(piece).and(batch));
+                kept.push_back(piece);
             } else if !self.place(now, piece, out) {
                 kept.push_back(piece);
             }
@@ -257,8 +265,9 @@ impl Agent {
         need: Resources,
         out: &mut Vec<AgentAction>,
     ) {
-        let expected_ns = self.expected_ns(piece);
+        let (expected_ns, memory_need) = (self.expected_ns(piece), self.memory_need(piece));
         let Some(executor) = self.executors.get_mut(&id) else { return };
+        executor.footprint.load(memory_need, !executor.is_busy());
         if !executor.is_busy() {
             executor.since = now;
         }

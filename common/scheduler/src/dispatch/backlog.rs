@@ -18,6 +18,7 @@ use super::attempts::Attempts;
 use super::blobs::unfetched::Unfetched;
 use super::handlers::TaskHandler;
 use super::place::limits::{could_start, passed};
+use super::place::memory::MemoryNeed;
 use super::place::size::Cost;
 use super::workers::Workers;
 use super::workers::classes::ClassId;
@@ -67,6 +68,7 @@ pub(super) struct ActiveBatch {
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
+    pub(super) memory: MemoryNeed,
     /// Its position in the queue, while it is queued.
     position: Option<QueuePosition>,
     /// Its long results that are still on workers.
@@ -87,6 +89,7 @@ impl ActiveBatch {
             ranges: 0,
             attempts: BTreeSet::new(),
             cost: Cost::default(),
+            memory: MemoryNeed::default(),
             position: None,
             unfetched: Unfetched::default(),
         };
@@ -199,6 +202,7 @@ impl ActiveBatch {
         self.pending.remove(range);
         self.awaiting_cache.remove(range);
         self.wait_no_more(range);
+        self.memory.end(range);
         for times in [&mut self.delayed, &mut self.ready] {
             times.extract_if(range.start..range.end, |_, _| true).for_each(drop);
         }

@@ -19,6 +19,7 @@ pub(super) mod affinity;
 pub(super) mod balance;
 mod crowds;
 pub(super) mod limits;
+pub(super) mod memory;
 pub(super) mod pump;
 pub(super) mod size;
 pub(super) mod threads;

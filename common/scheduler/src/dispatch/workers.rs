@@ -33,7 +33,7 @@ use classes::Classes;
 use losses::LostWorker;
 
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
-const PREFILL: u32 = 2;
+pub(super) const PREFILL: u32 = 2;
 
 /// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
 const SHORT_PREFILL: u32 = 32;
@@ -462,6 +462,7 @@ impl Dispatcher {
                             self.workers.note_starting(&self.attempts, id, &all)
                         }
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
+                        Measurement::Needs(needs) => self.note_needs(now, id, &needs),
                     }
                 }
             }

@@ -23,6 +23,8 @@ mod graph_random;
 mod graph_unheard;
 mod limits;
 mod logs;
+mod memory;
+mod memory_agent;
 mod places;
 mod records;
 mod replicas;

@@ -145,7 +145,10 @@ impl AttemptHandler<'_> {
                 self.charge(origin, index, Charge::Suspicion, 0, out);
             }),
             RangeEnd::Killed { cause } => {
-                self.records.note_failure(self.state, batch, range, &cause);
+                // That a task is too large is recorded only if it fails.
+                if !matches!(cause, Cause::Unplaceable { .. }) {
+                    self.records.note_failure(self.state, batch, range, &cause);
+                }
                 for index in range.start..range.end {
                     self.killed(known, origin, index, cause.clone(), out);
                 }
@@ -299,6 +302,9 @@ impl AttemptHandler<'_> {
                     return self.charge(origin, index, Charge::Death, 0, out);
                 }
                 Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
+            }
+            Cause::Unplaceable { .. } if self.try_larger(origin, index) => {
+                return self.charge(origin, index, Charge::Return, 0, out);
             }
             cause => cause,
         };

@@ -149,6 +149,9 @@ impl Placer<'_> {
             if affinity(self.state, attempt.batch).is_some() {
                 continue;
             }
+            if !self.has_memory(idle, attempt.batch, self.memory_need(class, attempt.batch)) {
+                continue;
+            }
             match self.worth_moving(*id, idle) {
                 Retractable::Any => asked.push((*id, tasks)),
                 Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),

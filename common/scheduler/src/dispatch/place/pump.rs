@@ -56,7 +56,10 @@ impl Dispatcher {
                             continue;
                         }
                     };
-                    let worker = self.affinities.place(state, &self.workers, candidate, worker);
+                    let worker = self.placer(now, state).with_memory(candidate, worker);
+                    let worker = worker.and_then(|worker| {
+                        self.affinities.place(state, &self.workers, candidate, worker)
+                    });
                     match worker
                         .and_then(|worker| self.placer(now, state).assignment(class, batch, worker))
                     {

@@ -1,0 +1,84 @@
+//! Tasks take memory that nobody has declared.
+
+use std::hint::black_box;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use allhands::prelude::*;
+
+use crate::batch::connect;
+use crate::support::{Dev, eventually, kill_9, output};
+
+/// First word of this program when it runs heavy calls on an embedded cluster. Their number and sizes follow.
+pub(crate) const AS_HEAVY: &str = "heavy";
+
+#[expect(clippy::disallowed_methods, reason = "it holds its memory for a while")]
+fn take(mebibytes: usize) -> usize {
+    let held: Vec<Vec<u8>> = (0..mebibytes).map(|_| black_box(vec![1; 1 << 20])).collect();
+    std::thread::sleep(Duration::from_millis(200));
+    held.len()
+}
+
+/// Holds memory until the worker's log says that some task was stopped.
+fn crowd(log: PathBuf, number: u8) -> u8 {
+    let _held = black_box(vec![1_u8; 60 << 20]);
+    let was_stopped = || std::fs::read_to_string(&log).unwrap().contains("runs again");
+    eventually("an eviction", || was_stopped().then_some(number))
+}
+
+pub(crate) fn tasks_that_exceed_the_offered_memory_run_one_after_the_other() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "2"]);
+    kill_9(dev.pid("worker-1"));
+    let (_worker, log) = dev.start_again_as("worker-1", |mut command| {
+        command.args(["--resource", "memory=100MiB"]);
+        command
+    });
+    let calls = (0..2).map(|number| delayed(crowd)(log.clone(), number));
+    assert_eq!(Parallel::new().on(&connect(&dev)).run(calls).unwrap(), [0, 1]);
+}
+
+/// A control group below that of this process.
+struct Group(PathBuf);
+
+impl Group {
+    /// `None` without the right to make one.
+    fn limited_to(bytes: u64) -> Option<Self> {
+        let own = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+        let own = own.lines().find_map(|line| line.split_once(":memory:"))?.1;
+        let path = format!("/sys/fs/cgroup/memory{own}/allhands-test-{}", std::process::id());
+        let group = std::fs::create_dir(&path).ok().map(|()| Self(path.into()))?;
+        std::fs::write(group.0.join("memory.limit_in_bytes"), bytes.to_string()).ok()?;
+        // With swap, the large task would come through.
+        std::fs::write(group.0.join("memory.swappiness"), "0").ok().map(|()| group)
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        eventually("an empty control group", || std::fs::remove_dir(&self.0).ok());
+    }
+}
+
+pub(crate) fn only_the_task_that_exceeds_its_control_group_fails() {
+    let Some(group) = Group::limited_to(400 << 20) else {
+        return println!("skipped: cannot make a control group of version 1");
+    };
+    let mut command = Command::new("sh");
+    command.args(["-c", "echo $$ > \"$0/cgroup.procs\" && exec \"$@\""]).arg(&group.0);
+    command.arg(std::env::current_exe().unwrap()).args([AS_HEAVY, "8", "12", "120", "1000"]);
+    let said = output(&mut command);
+    let lines: Vec<&str> = said.lines().collect();
+    assert!(lines[0].starts_with("11 right") && lines[1].contains(" MiB"), "{said}");
+}
+
+/// `words` are the slots, the number of calls, the MiB of each, and those of the fifth.
+pub(crate) fn be_heavy(words: &[String]) {
+    let [slots, calls, usual, fifth] = [0, 1, 2, 3].map(|at| words[at].parse::<usize>().unwrap());
+    let cluster = Cluster::embedded().slots(slots as u32).start().unwrap();
+    let sizes = (0..calls).map(|number| if number == 4 { fifth } else { usual });
+    let all: Vec<_> = sizes.map(|size| cluster.submit(delayed(take)(size)).unwrap()).collect();
+    let errors: Vec<_> = all.into_iter().filter_map(|one| one.result().err()).collect();
+    println!("{} right", calls - errors.len());
+    errors.iter().for_each(|error| println!("{error}"));
+}

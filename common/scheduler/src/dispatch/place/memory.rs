@@ -1,0 +1,112 @@
+//! Places tasks where the memory that they were measured to need fits.
+//!
+//! Workers protect themselves, so this only saves evictions and waiting. A new leader learns anew.
+
+use alloc::collections::BTreeMap;
+use core::time::Duration;
+
+use allhands_common::id::{AttemptId, BatchId, WorkerId};
+use allhands_common::range::TaskRange;
+use allhands_common::time::Instant;
+
+use super::Candidate;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::attempts::report::Origin;
+use crate::dispatch::handlers::{AttemptHandler, Placer};
+use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::{PREFILL, Worker};
+
+/// How long a measured need holds. Workers repeat it with each heartbeat, unless it has become small.
+const NEED_HOLDS: Duration = Duration::from_secs(10);
+
+/// The memory that the tasks of a batch need.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct MemoryNeed {
+    /// What a worker has last said, and when.
+    measured: Option<(u64, Instant)>,
+    /// Tasks that were too large for a worker, each with the memory of that worker.
+    outgrown: BTreeMap<u32, u64>,
+}
+
+impl MemoryNeed {
+    pub(in crate::dispatch) fn end(&mut self, range: TaskRange) {
+        self.outgrown.extract_if(range.start..range.end, |_, _| true).for_each(drop);
+    }
+}
+
+impl Dispatcher {
+    pub(in crate::dispatch) fn note_needs(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        needs: &[(AttemptId, u64)],
+    ) {
+        for (id, bytes) in needs {
+            let attempt = self.attempts.get(id).filter(|attempt| attempt.worker == worker);
+            if let Some(active) = attempt.and_then(|attempt| self.backlog.get_mut(&attempt.batch)) {
+                active.memory.measured = Some((*bytes, now));
+            }
+        }
+    }
+}
+
+impl AttemptHandler<'_> {
+    /// Notes that a task was too large for its worker. Returns whether it may try a larger one.
+    pub(in crate::dispatch) fn try_larger(&mut self, origin: Origin, index: u32) -> bool {
+        let Some(batch) = self.state.batches.get(&origin.batch) else { return false };
+        let Some(job) = self.state.job_of(batch) else { return false };
+        let Some(worker) = self.workers.get(&origin.worker) else { return false };
+        let (had, policy) = (worker.total.memory_bytes, &batch.spec.policy);
+        let larger = policy.resources.clone().memory(had.saturating_add(1));
+        let Some(active) = self.backlog.get_mut(&origin.batch) else { return false };
+        // An affinity may have led it back to the same worker.
+        let is_news = active.memory.outgrown.get(&index).is_none_or(|before| *before < had);
+        let moves = policy.idempotent && is_news && self.workers.any_suits(&larger, &job.program);
+        if moves {
+            active.memory.outgrown.insert(index, had);
+        }
+        moves
+    }
+}
+
+impl Placer<'_> {
+    /// `chosen`, or another worker with room if that one lacks the memory. `None` if all do.
+    pub(super) fn with_memory(&self, candidate: Candidate, chosen: WorkerId) -> Option<WorkerId> {
+        let Candidate { class: class_id, batch, job, short, .. } = candidate;
+        let need = self.memory_need(class_id, batch);
+        if self.has_memory(chosen, batch, need) {
+            return Some(chosen);
+        }
+        let class = self.workers.class(class_id)?;
+        class.below(Worker::full_load(short)).find(|id| {
+            self.workers.has_room(*id, &class.need, job, short) && self.has_memory(*id, batch, need)
+        })
+    }
+
+    /// What the next task of a batch needs: at most what the largest worker has, which gets to try it.
+    pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
+        let Some(active) = self.backlog.get(&batch) else { return 0 };
+        let MemoryNeed { measured, outgrown } = &active.memory;
+        let measured = measured.filter(|(_, at)| self.now < *at + NEED_HOLDS).map(|(need, _)| need);
+        let pending = outgrown.iter().filter(|(index, _)| active.pending.contains(**index));
+        let Some(need) = pending.map(|(_, had)| had + 1).chain(measured).max() else { return 0 };
+        let able = self.workers.class(class).into_iter().flat_map(|class| class.below(u32::MAX));
+        let mut largest = 0;
+        for worker in able.filter_map(|id| self.workers.get(&id)) {
+            largest = largest.max(worker.total.memory_bytes);
+            if largest >= need {
+                return need;
+            }
+        }
+        largest
+    }
+
+    /// Whether a worker has memory for another range of `batch`, to run or to queue.
+    pub(super) fn has_memory(&self, id: WorkerId, batch: BatchId, need: u64) -> bool {
+        let Some(worker) = self.workers.get(&id) else { return false };
+        let Some(at_once) = worker.total.memory_bytes.checked_div(need) else { return true };
+        let attempts = worker.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
+        let held = attempts.filter(|attempt| attempt.batch == batch && attempt.occupies());
+        at_once >= worker.total.cpus.into() || (held.count() as u64) < at_once * u64::from(PREFILL)
+    }
+}

@@ -1,0 +1,197 @@
+//! A worker whose memory runs short.
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{ExecutorId, JobId, Term};
+use allhands_common::policy::Policy;
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
+use allhands_scheduler::{AgentAction, AgentEvent, ExecutorEvent, ExecutorSample, Sample};
+use bytes::Bytes;
+
+use crate::support::*;
+
+const TERM: Term = Term(1);
+
+/// A worker with four slots and 2,000 MiB, and one batch.
+pub(crate) struct Host {
+    pub(crate) worker: TestWorker,
+    pub(crate) now: Instant,
+    attempts: u64,
+}
+
+impl Host {
+    pub(crate) fn new(policy: Policy) -> Self {
+        let mut host = Self { worker: TestWorker::new(4), now: Instant(0), attempts: 0 };
+        host.step(AgentEvent::Connected { term: TERM });
+        host.step(AgentEvent::Leader(ToWorker::Registered { term: TERM }));
+        let shared = Shared {
+            batch: batch(0),
+            job: JobId(0),
+            owner: "ann".into(),
+            program: program(),
+            spec: spec(policy).into(),
+            context: Bytes::new().into(),
+            kept: false,
+        };
+        host.order(1, Order::Batch(shared.into()));
+        host
+    }
+
+    pub(crate) fn step(&mut self, event: AgentEvent) {
+        self.now.0 += 1000;
+        self.worker.step(self.now, event);
+        self.worker.agent.check().unwrap();
+    }
+
+    fn order(&mut self, number: u64, order: Order) {
+        self.step(AgentEvent::Leader(ToWorker::Orders { term: TERM, number, orders: vec![order] }));
+    }
+
+    /// The leader sends a task. Returns whether an executor has got it.
+    pub(crate) fn run(&mut self, index: u32) -> bool {
+        let (range, before) = (range(index, index + 1), self.worker.loads.len());
+        let run = Run {
+            attempt: attempt(self.attempts),
+            batch: batch(0),
+            range,
+            segments: vec![arguments(range).into()],
+            threads: 1,
+            alone: false,
+            chained: false,
+            task_ns: None,
+            given: Vec::new(),
+            earlier: Vec::new(),
+            ends: Vec::new(),
+        };
+        self.attempts += 1;
+        self.order(self.attempts + 1, Order::Run(run));
+        self.worker.loads.len() > before
+    }
+
+    fn running(&self, id: ExecutorId) -> Vec<(allhands_common::id::AttemptId, u32)> {
+        let theirs = self.worker.loads.iter().filter(|(executor, _)| *executor == id);
+        theirs.map(|(_, load)| (load.attempt, load.range.start)).take(1).collect()
+    }
+
+    /// Executors hold so many MiB, and other programs `others`. Returns the executors that are killed.
+    pub(crate) fn sample(&mut self, held: &[(u32, u64)], others: u64) -> Vec<u32> {
+        let executors = held.iter().map(|&(id, mebibytes)| ExecutorSample {
+            executor: ExecutorId(id),
+            memory_bytes: mebibytes << 20,
+            cpu_us: self.now.0 / 2,
+            running: self.running(ExecutorId(id)),
+        });
+        let free = 2000 - others - held.iter().map(|(_, mebibytes)| mebibytes).sum::<u64>();
+        let (total_bytes, free_bytes, executors) = (2000 << 20, free << 20, executors.collect());
+        self.step(AgentEvent::Sampled(Sample {
+            total_bytes,
+            free_bytes,
+            may_swap: false,
+            executors,
+        }));
+        let kills = self.worker.other.extract_if(.., |it| matches!(it, AgentAction::Kill { .. }));
+        kills
+            .filter_map(|kill| match kill {
+                AgentAction::Kill { executor } => Some(executor.0),
+                _ => None,
+            })
+            .collect()
+    }
+
+    /// An executor dies. Returns what the leader is told of its task.
+    fn dies(&mut self, id: u32, by_kernel: bool) -> Option<RangeEnd> {
+        let (id, running) = (ExecutorId(id), self.running(ExecutorId(id)));
+        self.worker.loads.retain(|(executor, _)| *executor != id);
+        self.worker.sent.clear();
+        if by_kernel {
+            self.step(AgentEvent::Executor(id, ExecutorEvent::OutOfMemory));
+        }
+        self.step(AgentEvent::Executor(
+            id,
+            ExecutorEvent::Died { running, culprit: None, cause: death() },
+        ));
+        self.worker.sent.iter().find_map(|message| match message {
+            FromWorker::Report { ended, .. } => Some(ended[0].how.clone()),
+            _ => None,
+        })
+    }
+
+    fn warnings(&self) -> usize {
+        self.worker.other.iter().filter(|action| matches!(action, AgentAction::Warn(_))).count()
+    }
+}
+
+#[test]
+fn tasks_wait_once_their_peers_show_what_they_need() {
+    let mut host = Host::new(Policy::default());
+    host.run(0);
+    host.sample(&[(0, 600)], 0);
+    assert_eq!([1, 2, 3, 4].map(|index| host.run(index)), [true, true, false, false]);
+    assert_eq!(host.warnings(), 1);
+    host.worker.run_one(host.now);
+    assert_eq!(host.worker.loads.len(), 3);
+}
+
+#[test]
+fn idle_executors_go_first_and_then_the_youngest_task() {
+    let mut host = Host::new(Policy::default());
+    (0..3).for_each(|index| _ = host.run(index));
+    host.sample(&[(0, 10), (1, 10), (2, 10)], 0);
+    host.run(3);
+    host.worker.run_one(host.now);
+    assert_eq!(host.sample(&[(0, 500), (1, 400), (2, 400), (3, 690)], 0), [0]);
+    assert_eq!(host.sample(&[(0, 0), (1, 400), (2, 400), (3, 690)], 500), [0; 0], "it is dying");
+    assert_eq!(host.dies(0, false), None);
+    assert_eq!(host.sample(&[(1, 600), (2, 600), (3, 790)], 0), [3]);
+    assert_eq!(host.dies(3, false), Some(RangeEnd::Interrupted));
+    assert_eq!(host.warnings(), 2);
+}
+
+#[test]
+fn task_that_must_not_run_twice_is_left_to_the_kernel_and_fails_with_its_figure() {
+    let mut host = Host::new(Policy { idempotent: false, ..Policy::default() });
+    (0..2).for_each(|index| _ = host.run(index));
+    assert_eq!(host.sample(&[(0, 1000), (1, 999)], 0), [0; 0]);
+    let Some(RangeEnd::Killed { cause }) = host.dies(1, true) else { panic!() };
+    assert!(cause.to_string().contains("taken 999 MiB"), "{cause}");
+}
+
+#[test]
+fn task_that_the_kernel_kills_runs_again_alone_and_fails_only_then() {
+    let mut host = Host::new(Policy::default());
+    (0..2).for_each(|index| _ = host.run(index));
+    host.sample(&[(0, 100), (1, 1600)], 0);
+    assert_eq!(host.dies(1, true), Some(RangeEnd::Interrupted));
+    assert_eq!([host.run(1), host.run(2)], [false, false]);
+    host.worker.run_one(host.now);
+    assert_eq!(host.worker.loads.len(), 1);
+    assert_eq!(host.sample(&[(0, 1990)], 0), [0]);
+    let Some(RangeEnd::Killed { cause: Cause::Unplaceable { message } }) = host.dies(0, false)
+    else {
+        panic!()
+    };
+    assert!(message.contains("took 1.94 GiB"), "{message}");
+}
+
+#[test]
+fn small_tasks_go_on_when_other_programs_fill_the_memory() {
+    let mut host = Host::new(Policy::default());
+    (0..2).for_each(|index| _ = host.run(index));
+    assert_eq!(host.sample(&[(0, 5), (1, 5)], 1980), [0; 0]);
+    assert!(host.run(2));
+}
+
+#[test]
+fn task_that_other_programs_leave_too_little_does_not_run_again_for_ever() {
+    let mut host = Host::new(Policy::default());
+    let ends = (0..2).map(|id| {
+        host.run(0);
+        assert_eq!(host.sample(&[(id, 500)], 1499), [0; 0]);
+        host.dies(id, true).unwrap()
+    });
+    let ends: Vec<RangeEnd> = ends.collect();
+    assert!(matches!(
+        ends[..],
+        [RangeEnd::Interrupted, RangeEnd::Killed { cause: Cause::ExecutorDied { .. } }]
+    ));
+}
