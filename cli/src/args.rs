@@ -76,6 +76,8 @@ pub(crate) enum Command {
     Jobs(Query),
     /// Show a job and its batches
     Job(QueryJob),
+    /// Show where the running tasks of a job are
+    Stack(QueryStack),
     /// Explain why a task is not running, or how it ended
     Explain(QueryTask),
     /// Print single-use login links for the coordinators' dashboards
@@ -399,6 +401,14 @@ pub(crate) struct QueryJob {
     /// Show the last N rows of the timeline
     #[arg(long, value_name = "N", default_value = "200", requires = "timeline")]
     pub(crate) rows: usize,
+    #[command(flatten)]
+    pub(crate) query: Query,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct QueryStack {
+    /// The job's number, from `allhands jobs`
+    pub(crate) job: JobId,
     #[command(flatten)]
     pub(crate) query: Query,
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use allhands_common::caching::{CacheAnswer, CacheQuestion, CachedNamespace};
 use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, Question, Status};
+use allhands_common::wire::usage::Usage;
 use allhands_coordinator::Observer;
 use axum::Router;
 use axum::extract::State;
@@ -92,6 +93,9 @@ impl Metrics {
         if let Some(Answer::Jobs(jobs)) = observer.ask(Question::Jobs).await {
             metrics.jobs(&jobs);
         }
+        if let Some(Answer::Usage(usage)) = observer.ask(Question::Usage).await {
+            metrics.usage(&usage);
+        }
         if let Some(Answer::Blobs(blobs)) = observer.ask(Question::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.more;
             metrics.number("blobs", "Blobs that workers hold or programs offer", all);
@@ -134,6 +138,43 @@ impl Metrics {
         let tasks = tasks.map(|(how, count)| (vec![("with", how.into())], count));
         let help = format!("Finished tasks of the latest {JOBS_SHOWN_MAX} tracked jobs");
         self.gauge("tasks_ended", &help, tasks);
+    }
+
+    fn usage(&mut self, Usage { workers, functions }: &Usage) {
+        let workers =
+            || workers.iter().map(|(_, name, load)| (vec![("worker", name.as_str().into())], load));
+        let help = "Processor use of a worker's tasks, in percent of one core";
+        self.gauge(
+            "worker_cpu_percent",
+            help,
+            workers().map(|(of, load)| (of, load.cpu_percent.into())),
+        );
+        let help = "Private memory of a worker's executors";
+        self.gauge(
+            "worker_memory_bytes",
+            help,
+            workers().map(|(of, load)| (of, load.memory_bytes)),
+        );
+        let functions = || {
+            functions.iter().map(|(job, function, used)| {
+                (
+                    vec![("job", Label(job.to_string())), ("function", function.as_str().into())],
+                    used,
+                )
+            })
+        };
+        let help = "Processor time of a function's tasks";
+        self.counter(
+            "function_cpu_seconds",
+            help,
+            functions().map(|(of, used)| (of, used.cpu_us / 1_000_000)),
+        );
+        let help = "Most private memory of a function's tasks";
+        self.gauge(
+            "function_peak_memory_bytes",
+            help,
+            functions().map(|(of, used)| (of, used.peak_bytes)),
+        );
     }
 
     /// Cache metrics by owner and namespace. Not by function, whose versions come and go.

@@ -68,6 +68,7 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Status(command) => query::status(&command),
         Command::Jobs(command) => query::jobs(&command),
         Command::Job(command) => query::job(&command),
+        Command::Stack(command) => query::stack(&command),
         Command::Explain(command) => query::explain(&command),
         Command::Dashboard(command) => query::dashboard(&command),
         Command::Blobs(command) => query::blobs(&command),

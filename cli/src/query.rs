@@ -26,6 +26,7 @@ mod logs;
 mod member;
 mod progress;
 mod record;
+mod running;
 mod timeline;
 mod trust;
 mod view;
@@ -40,6 +41,8 @@ use logs::LogsView;
 pub(crate) use member::{member, safe_to_stop};
 use progress::Progress;
 use record::Record;
+use running::RunningNow;
+pub(crate) use running::stack;
 use timeline::Timeline;
 pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, until};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
@@ -114,6 +117,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             let mut view =
                 JobView::new(view, or_history(operator, *job, progress, |_| Vec::new()).await?);
             view.set_progress(Progress::of(operator, *job).await);
+            view.running = RunningNow::of(operator, *job).await;
             if query.json {
                 view.record = Some(recorded(operator, *job).await?);
             }

@@ -253,6 +253,8 @@ pub fn name_job(name: Option<String>) {
     *JOB_NAME.lock().unwrap_or_else(PoisonError::into_inner) = name;
 }
 
+pub use allhands_executor::leave_stacks_to_interpreter;
+
 /// Becomes an executor that runs tasks on this thread, if a worker started this process to be one. Returns whether it was.
 ///
 /// `forget` is called when a batch has ended, to drop what its tasks have shared.

@@ -16,6 +16,7 @@ pub mod note;
 pub mod record;
 pub mod report;
 pub mod tree;
+pub mod usage;
 pub mod worker;
 
 mod kinds {

@@ -233,6 +233,9 @@ def cancel_group(name: str) -> None: ...
 def reduce_cache(
     namespace: str, function: str | None, results: int | None, bytes: int | None, age_ms: int | None
 ) -> int: ...
+def stack_requests() -> tuple[int, list[int]] | None:
+    """The file for the stacks of tasks, and the signals by which the worker asks for them."""
+
 def enter(runner: object) -> bool:
     """Run tasks until the executor ends. False if no worker has started this process."""
 

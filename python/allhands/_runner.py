@@ -48,6 +48,9 @@ def main() -> None:
     _template.serve()
     # The last words of a process that crashes are in the error of its task.
     faulthandler.enable(all_threads=False)
+    if requests := _native.stack_requests():
+        for number in requests[1]:
+            faulthandler.register(number, requests[0], all_threads=False, chain=True)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True)

@@ -42,6 +42,11 @@ pub(crate) fn enter(py: Python<'_>, runner: Py<PyAny>) -> PyResult<bool> {
 }
 
 #[pyfunction]
+pub(crate) fn stack_requests() -> Option<(i32, [i32; 2])> {
+    interpreter::leave_stacks_to_interpreter()
+}
+
+#[pyfunction]
 pub(crate) fn retire() {
     interpreter::retire();
 }

@@ -65,6 +65,20 @@ def test_time_limit_ends_a_call(run, limit):
 
 
 @each_way
+def test_timeout_error_says_where_the_task_was(run):
+    def stuck(seconds):
+        time.sleep(seconds)
+
+    def has_stack():
+        with pytest.raises(allhands.TaskTimeoutError) as raised:
+            run(stuck, [1000], timeout=0.3, retries=1)
+        return " in stuck" in str(raised.value)
+
+    # A call may time out while its process still imports.
+    assert any(has_stack() for _ in range(20))
+
+
+@each_way
 def test_policy_sets_resources_and_environment_variables(run, tmp_path, cluster):
     def look(_):
         return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]

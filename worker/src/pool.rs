@@ -9,7 +9,7 @@
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
 //! * `temporary` has the directories for their temporary files.
-//! * `timeouts` reads the cell to find tasks that run too long, `meter` measures what they use.
+//! * `timeouts` reads the cell to find tasks that run too long, `meter` measures what they use, and `stacks` finds out where they are.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
@@ -25,6 +25,7 @@ mod outbox;
 pub mod output;
 mod postmortem;
 mod spawner;
+mod stacks;
 mod supervisor;
 mod template;
 mod temporary;
@@ -186,6 +187,22 @@ impl Pool {
         if let Some(handle) = self.handles.get(&executor) {
             handle.kill(handle::KillReason::Requested);
         }
+    }
+
+    /// Takes the stacks of an executor's running tasks, unless that is under way. A `Stack` follows for each that gives one.
+    pub fn take_stacks(&self, executor: ExecutorId) {
+        let Some(handle) = self.handles.get(&executor).map(Rc::clone) else { return };
+        if handle.stack_file.try_lock().is_err() {
+            return;
+        }
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            for task in stacks::running(&handle) {
+                if let Some(stack) = stacks::take(&handle, task, false).await {
+                    _ = events.send((executor, stack)).await;
+                }
+            }
+        });
     }
 
     /// Gives an executor an outcome that its tasks wait for, with the next [`Pool::flush`].

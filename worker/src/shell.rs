@@ -39,9 +39,9 @@ const EVENTS_PER_STEP_MAX: usize = 256;
 /// How long shutdown waits for executors to exit. They are killed after their grace.
 pub const END_MAX: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
 
-/// Open files per executor: its cell, two sockets, two output pipes and a pidfd. `FILES_OF_REST` covers links, blobs and the
+/// Open files per executor: its cell, two sockets, two output pipes, a file for stacks and a pidfd. `FILES_OF_REST` covers links, blobs and the
 /// surrounding program.
-const FILES_OF_EXECUTOR: u64 = 6;
+const FILES_OF_EXECUTOR: u64 = 7;
 const FILES_OF_REST: u64 = 400;
 
 #[derive(Debug)]
@@ -398,6 +398,7 @@ impl Shell {
             AgentAction::Opened { executor, batches } => self.pool.opened(executor, batches),
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
             AgentAction::LetGo { attempt, range } => self.blobs.settled(attempt, range),
+            AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
             AgentAction::Warn(text) => tracing::warn!("{text}"),
             AgentAction::Exit => {}
         }
@@ -519,6 +520,7 @@ impl Shell {
                     | ToWorker::SourceChanged { .. }
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
+                    | ToWorker::TakeStacks(_)
                     | ToWorker::AllowDirect
                     | ToWorker::Arguments(_)
                     | ToWorker::NoLink { .. }

@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::history::FinishedJobsView;
 use super::progress::Progress;
 use super::record::Record;
+use super::running::RunningNow;
 use crate::output::{Table, hanging, printable};
 
 /// `allhands status`.
@@ -219,6 +220,8 @@ pub(crate) struct JobView {
     more_batches: u64,
     /// Running tasks that report progress.
     progress: Vec<ProgressView>,
+    #[serde(flatten)]
+    pub(super) running: RunningNow,
     /// The job's whole record; only with `--json`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) record: Option<Record>,
@@ -291,6 +294,7 @@ impl JobView {
             batches: batches.into_iter().map(BatchView::new).collect(),
             more_batches: more,
             progress: progress.collect(),
+            running: RunningNow::default(),
             record: None,
         }
     }
@@ -383,6 +387,7 @@ impl Display for JobView {
                 "all {batches_total}: tasks {tasks}  ended {ended}  failed {failed}  assigned {running}"
             )?;
         }
+        self.running.fmt(f)?;
         if !self.progress.is_empty() {
             let mut table = Table::new(["task", "done", "total"]);
             for ProgressView { task, done, total } in &self.progress {

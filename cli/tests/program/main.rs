@@ -38,6 +38,7 @@ mod recover;
 mod remote_arrays;
 mod renewal;
 mod results;
+mod running;
 mod scale;
 mod surroundings;
 mod tunnel;
@@ -144,6 +145,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         graphs::blocked_parents_of_a_killed_worker_reuse_their_children,
         policy::policies_survive_leader_changes,
         policy::an_operator_cancels_a_group,
+        running::running_task_shows_its_call_its_use_and_its_stack,
         record::operator_sees_task_logs_and_progress,
         record::operator_sees_the_job_timeline,
         record::task_output_is_forwarded_to_the_program,

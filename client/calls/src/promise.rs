@@ -122,11 +122,11 @@ pub struct Outcome {
     pub arguments: Option<(Bytes, u32)>,
     /// Arrays that the values of its segment refer to, kept alive until those are decoded.
     pub arrays: Arc<[Arc<Mapping>]>,
-    /// The error that its function returned, as text.
+    /// The error that its function returned, as text, or its stack if it has timed out.
     pub error: Option<Box<str>>,
 }
 
-/// The text of the error that the function of the task in `row` returned, if any.
+/// The text of the error that the function of the task in `row` returned, or its stack if it has timed out.
 pub fn error_said(segment: &Segment, row: u32) -> Option<Box<str>> {
     let (_, error) = segment.said(row)?.split_once('\n')?;
     Some(error.into())

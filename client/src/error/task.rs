@@ -33,6 +33,8 @@ struct Inner {
     attempt: Option<AttemptId>,
     tries: u32,
     execution: Option<TaskId>,
+    /// Where it was when its timeout killed it.
+    stack: Option<String>,
 }
 
 /// Why a task has no value.
@@ -88,6 +90,7 @@ impl TaskError {
             attempt,
             tries,
             execution,
+            stack: None,
         }))
     }
 
@@ -110,6 +113,11 @@ impl TaskError {
     /// Sets the worker's name, if it is known.
     pub(crate) fn on(mut self, worker_name: Option<String>) -> Self {
         self.0.worker_name = worker_name;
+        self
+    }
+
+    pub(crate) fn with_stack(mut self, stack: Option<Box<str>>) -> Self {
+        self.0.stack = stack.map(String::from);
         self
     }
 
@@ -259,7 +267,12 @@ impl fmt::Display for Inner {
         if self.tries > 0 {
             part(f, format_args!("try {}", self.tries))?;
         }
-        if open == ", " { f.write_str(")") } else { Ok(()) }
+        if open == ", " {
+            f.write_str(")")?;
+        }
+        self.stack
+            .iter()
+            .try_for_each(|stack| write!(f, "\nIt was here, innermost call first:\n{stack}"))
     }
 }
 

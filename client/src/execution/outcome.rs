@@ -280,7 +280,12 @@ impl Untyped {
                         .cluster()
                         .zip(worker)
                         .and_then(|(cluster, worker)| cluster.session().workers().name(worker));
-                    self.error_of(TaskErrorKind::Ended(cause)).at(worker, attempt, tries).on(name)
+                    let stack = match self.promise.settled() {
+                        Some(Settled::Outcome(outcome)) => outcome.error.clone(),
+                        _ => None,
+                    };
+                    let error = self.error_of(TaskErrorKind::Ended(cause));
+                    error.at(worker, attempt, tries).on(name).with_stack(stack)
                 }
                 Err(error) => self.error_of(undecodable(error)),
             },

@@ -51,6 +51,7 @@ use direct::Direct;
 use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
 use memory::Memory;
+use samples::Untold;
 
 use crate::sorted::{SortedMap, SortedSet};
 pub use direct::{ClientEvent, JobClient};
@@ -159,6 +160,8 @@ pub enum ExecutorEvent {
         /// Shown to the user.
         reason: String,
     },
+    /// The stack of a running task: after [`AgentAction::TakeStacks`], or before its timeout kills it.
+    Stack { attempt: AttemptId, index: u32, text: String },
     /// The kernel has killed the executor for lack of memory. `Died` follows.
     OutOfMemory,
     /// The executor's process has ended.
@@ -206,6 +209,8 @@ pub enum AgentAction {
     Cancel { executor: ExecutorId, attempt: AttemptId },
     /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
     LetGo { attempt: AttemptId, range: TaskRange },
+    /// Take the stacks of an executor's running tasks; answer `Stack` for those that give one.
+    TakeStacks { executor: ExecutorId },
     /// Write a warning into the worker's log.
     Warn(String),
     /// The worker has drained: the daemon can exit.
@@ -295,6 +300,7 @@ pub struct Agent {
     /// Resources that no executor occupies.
     free: Resources,
     memory: Memory,
+    untold: Untold,
     /// Outcomes that were reported, and their bytes.
     owed: SortedMap<(AttemptId, u32), Owed>,
     owed_bytes: usize,
@@ -334,6 +340,7 @@ impl Agent {
             free: config.resources.clone(),
             config,
             memory: Memory::default(),
+            untold: Untold::default(),
             term: Term(0),
             registered: false,
             may_send_measurements: false,
@@ -475,7 +482,7 @@ impl Agent {
             let (number, processed) = (self.heartbeats, self.processed);
             let held = self.send_inventory(now, out);
             out.push(AgentAction::Send(FromWorker::Heartbeat { number, processed, held }));
-            self.send_measurements(out);
+            self.send_measurements(now, out);
             self.repeat_watches(false, out);
             self.repeat_looks(false, out);
         }
@@ -490,11 +497,12 @@ impl Agent {
         }
     }
 
-    fn send_measurements(&self, out: &mut Vec<AgentAction>) {
+    fn send_measurements(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let starting = self.starting_attempts();
         let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
         let leaving = self.leaving.map(Measurement::Leaving);
-        let all: Vec<_> = [starting, leaving, self.needs()].into_iter().flatten().collect();
+        let all: Vec<_> =
+            [starting, leaving].into_iter().chain(self.sampled_news(now)).flatten().collect();
         if self.may_send_measurements && !all.is_empty() {
             out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
         }

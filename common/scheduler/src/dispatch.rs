@@ -58,6 +58,7 @@ use single_flight::{Answer, SingleFlight};
 use timers::{Timer, Timers};
 use view::messages::TaskMessages;
 use view::record::Records;
+use view::usage::Usages;
 use workers::Workers;
 
 pub use check::Violation;
@@ -117,6 +118,7 @@ pub struct Dispatcher {
     timers: Timers,
     balancing: Balancing,
     affinities: Affinities,
+    usages: Usages,
 }
 
 impl Dispatcher {
@@ -139,6 +141,7 @@ impl Dispatcher {
             timers,
             balancing: Balancing::default(),
             affinities: Affinities::default(),
+            usages: Usages::default(),
             config,
         };
         for worker in state.workers.keys() {
@@ -277,6 +280,8 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::CancelTask(_)
         | Question::CancelTasks(..)
         | Question::Batches(_)
+        | Question::Usage
+        | Question::Tasks { .. }
         | Question::Status
         | Question::Jobs
         | Question::Job(_)

@@ -18,6 +18,7 @@ use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
 use crate::wire::report::{REPORTS_VERSION, Report};
+use crate::wire::usage::{RunningTasks, USAGE_VERSION, Usage};
 
 /// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -83,6 +84,14 @@ pub enum Question {
     Batches(BatchPrefix),
     /// Cancels neighbouring tasks.
     CancelTasks(BatchId, TaskRange),
+    /// What workers and functions use.
+    Usage,
+    /// The running tasks of a job.
+    Tasks {
+        job: JobId,
+        /// Whether workers are to take their stacks, which later answers then have.
+        take_stacks: bool,
+    },
 }
 
 /// The first bytes of a batch's id, by which people name it.
@@ -91,7 +100,11 @@ pub type BatchPrefix = [u8; 4];
 impl Question {
     /// Whether a coordinator that speaks protocol `version` can read it.
     pub const fn is_known_in(&self, version: u16) -> bool {
-        version >= REPORTS_VERSION || !matches!(self, Self::Batches(_) | Self::CancelTasks(..))
+        match self {
+            Self::Batches(_) | Self::CancelTasks(..) => version >= REPORTS_VERSION,
+            Self::Usage | Self::Tasks { .. } => version >= USAGE_VERSION,
+            _ => true,
+        }
     }
 }
 
@@ -158,6 +171,10 @@ pub enum Answer {
     Batches(Vec<BatchId>),
     /// An answer with the report of each of its summaries. It exists only on links: see [`Self::sent`].
     Reported(Summarised, Vec<Report>),
+    /// To [`Question::Usage`].
+    Usage(Usage),
+    /// To [`Question::Tasks`].
+    Tasks(RunningTasks),
 }
 
 /// The answers that have summaries.
@@ -478,7 +495,8 @@ mod tests {
             codec::encode(&answer, &mut bytes).unwrap();
             bytes
         };
-        let answer = listing(Report { total: Some(7), exit: Some(Exit::Interrupted) });
+        let answer =
+            listing(Report { total: Some(7), exit: Some(Exit::Interrupted), ..Report::default() });
         let new = encoded(answer.clone().sent(REPORTS_VERSION));
         assert_eq!(codec::decode::<Answer>(&new).unwrap().received(), answer);
         assert_eq!(encoded(answer.sent(REPORTS_VERSION - 1)), encoded(listing(Report::default())));

@@ -85,7 +85,7 @@ impl Summary {
         });
         let [name, program, owner] = [&self.name, &self.program, &self.owner].map(String::clone);
         let exit = self.report.exit.as_ref().map(|exit| exit.cut(120));
-        let report = Report { exit, ..self.report };
+        let report = Report { exit, used: Vec::new(), ..self.report };
         Self { name, program, owner, functions: Vec::new(), first_error, report, ..*self }
     }
 }

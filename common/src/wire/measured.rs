@@ -3,12 +3,14 @@
 //! Each [`Measurement`] is encoded on its own, so its variant is a tag and its length is known. A reader skips those that it
 //! cannot decode. So the cluster must work without any of them.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::id::AttemptId;
+use crate::id::{AttemptId, JobId};
+use crate::wire::usage::{Load, Running, Used};
 
 /// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to any release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +22,10 @@ pub enum Measurement {
     Leaving(bool),
     /// The bytes of memory that a task needs, for the batches of these attempts.
     Needs(Vec<(AttemptId, u64)>),
+    /// What functions have used since the last heartbeat.
+    Used(Vec<(JobId, String, Used)>),
+    /// What all executors use, and the oldest running tasks. Sent every second while any run.
+    Running(Load, Vec<Running>),
 }
 
 /// Encoded measurements.

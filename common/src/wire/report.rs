@@ -3,8 +3,11 @@
 //! None of it is in the log. The history stores a [`Report`] as it is encoded, so these types are a format on disk too.
 
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
+
+use crate::wire::usage::Used;
 
 /// The protocol from which links carry reports, and what they are made of.
 pub const REPORTS_VERSION: u16 = 17;
@@ -16,6 +19,10 @@ pub struct Report {
     pub total: Option<u64>,
     /// `None` if the program runs, has left without saying how it fared, or is not needed by its job.
     pub exit: Option<Exit>,
+    /// What its functions have used, under the latest leader.
+    pub used: Vec<(String, Used)>,
+    /// For how long a task has been running that takes far longer than its peers; 0 if there is none.
+    pub straggler_ms: u64,
 }
 
 /// How a program has ended.

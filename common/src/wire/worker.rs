@@ -448,6 +448,9 @@ pub enum ToWorker {
     },
     /// The [`FromClient::Tree`](super::client::FromClient::Tree) of this job's program.
     Tree(JobId, FromProgram),
+    /// Take the stacks of this job's running tasks. They come with the next measurements. From protocol
+    /// [`USAGE_VERSION`](super::usage::USAGE_VERSION) on.
+    TakeStacks(JobId),
 }
 
 /// The first protocol that has [`ToWorker::ProgramHolders`].
@@ -591,6 +594,7 @@ impl Carries for ToWorker {
             | Self::Revoked(_)
             | Self::Members(_)
             | Self::Jobs(_)
+            | Self::TakeStacks(_)
             | Self::AllowDirect
             | Self::NoLink { .. }
             | Self::Tree(..)

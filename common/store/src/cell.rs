@@ -8,7 +8,7 @@
 //!     0  magic u64 | zero
 //!    64  slot 0: window u64 = limit u32 << 32 | next u32 | zero
 //!   128  slot 1 ...                                                     (32 slots, 64 bytes each)
-//!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | zero
+//!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | thread u64 | zero
 //!  2176  lane 1 ...                                                   (272 lanes, 64 bytes each)
 //! ```
 //! A *load* is a range of tasks given to the executor, which holds at most 32. The worker numbers them. Load `sequence`
@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use memmap2::MmapRaw;
 use rustix::fs::{MemfdFlags, SealFlags};
+use rustix::process::Pid;
 
 /// Most task threads of one executor, as for tasks that mostly wait. Their lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
@@ -75,6 +76,8 @@ struct Slot {
 struct Lane {
     current: AtomicU64,
     started_us: AtomicU64,
+    /// 0 if the executor gives no stacks.
+    thread: AtomicU64,
 }
 
 /// The task that a lane runs.
@@ -197,6 +200,22 @@ impl Cell {
         let lane = self.lane(lane);
         lane.started_us.store(started_us, Ordering::Release);
         lane.current.store(u64::from(sequence) << 32 | u64::from(index + 1), Ordering::Release);
+    }
+
+    /// Notes the thread that runs the tasks of `lane`. Executor only.
+    ///
+    /// # Panics
+    /// When there is no such lane.
+    pub fn set_thread(&self, lane: u32, thread: Pid) {
+        self.lane(lane).thread.store(thread.as_raw_pid() as u64, Ordering::Release);
+    }
+
+    /// The thread that runs task `index` of load `sequence`, if the executor says.
+    pub fn thread_of(&self, lanes: u32, sequence: u32, index: u32) -> Option<Pid> {
+        let current = u64::from(sequence) << 32 | u64::from(index + 1);
+        let mut lanes = self.layout().lanes.iter().take((lanes + LANES_BEYOND) as usize);
+        let lane = lanes.find(|lane| lane.current.load(Ordering::Acquire) == current)?;
+        Pid::from_raw(i32::try_from(lane.thread.load(Ordering::Acquire)).ok()?)
     }
 
     /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the new limit. Returns

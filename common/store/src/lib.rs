@@ -5,11 +5,11 @@
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and [`tree`] the
 //!   files that they need.
 //! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others,
-//!   between processes.
+//!   between processes. [`stack`] has an executor write the stack of a task.
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
 //! * [`machine`] and [`open_files`] report this process's limits. [`elf`] and [`glibc`] read glibc versions.
 //!
-//! Only `cell.rs`, `map.rs`, `mapped.rs`, `room.rs` and `table.rs` use `unsafe`.
+//! Only `cell.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
 
 pub mod blobs;
 mod buffer;
@@ -29,6 +29,7 @@ pub mod pieces;
 pub mod program;
 pub mod room;
 pub mod scratch;
+pub mod stack;
 pub mod table;
 mod threads;
 pub mod tree;

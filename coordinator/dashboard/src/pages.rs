@@ -7,6 +7,7 @@ mod job;
 mod jobs;
 mod logs;
 mod overview;
+mod running;
 mod task;
 mod timeline;
 
@@ -25,6 +26,7 @@ pub(crate) fn router() -> Router<Arc<Site>> {
         .route("/jobs/{job}/graph", job::tab("Graph", graph::body))
         .route("/jobs/{job}/errors", job::tab("Errors", errors::body))
         .route("/jobs/{job}/logs", job::tab("Logs", logs::body))
+        .route("/jobs/{job}/stacks", get(running::stacks))
         .route("/jobs/{job}/trace", get(job::trace))
         .route("/jobs/{job}/cancel", post(job::cancel))
         .route("/jobs/{job}/tasks/{task}", get(task::page))

@@ -19,6 +19,7 @@ pub mod neighbour;
 pub mod phase;
 pub mod progress;
 mod run;
+pub mod running;
 #[cfg(test)]
 mod sample;
 mod state;

@@ -3,12 +3,13 @@
 use allhands_common::wire::history::Summary;
 use allhands_common::wire::report::Exit;
 
-/// Microseconds until a running job ends, at its pace so far. `None` without a total, or a pace.
+/// Microseconds until a running job ends, at its pace so far. `None` without a total or a pace, or if a straggler belies it.
 pub fn left_us(job: &Summary, now_ms: u64) -> Option<u64> {
     let ended = job.counts.ended();
     let left = job.total()?.saturating_sub(ended);
     let us = (job.took_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
-    (job.state() == "running" && ended > 0 && left > 0).then_some(us as u64)
+    let is_belied = us < job.report.straggler_ms as f64 * 1000.0;
+    (job.state() == "running" && ended > 0 && left > 0 && !is_belied).then_some(us as u64)
 }
 
 /// What has become of a job's program, unless all is well. It may have several lines.
@@ -35,7 +36,11 @@ mod tests {
 
     fn job(total: Option<u64>, exit: Option<Exit>) -> Summary {
         let counts = Counts { tasks: 139, done: 99, failed: 1, ..Counts::default() };
-        Summary { counts, report: Report { total, exit }, ..Summary::default() }
+        Summary {
+            counts,
+            report: Report { total, exit, ..Report::default() },
+            ..Summary::default()
+        }
     }
 
     #[test]
@@ -43,6 +48,9 @@ mod tests {
         assert_eq!(left_us(&job(Some(5000), None), 1000), Some(49_000_000));
         assert_eq!(left_us(&job(None, None), 1000), None);
         assert_eq!(left_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);
+        let mut stuck = job(Some(101), None);
+        stuck.report.straggler_ms = 3000;
+        assert_eq!(left_us(&stuck, 4000), None);
     }
 
     #[test]

@@ -220,7 +220,13 @@ impl World {
                 let executor = self.workers[number].executors.get(&id);
                 let running = executor.and_then(|executor| executor.lanes[lane]);
                 if let Some(running) = running.filter(|running| running.execution == execution) {
-                    let culprit = Some((running.attempt, running.index));
+                    let Running { attempt, index, .. } = running;
+                    let culprit = Some((attempt, index));
+                    // Not every task gives its stack.
+                    if index % 2 == 0 {
+                        let text = "here".into();
+                        self.news(number, id, ExecutorEvent::Stack { attempt, index, text });
+                    }
                     self.kill(number, id, culprit, Cause::TimedOut { limit_ms });
                 }
                 Ok(())

@@ -220,7 +220,7 @@ impl World {
             AgentAction::Warn(text) if text.ends_with("runs again") => {
                 self.stats.count("evictions")
             }
-            AgentAction::Warn(_) => {}
+            AgentAction::Warn(_) | AgentAction::TakeStacks { .. } => {}
             AgentAction::Exit => {
                 self.stats.count("workers drained");
                 self.end_process(number, 500 * MS);

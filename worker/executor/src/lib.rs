@@ -11,6 +11,7 @@
 //! * `collect` buffers outcomes and decides when to send them.
 //! * `panics` turns a panic into a cause, `judge` runs the user's retry predicates, `said` holds the text of a task's error.
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
+//! * `stacks` lets the worker see where a task is.
 //! * `surroundings` gives the process the directory, locale and log level of the calling program.
 //!
 //! Nothing here survives a crash. The worker reads from the cell which tasks a dead executor had taken.
@@ -25,17 +26,19 @@ pub mod panics;
 pub mod program;
 mod run;
 pub mod said;
+mod stacks;
 pub mod surroundings;
 mod watch;
 
 pub use run::call::store_pieces;
 pub use run::tasks;
 
+use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::wire::executor::{REFUSES, SOCKET_VARIABLE};
-use allhands_store::open_files;
+use allhands_store::{open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
 use program::Program;
@@ -62,6 +65,12 @@ pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
     enter(program, threads::run_here)
 }
 
+/// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before entering. Returns the file, and
+/// the signals that ask for a stack. The interpreter's handlers must call the ones that they replace.
+pub fn leave_stacks_to_interpreter() -> Option<(RawFd, [i32; 2])> {
+    Some((stacks::answer(&parent_worker()?.1, None)?, [stack::LOOK, stack::LAST_LOOK]))
+}
+
 /// Returns whether this process was an executor.
 fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Result<()>) -> bool {
     let Some((worker, socket)) = parent_worker() else {
@@ -80,6 +89,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
         exit_with(REFUSES, why);
     }
     program::set(program);
+    stacks::answer(&socket, Some(stacks::describe));
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
         Err(error) => exit_with(BROKEN, &format!("an executor lost its worker: {error}")),

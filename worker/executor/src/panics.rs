@@ -81,6 +81,17 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
 
 /// Keeps only the user's frames: those between the panic machinery and the executor.
 fn shorten(full: &str) -> String {
+    let frames = frames(full);
+    let begins = |frame: &String| frame.contains("begin_unwind") || frame.contains("begin_panic");
+    let machinery = |frame: &&String| {
+        begins(frame) || frame.starts_with("core::panicking::") || frame.starts_with("std::panic")
+    };
+    let first = frames.iter().position(begins).unwrap_or(0);
+    of_user(frames[first..].iter().skip_while(machinery))
+}
+
+/// The frames of a printed backtrace, each with its file if that is known.
+pub(crate) fn frames(full: &str) -> Vec<String> {
     let mut frames: Vec<String> = Vec::new();
     for line in full.lines() {
         match line.trim_start().split_once(": ") {
@@ -93,22 +104,17 @@ fn shorten(full: &str) -> String {
             }
         }
     }
-    let begins = |frame: &String| frame.contains("begin_unwind") || frame.contains("begin_panic");
-    let machinery = |frame: &&String| {
-        begins(frame) || frame.starts_with("core::panicking::") || frame.starts_with("std::panic")
-    };
+    frames
+}
+
+/// The text of `frames`, up to the first of the executor.
+pub(crate) fn of_user<'a>(frames: impl Iterator<Item = &'a String>) -> String {
     // A release build names inlined frames without their path, but with their file.
     let ours = |frame: &&String| {
         let names = ["allhands_executor::", "allhands::function::", "client/src/function.rs"];
         names.iter().any(|name| frame.contains(name))
     };
-    let first = frames.iter().position(begins).unwrap_or(0);
-    let users: Vec<&str> = frames[first..]
-        .iter()
-        .skip_while(machinery)
-        .take_while(|frame| !ours(frame))
-        .map(String::as_str)
-        .collect();
+    let users: Vec<&str> = frames.take_while(|frame| !ours(frame)).map(String::as_str).collect();
     cut(users.join("\n"))
 }
 

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::time::Duration;
 
 use allhands_common::bulk::Bulk;
@@ -10,7 +11,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::executor::{self, Begun, ToExecutor};
 use allhands_store::cell::{CellError, LANES_MAX, SLOTS};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use super::blob_socket::LentFiles;
@@ -35,6 +36,8 @@ pub(super) struct ExecutorHandle {
     /// Unfinished tasks that have blocked at least once. They are in no load.
     pub(super) begun: RefCell<BTreeMap<Begun, StartedTask>>,
     pub(super) lent: LentFiles,
+    /// Where it writes stacks, one at a time.
+    pub(super) stack_file: Mutex<Option<File>>,
     /// Whether its cluster has a history: an embedded one has none.
     has_history: bool,
     sequence: Cell<u32>,
@@ -92,6 +95,7 @@ impl ExecutorHandle {
             loads: RefCell::default(),
             begun: RefCell::default(),
             lent: LentFiles::default(),
+            stack_file: Mutex::default(),
             has_history,
             sequence: Cell::default(),
             batches: RefCell::default(),
@@ -210,15 +214,19 @@ impl ExecutorHandle {
     /// Kills the executor and its process group; the first reason counts. No task can start after this call, so any task found
     /// running afterwards had started before.
     pub(super) fn kill(&self, kill_reason: KillReason) {
-        if self.is_killed() {
-            return;
+        if !self.is_killed() {
+            self.condemn(kill_reason);
+            self.kill_group();
+            self.changed.notify_one();
         }
+    }
+
+    /// Like [`Self::kill`], but the caller kills the group.
+    pub(super) fn condemn(&self, kill_reason: KillReason) {
         self.kill_reason.replace(Some(kill_reason));
         for load in self.loads.borrow().iter() {
             self.cell.lower(load.sequence, |next, _| next);
         }
-        self.kill_group();
-        self.changed.notify_one();
     }
 
     pub(super) fn is_killed(&self) -> bool {

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::ExecutorId;
-use allhands_common::wire::executor::{FromExecutor, ToExecutor, VERSION, write_frame};
+use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor, VERSION, write_frame};
 use allhands_common::wire::note::Note;
 use allhands_scheduler::{ExecutorEvent, Spawn};
 use allhands_store::cell::monotonic_us;
 use allhands_store::scratch::Directory;
-use allhands_store::{machine, open_files, passing};
+use allhands_store::{machine, open_files, passing, stack};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -38,7 +38,7 @@ use super::output::{self, Stream, Tail, Written};
 use super::spawner::Spawner;
 use super::template::{Fork, Kin, kind_of};
 use super::timeouts::{self, TimeoutCheck};
-use super::{PoolConfig, escaped, postmortem, temporary};
+use super::{PoolConfig, escaped, postmortem, stacks, temporary};
 use crate::trees::{Lease, Trees};
 
 /// The name of an executor's socket in its scratch directory.
@@ -170,6 +170,7 @@ impl Supervisor {
         if let Some(mut stream) = self.handshake(&listener, &process, start_timeout(spawn)).await {
             drop(listener);
             _ = std::fs::remove_file(socket);
+            _ = std::fs::remove_file(stack::path(socket));
             was_ready = self.serve(&mut stream, &process.exit).await;
         }
         self.handle.kill_group();
@@ -192,6 +193,7 @@ impl Supervisor {
         let listener = UnixListener::bind(socket)?;
         // The directory's permissions restrict who can connect, and the peer's process id decides who is accepted.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o666))?;
+        *self.handle.stack_file.lock().await = stacks::create(socket).ok();
         let (child, (id, output)) = match self.fork(spawn, socket, tmpdir).await {
             Some(fork) => (None, fork),
             None => {
@@ -368,7 +370,7 @@ impl Supervisor {
             };
             let next = match check {
                 TimeoutCheck::Overdue(kill_reason) => {
-                    self.handle.kill(kill_reason);
+                    self.kill_overdue(kill_reason).await;
                     None
                 }
                 TimeoutCheck::In(left) => Some(Instant::now() + left),
@@ -412,6 +414,25 @@ impl Supervisor {
         }
         self.read_remaining(&mut inbox, stream, &mut ready).await;
         ready
+    }
+
+    /// Kills the executor for a timeout, once the overdue task has been halted and has given its stack.
+    async fn kill_overdue(&self, kill_reason: KillReason) {
+        let culprit = match &kill_reason {
+            KillReason::TimedOut { culprits, .. } => culprits.first().copied(),
+            KillReason::Requested | KillReason::Broken(_) | KillReason::Refused(_) => None,
+        };
+        self.handle.condemn(kill_reason);
+        let stack = match culprit {
+            Some((sequence, place)) => {
+                stacks::take(&self.handle, Begun { sequence, place }, true).await
+            }
+            None => None,
+        };
+        self.handle.kill_group();
+        if let Some(stack) = stack {
+            self.emit(stack).await;
+        }
     }
 
     /// Handles the complete frames that a dead executor left in its socket.

@@ -175,6 +175,7 @@ impl Rig {
                 ExecutorEvent::Outcomes { range, segment, .. } => {
                     note(&mut outcomes, range, segment)
                 }
+                ExecutorEvent::Stack { .. } => {}
                 ExecutorEvent::Died { running, culprit, cause } => {
                     return Death { outcomes, running, culprit, cause };
                 }

@@ -12,6 +12,7 @@ use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::history::Observation;
 use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
 use super::balance::STEAL_DELAY;
@@ -90,6 +91,15 @@ enum Blame {
     Unknown,
     /// It had to make room.
     Nobody,
+}
+
+/// How an executor has died.
+#[derive(Debug, Clone, Copy)]
+struct Death<'a> {
+    running: &'a [TaskKey],
+    blame: Blame,
+    cause: &'a Cause,
+    watched: &'a Watched,
 }
 
 /// Stands for a long or unknown run time.
@@ -275,7 +285,15 @@ impl Agent {
                     out.push(AgentAction::Send(FromWorker::Said(notes)));
                 }
             }
+            ExecutorEvent::Stack { attempt, index, text } => {
+                self.note_stack(now, id, (attempt, index), text);
+            }
             ExecutorEvent::Observed(attempt, what) => {
+                if let Observation::Call { task, text } = &what
+                    && let Some(executor) = self.executors.get_mut(&id)
+                {
+                    executor.watched.note_call((attempt, task.index), text);
+                }
                 if self.registered {
                     out.push(AgentAction::Send(FromWorker::Observed(attempt, what)));
                 }
@@ -403,28 +421,22 @@ impl Agent {
             (None, _) => Blame::Unknown,
         };
         let cause = verdict.as_ref().and_then(Option::as_ref).unwrap_or(cause);
+        let death = Death { running, blame, cause, watched: &executor.watched };
         for Loaded { piece, open, .. } in &executor.loads {
-            self.salvage(piece.attempt, open, running, blame, cause, false);
+            self.salvage(piece.attempt, open, death, false);
         }
         // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::of(TaskRange::new(*index, *index + 1));
-            self.salvage(*attempt, &open, running, blame, cause, true);
+            self.salvage(*attempt, &open, death, true);
         }
         self.drain_rest();
     }
 
     /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
-    fn salvage(
-        &mut self,
-        id: AttemptId,
-        open: &RangeSet,
-        running: &[TaskKey],
-        blame: Blame,
-        cause: &Cause,
-        waited: bool,
-    ) {
+    fn salvage(&mut self, id: AttemptId, open: &RangeSet, death: Death<'_>, waited: bool) {
+        let Death { running, blame, cause, watched } = death;
         let Some(attempt) = self.attempts.get(&id) else { return };
         let cancelled = attempt.cancelled;
         let batch = self.batches.get(&attempt.batch);
@@ -439,6 +451,14 @@ impl Agent {
                 continue;
             }
             rest.remove(one);
+            if let Cause::TimedOut { limit_ms } = cause
+                && is_culprit
+                && !cancelled
+                && let Some(outcome) = self.timed_out_at(watched, (id, *index), cause)
+            {
+                self.owe_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
+                continue;
+            }
             let how = match is_culprit {
                 _ if cancelled => RangeEnd::Cancelled,
                 true => RangeEnd::Killed { cause: cause.clone() },

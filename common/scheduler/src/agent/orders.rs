@@ -67,6 +67,7 @@ impl Agent {
                 self.memory.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
             }
+            ToWorker::TakeStacks(job) => self.take_stacks(job, out),
             ToWorker::Arguments(arguments) => self.take_arguments(arguments),
             ToWorker::AllowDirect => self.direct.is_allowed = true,
             ToWorker::NoLink { job } => self.direct.refused(job),

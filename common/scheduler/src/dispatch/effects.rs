@@ -29,7 +29,10 @@ impl Dispatcher {
             | Effect::Drop { .. }
             | Effect::Publish { .. }
             | Effect::Trust { .. } => {}
-            Effect::JobOver(summary) => self.affinities.forget(summary.job),
+            Effect::JobOver(summary) => {
+                self.affinities.forget(summary.job);
+                self.usages.forget_job(now, summary.job);
+            }
             Effect::ReduceCache { which, room, .. } => {
                 if room == CacheLimits::NONE {
                     self.single_flight.close_computations(state, &which);

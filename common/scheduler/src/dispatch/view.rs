@@ -6,6 +6,7 @@ pub(super) mod messages;
 pub(super) mod observed;
 pub(super) mod record;
 pub(super) mod recorded;
+pub(super) mod usage;
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;

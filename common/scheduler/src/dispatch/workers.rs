@@ -463,6 +463,10 @@ impl Dispatcher {
                         }
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
                         Measurement::Needs(needs) => self.note_needs(now, id, &needs),
+                        Measurement::Used(used) => self.usages.note_used(state, &used),
+                        Measurement::Running(load, tasks) => {
+                            self.usages.note_running(now, id, load, tasks)
+                        }
                     }
                 }
             }

@@ -38,4 +38,5 @@ mod support;
 mod trust;
 mod unfetched;
 mod unplaceable;
+mod usage;
 mod views;

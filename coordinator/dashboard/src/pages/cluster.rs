@@ -1,6 +1,7 @@
 //! Workers, data and coordinators, as they are now.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
@@ -25,13 +26,19 @@ pub(super) async fn workers(
     check(&viewer)?;
     let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
     status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
+    let loads: BTreeMap<_, _> = match site.ask(&viewer, Question::Usage).await {
+        Ok(Answer::Usage(usage)) => {
+            usage.workers.into_iter().map(|(id, _, load)| (id, load)).collect()
+        }
+        _ => BTreeMap::new(),
+    };
     let body = html! {
         p.facts {
             span { b { (status.idle_slots) } " slots idle" }
             span { b { (count(status.running)) } " tasks with workers" }
             span { b { (count(status.pending)) } " tasks waiting" }
         }
-        (table(&["Worker", "State", "#Slots", "#Memory", "#Tasks", "Resources", "Trouble"], html! {
+        (table(&["Worker", "State", "#Slots", "#Memory", "#Tasks", "#Processor in use", "#Memory in use", "Resources", "Trouble"], html! {
             @for worker in &status.workers {
                 tr {
                     td.wraps { (worker.name) }
@@ -39,6 +46,9 @@ pub(super) async fn workers(
                     td.number { (worker.resources.cpus) }
                     td.number { (ByteSize(worker.resources.memory_bytes)) }
                     td.number { (count(worker.tasks)) }
+                    @let load = loads.get(&worker.worker);
+                    td.number { @if let Some(load) = load { (load.cpu_percent) " %" } }
+                    td.number { @if let Some(load) = load { (ByteSize(load.memory_bytes)) } }
                     td { @for (name, number) in &worker.resources.custom { (name) "=" (number) " " } }
                     td.wraps {
                         @if let Some(loss) = &worker.lost {

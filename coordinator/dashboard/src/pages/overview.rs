@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use allhands_common::id::JobId;
+use allhands_common::resources::Size;
+use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
 use allhands_history::lanes::Lanes;
@@ -13,6 +15,7 @@ use axum::extract::{Path, State};
 use maud::{Markup, html};
 
 use super::job::frame;
+use super::running;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, lane_rows};
 use crate::layout::{Page, Problem, counted, percent, progress, task_link, wrapping_table};
@@ -31,13 +34,14 @@ pub(super) async fn page(
     Path(job): Path<JobId>,
 ) -> Result<Page, Problem> {
     let neighbours = Neighbours::find(&site, &viewer, job).await;
-    site.with_run(viewer, job, |run, viewer| {
-        frame(run, viewer, "Overview", &body(run, &neighbours.read(run, viewer)))
+    let running = running::fetch(&site, &viewer, job).await;
+    site.with_run(viewer, job, move |run, viewer| {
+        frame(run, viewer, "Overview", &body(run, &neighbours.read(run, viewer), &running))
     })
     .await
 }
 
-fn body(run: &Run, neighbours: &[Neighbour]) -> Markup {
+fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
     let (job, lanes) = (&run.summary, Lanes::of(run));
     let rows = lane_rows(run, &lanes);
     // Of calls that the program has not sent, only the number is known.
@@ -51,6 +55,7 @@ fn body(run: &Run, neighbours: &[Neighbour]) -> Markup {
             h2 { "First error" }
             pre.error { a href=(task_link(job.job, error.task)) { (short(&error.call)) } "\n" (error.cause) }
         }
+        (running::section(job.job, running))
         @if !run.spans.is_empty() {
             h2 { "Where the time went" small { "of all slots of the cluster; a slot runs one task at a time" } }
             ol.causes {
@@ -66,7 +71,7 @@ fn body(run: &Run, neighbours: &[Neighbour]) -> Markup {
         h2 { "Timeline" @if rows.len() > ROWS { small { a href={ "/jobs/" (job.job) "/timeline" } { "all " (rows.len()) " rows" } } } }
         (draw(run, &rows[..rows.len().min(ROWS)], &(0..run.end)))
         h2 { "Functions" }
-        (wrapping_table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time"], html! {
+        (wrapping_table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time", "#Processor", "#Peak memory"], html! {
             @for (name, counts) in &job.functions {
                 tr {
                     td.wraps title=(name) { i.swatch.(Colour::of(run, name).class()) {} (short(name)) }
@@ -78,6 +83,10 @@ fn body(run: &Run, neighbours: &[Neighbour]) -> Markup {
                     (counted(counts.retries, "retries"))
                     (counted(counts.cached, "cache hits"))
                     td.number data-unit="each" { (mean_us(run, name).map(duration).unwrap_or_default()) }
+                    @let used = job.report.used.iter().find(|(of, _)| of == name).map(|(_, used)| used);
+                    @let percent = used.and_then(|used| used.cpu_percent());
+                    td.number.zero[percent.is_none()] data-unit="of a core" { @if let Some(percent) = percent { (percent) " %" } }
+                    td.number.zero[used.is_none()] data-unit="at most" { @if let Some(used) = used { (Size(used.peak_bytes)) } }
                 }
             }
         }))

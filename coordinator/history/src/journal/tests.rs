@@ -123,7 +123,7 @@ fn summary_gets_the_latest_report_in_any_arrival_order() {
 
     let dir = tempfile::tempdir().unwrap();
     let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
-    let report = |exit| Report { total: None, exit: Some(exit) };
+    let report = |exit| Report { exit: Some(exit), ..Report::default() };
     one.add_report(JobId(7), &report(Exit::Lost)).unwrap();
     two.advance(NOW_MS + 1);
     two.add_summary(&summary(7, NOW_MS)).unwrap();

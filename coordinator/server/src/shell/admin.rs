@@ -51,11 +51,21 @@ impl Shell {
             Question::Running => self.running(None),
             Question::Live(job) => {
                 let live = dispatcher.live(self.now(), state, *job, self.recording.clock_ms);
+                let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
+                live.summary.report.used = used;
                 Answer::Live(Box::new(live))
             }
             Question::Batches(prefix) => self.batches_like(*prefix, None),
+            Question::Usage => Answer::Usage(dispatcher.usage(self.now(), state)),
+            Question::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
+            Question::Tasks { job, take_stacks } => {
+                if *take_stacks {
+                    self.links.take_stacks(*job);
+                }
+                Answer::Tasks(dispatcher.running_tasks(self.now(), state, *job))
+            }
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -168,6 +178,7 @@ impl Shell {
             Question::Job(job)
             | Question::Said(job)
             | Question::Record { job, .. }
+            | Question::Tasks { job, .. }
             | Question::Live(job)
             | Question::CancelJob(job)
             | Question::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
@@ -183,6 +194,7 @@ impl Shell {
                 return self.not_leader();
             }
             Question::Status
+            | Question::Usage
             | Question::Blobs
             | Question::Cache(_)
             | Question::Trust(_)

@@ -87,6 +87,7 @@ impl Shell {
 
     pub(super) fn record_end(&mut self, summary: &Summary) {
         self.record();
+        self.record_use(summary.job);
         self.recording.reports.forget_job(summary.job);
         if let Some(recorder) = &self.recording.recorder {
             recorder.summary(summary.clone());

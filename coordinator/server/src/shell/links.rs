@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::data::Holder;
+use allhands_common::wire::usage::USAGE_VERSION;
 use allhands_common::wire::worker::{FromWorker, Held, JOBS_VERSION, ToWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -99,6 +100,14 @@ impl LinkTable {
             workers.into_iter().filter_map(|id| self.workers.get(self.registered.get(&id)?));
         for link in links.filter(|link| link.version >= JOBS_VERSION) {
             let _ = link.out.send(ToWorker::Jobs(jobs.clone().copied().collect()));
+        }
+    }
+
+    /// Asks registered workers for the stacks of a job's tasks, if their release has that message.
+    pub(crate) fn take_stacks(&self, job: JobId) {
+        let links = self.registered.values().filter_map(|link| self.workers.get(link));
+        for link in links.filter(|link| link.version >= USAGE_VERSION) {
+            let _ = link.out.send(ToWorker::TakeStacks(job));
         }
     }
 

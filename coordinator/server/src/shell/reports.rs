@@ -16,6 +16,8 @@ pub(crate) struct Reports {
     told: BTreeMap<SessionId, Told>,
     /// Jobs whose tasks were seen to call others. Nobody knows how many more they will call.
     nesting: BTreeSet<JobId>,
+    /// Jobs whose report is in the history.
+    recorded: BTreeSet<JobId>,
 }
 
 #[derive(Debug, Default)]
@@ -33,6 +35,7 @@ impl Reports {
 
     pub(super) fn forget_job(&mut self, job: JobId) {
         self.nesting.remove(&job);
+        self.recorded.remove(&job);
     }
 }
 
@@ -54,7 +57,7 @@ impl Shell {
 
     /// Records how a program has ended, when its session is about to be closed. That is early enough for the other coordinators
     /// to have it if this one dies.
-    pub(super) fn record_exit(&self, session: SessionId) {
+    pub(super) fn record_exit(&mut self, session: SessionId) {
         let Some(recorder) = &self.recording.recorder else { return };
         let untold = Told::default();
         let told = self.recording.reports.told.get(&session).unwrap_or(&untold);
@@ -63,13 +66,32 @@ impl Shell {
         let total = told.planned.filter(|_| matches!(exit, Some(Exit::Lost)));
         let ends = |job: &Job| job.session == session && job.detached.is_none();
         for (job, _) in self.state.jobs.iter().filter(|(_, job)| ends(job)) {
-            recorder.report(*job, Report { total, exit: exit.clone() });
+            recorder.report(*job, Report { total, exit: exit.clone(), ..self.measured(*job) });
+            self.recording.reports.recorded.insert(*job);
         }
+    }
+
+    /// Records what a detached job has used, when it is over. No program's end does that.
+    pub(super) fn record_use(&self, job: JobId) {
+        if let Some(recorder) = &self.recording.recorder
+            && !self.recording.reports.recorded.contains(&job)
+            && let report = self.measured(job)
+            && !report.used.is_empty()
+        {
+            recorder.report(job, report);
+        }
+    }
+
+    /// A report with only what a job's functions have used.
+    fn measured(&self, job: JobId) -> Report {
+        let used = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.used_by(job));
+        Report { used: used.collect(), ..Report::default() }
     }
 
     /// Adds their reports to the summaries of jobs that the state has.
     pub(super) fn add_reports(&mut self, summaries: &mut [Summary]) {
-        let Reports { told, nesting } = &mut self.recording.reports;
+        let stragglers = self.dispatcher.as_ref().map(|it| it.stragglers(self.now(), &self.state));
+        let Reports { told, nesting, .. } = &mut self.recording.reports;
         let called = self.state.batches.values().filter(|batch| batch.depth() > 0);
         nesting.extend(called.map(|batch| batch.job));
         for summary in summaries {
@@ -81,7 +103,9 @@ impl Shell {
                 told => told.and_then(|told| told.planned),
             };
             let is_away = job.detached.is_none() && !self.links.sessions.contains_key(&job.session);
-            summary.report = Report { total, exit: is_away.then_some(Exit::Lost) };
+            let straggler_ms = stragglers.as_ref().and_then(|all| all.get(&summary.job).copied());
+            let (exit, straggler_ms) = (is_away.then_some(Exit::Lost), straggler_ms.unwrap_or(0));
+            summary.report = Report { total, exit, used: Vec::new(), straggler_ms };
         }
     }
 }

@@ -238,6 +238,7 @@ impl Load {
         said::want(self.says_errors());
         executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane);
+        crate::stacks::enter(&executor.cell, lane);
         let worked = self.take_and_run(&current, lane, out, executor);
         tasks::leave();
         executor.cell.rest(current.lane());

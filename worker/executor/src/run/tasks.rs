@@ -512,6 +512,7 @@ impl Current {
             started => started.saturating_add(monotonic_us() - pause.since_us),
         };
         let Begun { sequence, place: index } = task;
+        crate::stacks::enter(&executor.cell, lane);
         executor.cell.go_on(lane, Running { sequence, index, started_us });
         executor.outcomes.say(FromExecutor::Resumed { task });
         self.in_vain.set(None);

@@ -120,7 +120,14 @@ impl Records {
         let (now, job) = (self.now, batch.job);
         let Some(observed) = &mut self.observed else { return };
         let task = |row| TaskId { index: first.index + row, ..first };
-        let error = |row| error(task(row), batch.spec.label(), outcomes, row);
+        let error = |row| {
+            let mut error = error(task(row), batch.spec.label(), outcomes, row);
+            let said = outcomes.said(row).and_then(|said| said.split_once('\n'));
+            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), said) {
+                error.cause = kept(&alloc::format!("{}\n{stack}", error.cause));
+            }
+            error
+        };
         for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
             let mut each = rows.start..rows.end;
             match tag {

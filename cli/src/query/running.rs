@@ -1,0 +1,120 @@
+//! What runs now: in `allhands job`, and with stacks in `allhands stack`.
+
+use std::fmt::{self, Display};
+
+use allhands_common::id::JobId;
+use allhands_common::resources::Size;
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::usage::{RunningTasks, RunningView};
+use allhands_history::running::{NO_STACK, remark, with_stacks};
+use allhands_history::words::{duration, short};
+use serde::Serialize;
+
+use super::with_user;
+use crate::args::QueryStack;
+use crate::operator::Operator;
+use crate::output::{self, Table, hanging, printable};
+
+/// Rows that `allhands job` prints.
+const ROWS: usize = 20;
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct RunningNow {
+    /// The oldest first.
+    running_now: Vec<TaskView>,
+    /// Whether younger ones may be missing.
+    running_now_is_cut: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct TaskView {
+    task: String,
+    call: String,
+    worker: String,
+    age_ms: u64,
+    cpu_percent: u32,
+    memory_bytes: u64,
+    /// Set if it takes far longer than its peers.
+    slow: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stack: Option<String>,
+}
+
+impl RunningNow {
+    /// Empty if the leader does not say, as that of an earlier release does not.
+    pub(super) async fn of(operator: &Operator, job: JobId) -> Self {
+        match operator.ask(&Question::Tasks { job, take_stacks: false }).await {
+            Ok(Answer::Tasks(running)) => Self::new(running),
+            _ => Self::default(),
+        }
+    }
+
+    fn new(RunningTasks { tasks, is_cut }: RunningTasks) -> Self {
+        let view = |task: RunningView| TaskView {
+            slow: remark(&task),
+            task: task.running.task.to_string(),
+            call: task.running.call,
+            worker: task.worker,
+            age_ms: task.running.age_ms,
+            cpu_percent: task.running.load.cpu_percent,
+            memory_bytes: task.running.load.memory_bytes,
+            stack: task.running.stack.map(|(_, text)| text),
+        };
+        Self { running_now: tasks.into_iter().map(view).collect(), running_now_is_cut: is_cut }
+    }
+}
+
+impl TaskView {
+    fn cells(&self) -> [String; 7] {
+        [
+            self.task.clone(),
+            short(&self.call).into(),
+            self.worker.clone(),
+            duration(self.age_ms.saturating_mul(1000)),
+            format!("{} %", self.cpu_percent),
+            Size(self.memory_bytes).to_string(),
+            self.slow.as_ref().map(|why| format!("slow: {why}")).unwrap_or_default(),
+        ]
+    }
+}
+
+impl Display for RunningNow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.running_now.is_empty() {
+            return Ok(());
+        }
+        let mut table =
+            Table::new(["running now", "call", "worker", "age", "processor", "memory", ""]);
+        self.running_now.iter().take(ROWS).for_each(|task| table.row(task.cells()));
+        write!(f, "\n{table}")?;
+        if self.running_now.len() > ROWS {
+            writeln!(f, "and younger ones")?;
+        }
+        Ok(())
+    }
+}
+
+struct Stacks<'a>(&'a RunningNow);
+
+impl Display for Stacks<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for task in &self.0.running_now {
+            let (head, stack) =
+                (task.cells().join("  "), task.stack.as_deref().unwrap_or(NO_STACK));
+            writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging(stack))?;
+        }
+        match self.0 {
+            RunningNow { running_now_is_cut: true, .. } => writeln!(f, "and younger ones"),
+            RunningNow { running_now, .. } if running_now.is_empty() => writeln!(f, "no task runs"),
+            RunningNow { .. } => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn stack(QueryStack { job, query }: &QueryStack) -> anyhow::Result<()> {
+    with_user(query, async |operator| {
+        let ask = |question| async move { operator.ask(&question).await };
+        let view = RunningNow::new(with_stacks(*job, ask).await?);
+        output::print_as(&view, &Stacks(&view), query.json)
+    })
+}

@@ -1,0 +1,155 @@
+//! What runs now and what it uses, as workers have last said. A new leader starts from nothing.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use core::time::Duration;
+
+use allhands_common::id::{JobId, WorkerId};
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::shown;
+use allhands_common::wire::history::kept;
+use allhands_common::wire::usage::{
+    Load, Running, RunningTasks, RunningView, TASKS_SHOWN_MAX, Usage, Used,
+};
+
+use crate::State;
+use crate::dispatch::Dispatcher;
+
+/// How long a worker's list holds. One that runs tasks sends a new one every second.
+const LIST_HOLDS: Duration = Duration::from_secs(3);
+
+/// A straggler has run this many times as long as its peers did, and at least [`STRAGGLER_MS_MIN`].
+const STRAGGLER_TIMES: u64 = 5;
+const STRAGGLER_MS_MIN: u64 = 3000;
+
+/// Functions that are told apart: of one job, and in an answer about all jobs.
+const FUNCTIONS_OF_JOB_MAX: usize = 64;
+const FUNCTIONS_SHOWN_MAX: usize = 1000;
+
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Usages {
+    workers: BTreeMap<WorkerId, List>,
+    functions: BTreeMap<JobId, BTreeMap<String, Used>>,
+}
+
+#[derive(Debug)]
+struct List {
+    at: Instant,
+    load: Load,
+    tasks: Vec<Running>,
+}
+
+impl Usages {
+    pub(in crate::dispatch) fn note_running(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        load: Load,
+        tasks: Vec<Running>,
+    ) {
+        self.workers.insert(worker, List { at: now, load, tasks });
+    }
+
+    pub(in crate::dispatch) fn note_used(&mut self, state: &State, all: &[(JobId, String, Used)]) {
+        for (job, function, used) in all.iter().filter(|(job, ..)| state.jobs.contains_key(job)) {
+            let (known, function) = (self.functions.entry(*job).or_default(), shown(function));
+            if known.len() < FUNCTIONS_OF_JOB_MAX || known.contains_key(&function) {
+                known.entry(function).or_default().add(*used);
+            }
+        }
+    }
+
+    pub(in crate::dispatch) fn forget_job(&mut self, now: Instant, job: JobId) {
+        self.functions.remove(&job);
+        self.workers.retain(|_, list| now < list.at + LIST_HOLDS);
+    }
+
+    fn lists(&self, now: Instant) -> impl Iterator<Item = (WorkerId, &List)> {
+        let fresh = self.workers.iter().filter(move |(_, list)| now < list.at + LIST_HOLDS);
+        fresh.map(|(id, list)| (*id, list))
+    }
+}
+
+/// A listed task that has not ended since.
+struct Open<'a> {
+    job: JobId,
+    worker: WorkerId,
+    running: &'a Running,
+    /// The age of its list.
+    late_ms: u64,
+    peers_us: Option<u64>,
+}
+
+impl Open<'_> {
+    const fn age_ms(&self) -> u64 {
+        self.running.age_ms.saturating_add(self.late_ms)
+    }
+}
+
+impl Dispatcher {
+    /// What workers use now, and what the functions of unfinished jobs have used.
+    pub fn usage(&self, now: Instant, state: &State) -> Usage {
+        let workers =
+            self.usages.lists(now).map(|(id, list)| (id, state.worker_name(id), list.load));
+        let functions = self.usages.functions.iter().rev().flat_map(|(job, all)| {
+            all.iter().map(|(function, used)| (*job, function.clone(), *used))
+        });
+        Usage {
+            workers: workers.collect(),
+            functions: functions.take(FUNCTIONS_SHOWN_MAX).collect(),
+        }
+    }
+
+    /// What the functions of a job have used.
+    pub fn used_by(&self, job: JobId) -> Vec<(String, Used)> {
+        self.usages.functions.get(&job).cloned().into_iter().flatten().collect()
+    }
+
+    /// The running tasks of a job.
+    pub fn running_tasks(&self, now: Instant, state: &State, job: JobId) -> RunningTasks {
+        let mut all: Vec<Open<'_>> =
+            self.open_tasks(now, state).filter(|one| one.job == job).collect();
+        all.sort_by_key(|one| Reverse(one.age_ms()));
+        let tasks = all.iter().take(TASKS_SHOWN_MAX).map(|one| {
+            let Running { call, stack, .. } = one.running;
+            let stack =
+                stack.clone().map(|(age_ms, text)| (age_ms.saturating_add(one.late_ms), text));
+            let running = Running { call: kept(call), age_ms: one.age_ms(), stack, ..*one.running };
+            RunningView { running, worker: state.worker_name(one.worker), peers_us: one.peers_us }
+        });
+        RunningTasks { tasks: tasks.collect(), is_cut: all.len() >= TASKS_SHOWN_MAX }
+    }
+
+    /// For each job with a straggler, the age of the oldest in milliseconds.
+    pub fn stragglers(&self, now: Instant, state: &State) -> BTreeMap<JobId, u64> {
+        let mut oldest = BTreeMap::new();
+        for one in self.open_tasks(now, state).filter(|one| one.peers_us.is_some()) {
+            let age_ms = oldest.entry(one.job).or_insert(0);
+            *age_ms = one.age_ms().max(*age_ms);
+        }
+        oldest
+    }
+
+    fn open_tasks<'a>(&'a self, now: Instant, state: &'a State) -> impl Iterator<Item = Open<'a>> {
+        self.usages.lists(now).flat_map(move |(worker, list)| {
+            list.tasks.iter().filter_map(move |running| {
+                let attempt = self.attempts.get(&running.attempt).filter(|attempt| {
+                    let index = running.task.index;
+                    attempt.worker == worker
+                        && attempt.open.contains(index)
+                        && !attempt.blocked.contains(index)
+                })?;
+                let batch = state.batches.get(&attempt.batch)?;
+                let peers_us =
+                    self.backlog.cost(state, attempt.batch, batch).task_ns.map(|ns| ns / 1000);
+                // The list's own age does not count: the task may have ended, with its outcome on the way.
+                let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_TIMES);
+                let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
+                let late_ms = now.since(list.at).as_millis() as u64;
+                Some(Open { job: attempt.job, worker, running, late_ms, peers_us })
+            })
+        })
+    }
+}

@@ -1,0 +1,117 @@
+//! The signals by which a worker has a thread of an executor write its stack into a file, without ptrace.
+//!
+//! A signal may interrupt anything, also the allocator. So the handler only forks: the copy of the thread describes itself,
+//! and if it hangs, the task does not. An interpreter has its own handler, which writes the stack and then calls this one.
+//!
+//! The file gets [`BEGUN`] once the stack is safe, then the text, then [`ENDED`].
+
+#![expect(unsafe_code, reason = "neither std nor rustix handles signals")]
+
+use std::fs::File;
+use std::hint::black_box;
+use std::io::Write as _;
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::path::{Path, PathBuf};
+use std::ptr::null_mut;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicI32, Ordering};
+
+use libc::{c_int, c_long};
+use rustix::process::Pid;
+
+/// Asks for a stack. A process without a handler ignores it.
+pub const LOOK: c_int = libc::SIGWINCH;
+
+/// The same, and the thread never goes on: its process is about to be killed. A real-time signal that libraries leave alone.
+pub const LAST_LOOK: c_int = 59;
+
+pub const BEGUN: u8 = 1;
+pub const ENDED: u8 = 0;
+
+/// How long a copy may live.
+const COPY_SECONDS: u32 = 5;
+
+/// Returns the stack of the calling thread.
+pub type Describe = fn() -> String;
+
+static OUTPUT: OnceLock<(File, Option<Describe>)> = OnceLock::new();
+
+/// The latest copy. It is reaped when the next is made.
+static COPY: AtomicI32 = AtomicI32::new(0);
+
+/// Where the worker has made the file, for the executor that has `socket`.
+pub fn path(socket: &Path) -> PathBuf {
+    socket.with_file_name("stack")
+}
+
+/// Answers the signals from now on, into `file`. Only the first call counts. Returns the descriptor that is written to.
+pub fn answer(file: File, describe: Option<Describe>) -> RawFd {
+    let (file, _) = OUTPUT.get_or_init(|| {
+        for signal in [LOOK, LAST_LOOK] {
+            // SAFETY: the handler has the right signature, and in this process makes only system calls. `signal` restarts the
+            // calls that it interrupts.
+            unsafe { libc::signal(signal, handle as extern "C" fn(c_int) as libc::sighandler_t) };
+        }
+        (file, describe)
+    });
+    file.as_raw_fd()
+}
+
+/// Whether this process answers the signals.
+pub fn is_answered() -> bool {
+    OUTPUT.get().is_some()
+}
+
+/// Sends `signal` to a thread, if that belongs to `process`. Returns whether it does.
+pub fn ask(process: Pid, thread: Pid, signal: c_int) -> bool {
+    let [process, thread, signal] =
+        [process.as_raw_pid(), thread.as_raw_pid(), signal].map(c_long::from);
+    // SAFETY: the call takes three numbers.
+    unsafe { libc::syscall(libc::SYS_tgkill, process, thread, signal) == 0 }
+}
+
+extern "C" fn handle(signal: c_int) {
+    // SAFETY: it has no preconditions.
+    let errno = unsafe { libc::__errno_location() };
+    // SAFETY: the pointer is to this thread's own variable.
+    let before = unsafe { *errno };
+    match OUTPUT.get() {
+        Some((file, Some(describe))) => describe_in_copy(file, *describe),
+        Some((file, None)) => _ = rustix::io::write(file, &[ENDED]),
+        None => {}
+    }
+    if signal == LAST_LOOK {
+        loop {
+            rustix::event::pause();
+        }
+    }
+    // SAFETY: as above.
+    unsafe { *errno = before };
+}
+
+fn describe_in_copy(mut file: &File, describe: Describe) {
+    let earlier = COPY.swap(0, Ordering::Relaxed);
+    if earlier > 0 {
+        // SAFETY: it is a child that nobody else waits for, so the id is still its own.
+        unsafe { libc::kill(earlier, libc::SIGKILL) };
+        // SAFETY: the status may be null.
+        unsafe { libc::waitpid(earlier, null_mut(), libc::__WALL) };
+    }
+    const NONE: c_long = 0;
+    // SAFETY: without flags this is a fork that takes none of libc's locks, and that neither `SIGCHLD` nor `wait` shows to the
+    // task. The copy shares no private memory, and never returns from here.
+    let copy = unsafe { libc::syscall(libc::SYS_clone, NONE, NONE, NONE, NONE, NONE) };
+    if copy != 0 {
+        return COPY.store(copy as i32, Ordering::Relaxed);
+    }
+    // SAFETY: the default action needs no handler.
+    unsafe { libc::signal(libc::SIGALRM, libc::SIG_DFL) };
+    // SAFETY: it has no preconditions.
+    unsafe { libc::alarm(COPY_SECONDS) };
+    // If the allocator is locked, this hangs before `BEGUN`, and the worker asks again.
+    drop(black_box(Vec::<u8>::with_capacity(64 << 10)));
+    _ = file.write_all(&[BEGUN]);
+    _ = file.write_all(&[describe().as_bytes(), &[ENDED]].concat());
+    // SAFETY: it ends the copy without running the program's exit handlers.
+    unsafe { libc::_exit(0) }
+}

@@ -1,0 +1,79 @@
+//! What runs now, and the stacks of those tasks.
+
+use std::sync::Arc;
+
+use allhands_common::id::JobId;
+use allhands_common::resources::Size;
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::usage::{RunningTasks, RunningView};
+use allhands_history::running::{NO_STACK, remark, with_stacks};
+use allhands_history::words::{duration, short};
+use axum::Extension;
+use axum::extract::{Path, State};
+use maud::{Markup, html};
+
+use super::job::frame;
+use crate::layout::{Page, Problem, Refresh, badge, task_link, wrapping_table};
+use crate::site::{Site, Viewer};
+
+/// Rows in the overview.
+const ROWS: usize = 12;
+
+/// Empty if the leader does not say. The caller checks that `viewer` may see the job.
+pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
+    match site.ask(viewer, Question::Tasks { job, take_stacks: false }).await {
+        Ok(Answer::Tasks(running)) => running,
+        _ => RunningTasks::default(),
+    }
+}
+
+/// The overview's section.
+pub(super) fn section(job: JobId, running: &RunningTasks) -> Markup {
+    html! {
+        @if !running.tasks.is_empty() {
+            h2 { "Running now" @if running.tasks.len() > ROWS { small { "the " (ROWS) " oldest" } } }
+            (table(job, running.tasks.iter().take(ROWS), false))
+            p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Show stacks" } }
+        }
+    }
+}
+
+pub(super) async fn stacks(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Path(job): Path<JobId>,
+) -> Result<Page, Problem> {
+    // Only who sees the job may disturb its tasks.
+    site.with_run(viewer.clone(), job, |_, _| ()).await?;
+    let running = with_stacks(job, |question| site.ask(&viewer, question)).await?;
+    let body = html! {
+        h2 { "Stacks" small { "innermost call first" @if running.is_cut { "; only the oldest tasks" } } }
+        @if running.tasks.is_empty() { p { "No task runs." } } @else { (table(job, running.tasks.iter(), true)) }
+        p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Look again" } }
+    };
+    let page = site.with_run(viewer, job, move |run, viewer| frame(run, viewer, "Stacks", &body));
+    Ok(Page { refresh: Refresh::Never, ..page.await? })
+}
+
+fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningView>, has_stacks: bool) -> Markup {
+    wrapping_table(
+        &["Call", "Worker", "#Age", "#Processor", "#Memory"],
+        html! {
+            @for task in tasks {
+                @let running = &task.running;
+                tr {
+                    td.wraps {
+                        a href=(task_link(job, running.task)) { (short(&running.call)) }
+                        span.quiet { " task " (running.task.index) }
+                        @if let Some(remark) = remark(task) { " " (badge("slow")) " " span.quiet { (remark) } }
+                        @if has_stacks { pre { (running.stack.as_ref().map_or(NO_STACK, |(_, text)| text)) } }
+                    }
+                    td { (task.worker) }
+                    td.number { (duration(running.age_ms.saturating_mul(1000))) }
+                    td.number data-unit="of a core" { (running.load.cpu_percent) " %" }
+                    td.number { (Size(running.load.memory_bytes)) }
+                }
+            }
+        },
+    )
+}

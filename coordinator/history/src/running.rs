@@ -1,0 +1,52 @@
+//! Running tasks and their stacks, for the command and the dashboard.
+
+use std::time::Duration;
+
+use allhands_common::id::JobId;
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::usage::{RunningTasks, RunningView};
+use tokio::time::{Instant, sleep};
+
+use crate::words::duration;
+
+/// How long stacks may take to arrive.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+const ASK_EVERY: Duration = Duration::from_millis(200);
+
+/// Stands for a stack that has not come.
+pub const NO_STACK: &str =
+    "no stack: the task has just begun, blocks the signal, or its program is of an earlier release";
+
+/// Has the stacks of a job's running tasks taken, and waits for them. `ask` asks the leader.
+///
+/// # Errors
+/// Those of `ask`.
+pub async fn with_stacks<E, F: Future<Output = Result<Answer, E>>>(
+    job: JobId,
+    ask: impl Fn(Question) -> F,
+) -> Result<RunningTasks, E> {
+    let began = Instant::now();
+    let mut question = Question::Tasks { job, take_stacks: true };
+    loop {
+        let Answer::Tasks(mut running) = ask(question).await? else {
+            return Ok(RunningTasks::default());
+        };
+        let waited = began.elapsed();
+        running.keep_stacks_of_last(waited.as_millis() as u64);
+        // A task that has begun since was not asked.
+        let is_awaited = |task: &RunningView| {
+            task.running.stack.is_none() && u128::from(task.running.age_ms) > waited.as_millis()
+        };
+        if waited > PATIENCE || !running.tasks.iter().any(is_awaited) {
+            return Ok(running);
+        }
+        sleep(ASK_EVERY).await;
+        question = Question::Tasks { job, take_stacks: false };
+    }
+}
+
+/// Why a task is marked, if it is.
+pub fn remark(task: &RunningView) -> Option<String> {
+    Some(format!("others took {}", duration(task.peers_us?)))
+}

@@ -1,0 +1,33 @@
+//! Lets the worker see the stacks of running tasks: see [`allhands_store::stack`].
+
+use std::backtrace::Backtrace;
+use std::fs::File;
+use std::os::fd::RawFd;
+use std::path::Path;
+
+use allhands_store::cell::Cell;
+use allhands_store::stack::{self, Describe};
+
+use crate::panics;
+
+/// Answers the worker that has `socket`. Returns `None` if that is of an earlier release, and never asks.
+pub(crate) fn answer(socket: &Path, describe: Option<Describe>) -> Option<RawFd> {
+    Some(stack::answer(File::options().append(true).open(stack::path(socket)).ok()?, describe))
+}
+
+/// Tells the worker that this thread runs the tasks of `lane`.
+pub(crate) fn enter(cell: &Cell, lane: u32) {
+    if stack::is_answered() {
+        cell.set_thread(lane, rustix::thread::gettid());
+    }
+}
+
+/// The frames of the task that a signal has interrupted on this thread.
+pub(crate) fn describe() -> String {
+    let frames = panics::frames(&Backtrace::force_capture().to_string());
+    let handler = frames.iter().rposition(|frame| {
+        frame.contains("allhands_store::stack") || frame.contains("store/src/stack.rs")
+    });
+    // The frame after the handler's is the kernel's way back.
+    panics::of_user(frames.iter().skip(handler.map_or(0, |at| at + 2)))
+}

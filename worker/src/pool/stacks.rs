@@ -1,0 +1,106 @@
+//! Takes the stacks of an executor's running tasks: see [`allhands_store::stack`].
+
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use allhands_common::wire::executor::Begun;
+use allhands_common::wire::usage::STACK_BYTES_MAX;
+use allhands_scheduler::ExecutorEvent;
+use allhands_store::stack::{self, BEGUN, ENDED, LAST_LOOK, LOOK};
+use tokio::time::{Instant, sleep};
+
+use super::handle::ExecutorHandle;
+
+/// How long a thread may take to begin its answer, and how often it is asked.
+const BEGIN_MAX: Duration = Duration::from_millis(400);
+const TRIES: usize = 4;
+
+/// How long it may take to find the names of the frames.
+const END_MAX: Duration = Duration::from_secs(2);
+
+const POLL_EVERY: Duration = Duration::from_millis(2);
+
+/// How many threads of one executor are asked. They answer one after the other.
+const THREADS_MAX: usize = 32;
+
+/// An answer is read up to this length.
+const READ_BYTES_MAX: usize = 64 << 10;
+
+/// Makes the file for the executor that will connect to `socket`. As for that, the directory's permissions restrict who can open it.
+pub(super) fn create(socket: &Path) -> io::Result<File> {
+    let file = File::create_new(stack::path(socket))?;
+    file.set_permissions(Permissions::from_mode(0o622))?;
+    Ok(file)
+}
+
+/// The tasks that run now.
+pub(super) fn running(handle: &ExecutorHandle) -> Vec<Begun> {
+    let running = handle.cell.running(handle.lanes).take(THREADS_MAX);
+    running.map(|task| Begun { sequence: task.sequence, place: task.index }).collect()
+}
+
+/// The stack of a running task, as an event. After the `last` one its thread stands still.
+pub(super) async fn take(
+    handle: &ExecutorHandle,
+    task: Begun,
+    last: bool,
+) -> Option<ExecutorEvent> {
+    let file = handle.stack_file.lock().await;
+    let (file, known) = (file.as_ref()?, handle.find(task)?);
+    let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.place);
+    for _ in 0..if last { 1 } else { TRIES } {
+        file.set_len(0).ok()?;
+        // A timeout waits for this file.
+        let is_wanted = last || !handle.is_killed();
+        let signal = if last { LAST_LOOK } else { LOOK };
+        if !is_wanted || !stack::ask(handle.process.get()?, thread()?, signal) {
+            return None;
+        }
+        if read_until(file, BEGIN_MAX, |bytes| !bytes.is_empty()).await.is_none() {
+            continue;
+        }
+        // Otherwise the stack may be that of the next task.
+        thread()?;
+        let bytes = read_until(file, END_MAX, |bytes| {
+            bytes.contains(&ENDED) || bytes.len() == READ_BYTES_MAX
+        })
+        .await?;
+        let text = tidy(&bytes);
+        let (attempt, index) = (known.attempt, known.task.index);
+        return (!text.is_empty()).then_some(ExecutorEvent::Stack { attempt, index, text });
+    }
+    None
+}
+
+async fn read_until(
+    file: &File,
+    limit: Duration,
+    is_enough: impl Fn(&[u8]) -> bool,
+) -> Option<Vec<u8>> {
+    let (until, mut bytes) = (Instant::now() + limit, vec![0; READ_BYTES_MAX]);
+    while Instant::now() < until {
+        sleep(POLL_EVERY).await;
+        let length = file.read_at(&mut bytes, 0).ok()?;
+        if is_enough(&bytes[..length]) {
+            return Some(bytes[..length].into());
+        }
+    }
+    None
+}
+
+/// The text of an answer, without Python's heading and the frames of our package's runner.
+fn tidy(bytes: &[u8]) -> String {
+    const OURS: [&str; 2] = ["allhands/_runner.py", "allhands/_wrapper.py"];
+    let text = bytes.split(|byte| *byte == ENDED).next().unwrap_or_default();
+    let text = String::from_utf8_lossy(text.strip_prefix(&[BEGUN]).unwrap_or(text));
+    let lines = text.lines().filter(|line| !line.starts_with("Stack (most recent"));
+    let lines = lines.take_while(|line| !OURS.iter().any(|file| line.contains(file)));
+    let lines: Vec<&str> = lines
+        .map(|line| if line.starts_with("  File ") { line.trim_start() } else { line })
+        .collect();
+    let text = lines.join("\n");
+    text[..text.floor_char_boundary(STACK_BYTES_MAX)].into()
+}
