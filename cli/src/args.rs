@@ -73,14 +73,19 @@ pub(crate) enum Command {
     /// Show coordinators, workers and totals
     Status(Query),
     /// List running and finished jobs
+    #[command(mut_arg("cluster", optional))]
     Jobs(Query),
     /// Show a job and its batches
+    #[command(mut_arg("cluster", optional))]
     Job(QueryJob),
     /// Show where the running tasks of a job are
+    #[command(mut_arg("cluster", optional))]
     Stack(QueryStack),
     /// Explain why a task is not running, or how it ended
+    #[command(mut_arg("cluster", optional))]
     Explain(QueryTask),
     /// Print single-use login links for the coordinators' dashboards
+    #[command(mut_arg("cluster", optional))]
     Dashboard(Query),
     /// List the blobs (shared arrays and large values) that workers and programs hold
     Blobs(Query),
@@ -125,7 +130,7 @@ pub(crate) enum Cache {
 
 /// Selects a cache: a cluster's, or that of programs that run without one.
 #[derive(Debug, Args)]
-#[command(mut_arg("cluster", |cluster| cluster.required(false)))]
+#[command(mut_arg("cluster", optional))]
 pub(crate) struct QueryCache {
     /// The cache directory of programs without a cluster [default, if no cluster is named: ALLHANDS_CACHE, else `allhands` in
     /// the user's cache folder]
@@ -369,6 +374,11 @@ pub(crate) struct Query {
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// For commands that also know programs without a cluster.
+fn optional(cluster: clap::Arg) -> clap::Arg {
+    cluster.required(false)
 }
 
 impl Query {

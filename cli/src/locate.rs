@@ -60,7 +60,7 @@ impl Query {
             [Role::Admin, role].contains(&own.role),
             "{} is the identity of {own}, and only an admin may run this command: give the \
              folder `admin` that `allhands init` made as --identity. A client may use `jobs`, \
-             `job`, `explain`, `cancel` and `dashboard`",
+             `job`, `stack`, `explain`, `cancel` and `dashboard`",
             folder.display()
         );
         // A gateway may know names that this machine does not.

@@ -27,6 +27,7 @@ mod member;
 mod progress;
 mod record;
 mod running;
+mod source;
 mod timeline;
 mod trust;
 mod view;
@@ -43,6 +44,7 @@ use progress::Progress;
 use record::Record;
 use running::RunningNow;
 pub(crate) use running::stack;
+use source::Source;
 use timeline::Timeline;
 pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, until};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
@@ -65,12 +67,12 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 }
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
-    with_user(query, async |operator| {
-        let Answer::Jobs(jobs) = operator.ask(&Question::Jobs).await? else {
+    with_user(query, async |source| {
+        let Answer::Jobs(jobs) = source.ask(&Question::Jobs).await? else {
             return Err(AskError::Unexpected.into());
         };
         let (running, over) =
-            (Progress::of_all(operator).await, FinishedJobsView::fetch(operator).await);
+            (Progress::of_all(source).await, FinishedJobsView::fetch(source).await);
         output::print(&JobsView::new(jobs, running, over), query.json)
     })
 }
@@ -78,25 +80,22 @@ pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
 pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
     let QueryJob { job, query, timeline, graph, logs, errors, rows, trace } = asked;
     if let Some(file) = trace {
-        return with_user(query, async |operator| history::write_trace(operator, *job, file).await);
+        return with_user(query, async |source| history::write_trace(source, *job, file).await);
     }
     if *errors {
-        return with_user(query, async |operator| {
-            output::print(&ErrorsView::new(&history::run(operator, *job).await?), query.json)
+        return with_user(query, async |source| {
+            output::print(&ErrorsView::new(&history::run(source, *job).await?), query.json)
         });
     }
     if *logs {
-        return with_user(query, async |operator| {
-            let view = said(operator, *job).await.map(|said| LogsView::new(*job, said));
-            output::print(
-                &or_history(operator, *job, view, LogsView::of_history).await?,
-                query.json,
-            )
+        return with_user(query, async |source| {
+            let view = said(source, *job).await.map(|said| LogsView::new(*job, said));
+            output::print(&or_history(source, *job, view, LogsView::of_history).await?, query.json)
         });
     }
     if *timeline || *graph {
-        return with_user(query, async |operator| {
-            let record = &recorded(operator, *job).await?;
+        return with_user(query, async |source| {
+            let record = &recorded(source, *job).await?;
             let (columns, rows) = (output::width(), *rows);
             match graph {
                 true => output::print_as(record, &Graph(record), query.json),
@@ -104,22 +103,22 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
         });
     }
-    with_user(query, async |operator| match operator.ask(&Question::Job(*job)).await {
+    with_user(query, async |source| match source.ask(&Question::Job(*job)).await {
         Err(error) => {
-            let mut view = FinishedJobView::new(&history::summary(operator, *job, error).await?);
+            let mut view = FinishedJobView::new(&history::summary(source, *job, error).await?);
             if query.json {
-                view.add_record(recorded(operator, *job).await?);
+                view.add_record(recorded(source, *job).await?);
             }
             output::print(&view, query.json)
         }
         Ok(Answer::Job(view)) => {
-            let progress = said(operator, *job).await.map(|said| said.progress);
+            let progress = said(source, *job).await.map(|said| said.progress);
             let mut view =
-                JobView::new(view, or_history(operator, *job, progress, |_| Vec::new()).await?);
-            view.set_progress(Progress::of(operator, *job).await);
-            view.running = RunningNow::of(operator, *job).await;
+                JobView::new(view, or_history(source, *job, progress, |_| Vec::new()).await?);
+            view.set_progress(Progress::of(source, *job).await);
+            view.running = RunningNow::of(source, *job).await;
             if query.json {
-                view.record = Some(recorded(operator, *job).await?);
+                view.record = Some(recorded(source, *job).await?);
             }
             output::print(&view, query.json)
         }
@@ -128,22 +127,22 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 }
 
 /// The log lines and progress of a job's tasks.
-async fn said(operator: &Operator, job: JobId) -> Result<SaidView, AskError> {
-    match operator.ask(&Question::Said(job)).await? {
+async fn said(source: &Source<'_>, job: JobId) -> Result<SaidView, AskError> {
+    match source.ask(&Question::Said(job)).await? {
         Answer::Said(said) => Ok(said),
         _ => Err(AskError::Unexpected),
     }
 }
 
-async fn recorded(operator: &Operator, job: JobId) -> Result<Record, AskError> {
-    let record = pages(operator, job).await.map(|pages| Record::of_pages(job, pages));
-    or_history(operator, job, record, Record::of_history).await
+async fn recorded(source: &Source<'_>, job: JobId) -> Result<Record, AskError> {
+    let record = pages(source, job).await.map(|pages| Record::of_pages(job, pages));
+    or_history(source, job, record, Record::of_history).await
 }
 
-async fn pages(operator: &Operator, job: JobId) -> Result<Vec<Page>, AskError> {
+async fn pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AskError> {
     let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let Answer::Record(page) = operator.ask(&Question::Record { job, from }).await? else {
+        let Answer::Record(page) = source.ask(&Question::Record { job, from }).await? else {
             return Err(AskError::Unexpected);
         };
         next = page.next;
@@ -153,13 +152,13 @@ async fn pages(operator: &Operator, job: JobId) -> Result<Vec<Page>, AskError> {
 }
 
 pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {
-    with_user(query, async |operator| {
+    with_user(query, async |source| {
         let Tasks { batch, range } = *task;
         let task = TaskId {
-            batch: whole(operator, batch).await?,
+            batch: whole(source, batch).await?,
             index: range.map_or(0, |range| range.start),
         };
-        let Answer::Explanation(lines) = operator.ask(&Question::Explain(task)).await? else {
+        let Answer::Explanation(lines) = source.ask(&Question::Explain(task)).await? else {
             return Err(AskError::Unexpected.into());
         };
         if range.is_none_or(|range| range.len() > 1) {
@@ -170,12 +169,12 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
 }
 
 /// The whole id of a batch.
-async fn whole(operator: &Operator, batch: Batch) -> Result<BatchId, AskError> {
+async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
     let prefix = match batch {
         Batch::Whole(batch) => return Ok(batch),
         Batch::Short(prefix) => prefix,
     };
-    let Answer::Batches(found) = operator.ask(&Question::Batches(prefix)).await? else {
+    let Answer::Batches(found) = source.ask(&Question::Batches(prefix)).await? else {
         return Err(AskError::Unexpected);
     };
     let short = prefix.map(|byte| format!("{byte:02x}")).concat();
@@ -254,12 +253,12 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
     if let (Target::Tasks(_), Some(_)) = (target, group) {
         anyhow::bail!("--group needs a job: give a job number from `allhands jobs`");
     }
-    with_user(query, async |operator| {
+    with_user(query, async |source| {
         let question = match (*target, group) {
             (Target::Job(job), None) => Question::CancelJob(job),
             (Target::Job(job), Some(group)) => Question::CancelGroup(job, group.clone()),
             (Target::Tasks(Tasks { batch, range }), _) => {
-                match (whole(operator, batch).await?, range) {
+                match (whole(source, batch).await?, range) {
                     (batch, None) => Question::CancelBatch(batch),
                     (batch, Some(one)) if one.len() == 1 => {
                         Question::CancelTask(TaskId { batch, index: one.start })
@@ -268,7 +267,7 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
                 }
             }
         };
-        match operator.ask(&question).await? {
+        match source.ask(&question).await? {
             Answer::Done(done) => output::print(&DoneView { done }, query.json),
             _ => Err(AskError::Unexpected.into()),
         }
@@ -289,12 +288,17 @@ pub(crate) fn with_operator<T>(
     with_role(query, Role::Admin, work)
 }
 
-/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs.
+/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs. If no
+/// cluster is named, it runs on the history of programs.
 fn with_user<T>(
     query: &Query,
-    work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
+    work: impl AsyncFnOnce(&Source<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    with_role(query, Role::Client, work)
+    if query.cluster.is_none() {
+        let source = Source::Programs(source::programs()?);
+        return Builder::new_current_thread().enable_all().build()?.block_on(work(&source));
+    }
+    with_role(query, Role::Client, async |operator| work(&Source::Cluster(operator)).await)
 }
 
 fn with_role<T>(

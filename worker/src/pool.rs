@@ -111,7 +111,10 @@ impl Pool {
     /// Starts an executor. `Ready` follows, or `Died`.
     pub fn spawn(&mut self, spawn: Spawn) {
         let executor = spawn.executor;
-        let has_history = matches!(self.config.launch, Launch::Stored(_));
+        let has_history = match &self.config.launch {
+            Launch::Stored(_) => true,
+            Launch::Own(own) => own.has_history,
+        };
         let handle = match ExecutorHandle::new(&spawn, has_history) {
             Ok(handle) => Rc::new(handle),
             Err(error) => {

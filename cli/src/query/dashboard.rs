@@ -1,5 +1,5 @@
 //! `allhands dashboard`: a link from each coordinator that serves pages. Where only `ssh` reaches the cluster, it forwards
-//! a port for one of them.
+//! a port for one of them. Without a cluster, it serves the pages itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -9,11 +9,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
+use allhands_common::role::Role;
 use allhands_common::wire::admin::{Answer, Question};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+use tokio::runtime::Builder;
 
-use super::with_user;
+use super::{source, with_role};
 use crate::args::Query;
 use crate::operator::Operator;
 use crate::output;
@@ -28,7 +30,10 @@ struct LinksView {
 }
 
 pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
-    let (view, way) = with_user(query, async |operator| {
+    if query.cluster.is_none() {
+        return serve_programs(query.json);
+    }
+    let (view, way) = with_role(query, Role::Client, async |operator| {
         let question = Question::Dashboard { login: true };
         let first = operator.ask(&question).await?;
         let all = operator.ask_each(&question, std::iter::empty(), OTHERS).await;
@@ -49,6 +54,21 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
     }
     output::say("Open one of these. Each logs you in once, within five minutes:");
     output::print(&view, query.json)
+}
+
+fn serve_programs(json: bool) -> anyhow::Result<()> {
+    let pages = allhands_dashboard::serve_programs(source::programs()?, |link| {
+        output::say(
+            "No cluster is named, so this shows your programs without one, until Ctrl-C. The link logs you in once:",
+        );
+        // Whoever cannot read the link ends this process.
+        _ = output::print(&LinksView { links: [(0, link)].into() }, json);
+    });
+    Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(pages)
+        .context("cannot serve the dashboard")
 }
 
 /// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the cluster.

@@ -16,7 +16,8 @@ use serde::Serialize;
 
 use super::errors::ErrorView;
 use super::record::Record;
-use crate::operator::{AskError, Operator};
+use super::source::Source;
+use crate::operator::AskError;
 use crate::output::{self, Table, hanging, printable};
 
 /// How many finished jobs the table of `allhands jobs` shows.
@@ -25,35 +26,35 @@ const ROWS: usize = 20;
 /// What the leader has `shown` of a job, or else what `show` makes of its history: if the leader does not know the job, or if
 /// it is finished and the last of its leaders saw only part of it.
 pub(super) async fn or_history<T>(
-    operator: &Operator,
+    source: &Source<'_>,
     job: JobId,
     shown: Result<T, AskError>,
     show: fn(Run) -> T,
 ) -> Result<T, AskError> {
     let details = match shown {
-        Ok(shown) => match of_several_leaders(operator, job).await {
+        Ok(shown) => match of_several_leaders(source, job).await {
             Some(details) => details,
             None => return Ok(shown),
         },
         Err(error) => {
-            summary(operator, job, error).await?;
-            details(operator, job).await?
+            summary(source, job, error).await?;
+            details(source, job).await?
         }
     };
     Ok(show(Run::in_cluster_time(job, details)))
 }
 
-async fn of_several_leaders(operator: &Operator, job: JobId) -> Option<Vec<Details>> {
-    excerpt(operator, job, u64::MAX).await.ok()?.summary?;
-    let details = details(operator, job).await.ok()?;
+async fn of_several_leaders(source: &Source<'_>, job: JobId) -> Option<Vec<Details>> {
+    excerpt(source, job, u64::MAX).await.ok()?.summary?;
+    let details = details(source, job).await.ok()?;
     details.array_windows().any(|[one, next]| one.term != next.term).then_some(details)
 }
 
 /// All that the history has of a job.
-async fn details(operator: &Operator, job: JobId) -> Result<Vec<Details>, AskError> {
+async fn details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AskError> {
     let (mut details, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let excerpt = excerpt(operator, job, from).await?;
+        let excerpt = excerpt(source, job, from).await?;
         details.extend(excerpt.details);
         next = excerpt.next;
     }
@@ -67,40 +68,40 @@ async fn details(operator: &Operator, job: JobId) -> Result<Vec<Details>, AskErr
 
 /// The summary from the history, if `error` says that the leader does not know the job. Otherwise returns `error`.
 pub(super) async fn summary(
-    operator: &Operator,
+    source: &Source<'_>,
     job: JobId,
     error: AskError,
 ) -> Result<Summary, AskError> {
     match error {
-        AskError::Unknown { .. } => excerpt(operator, job, u64::MAX).await?.summary.ok_or(error),
+        AskError::Unknown { .. } => excerpt(source, job, u64::MAX).await?.summary.ok_or(error),
         error => Err(error),
     }
 }
 
 /// All that is known of a job, whether it runs or is over.
-pub(super) async fn run(operator: &Operator, job: JobId) -> Result<Run, AskError> {
-    let (summary, live) = match operator.ask(&Question::Live(job)).await {
+pub(super) async fn run(source: &Source<'_>, job: JobId) -> Result<Run, AskError> {
+    let (summary, live) = match source.ask(&Question::Live(job)).await {
         Ok(Answer::Live(live)) => (live.summary.clone(), Some(*live)),
         Ok(_) => return Err(AskError::Unexpected),
-        Err(error) => (summary(operator, job, error).await?, None),
+        Err(error) => (summary(source, job, error).await?, None),
     };
-    Ok(Run::new(summary, details(operator, job).await?, live))
+    Ok(Run::new(summary, details(source, job).await?, live))
 }
 
 pub(super) async fn write_trace(
-    operator: &Operator,
+    source: &Source<'_>,
     job: JobId,
     file: &Path,
 ) -> anyhow::Result<()> {
-    let run = run(operator, job).await?;
+    let run = run(source, job).await?;
     let path = file.display();
     std::fs::write(file, trace::trace(&run)).with_context(|| format!("cannot write {path}"))?;
     output::say(format_args!("wrote {path}: open it at https://ui.perfetto.dev"));
     Ok(())
 }
 
-async fn excerpt(operator: &Operator, job: JobId, from: u64) -> Result<Excerpt, AskError> {
-    match operator.ask(&Question::History { job, from }).await? {
+async fn excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Excerpt, AskError> {
+    match source.ask(&Question::History { job, from }).await? {
         Answer::History(excerpt) => Ok(*excerpt),
         _ => Err(AskError::Unexpected),
     }
@@ -151,8 +152,8 @@ struct RestView {
 
 impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
-    pub(super) async fn fetch(operator: &Operator) -> Self {
-        let Ok(Answer::Summaries(all)) = operator.ask(&Question::Over).await else {
+    pub(super) async fn fetch(source: &Source<'_>) -> Self {
+        let Ok(Answer::Summaries(all)) = source.ask(&Question::Over).await else {
             output::say("finished jobs are not listed: the history is not available yet");
             return Self { over: Vec::new(), more_over: 0 };
         };

@@ -11,7 +11,7 @@ use allhands_history::progress::left_us;
 use allhands_history::words::duration;
 use serde::Serialize;
 
-use crate::operator::Operator;
+use super::source::Source;
 
 /// Counts all tasks of a job, also those of batches that the leader has forgotten.
 #[derive(Debug, Serialize)]
@@ -32,15 +32,15 @@ impl Progress {
     }
 
     /// Empty if the leader does not say, as that of an older release does not to a user.
-    pub(super) async fn of_all(operator: &Operator) -> BTreeMap<JobId, Self> {
-        let Ok(Answer::Summaries(all)) = operator.ask(&Question::Running).await else {
+    pub(super) async fn of_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
+        let Ok(Answer::Summaries(all)) = source.ask(&Question::Running).await else {
             return BTreeMap::new();
         };
         all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()
     }
 
-    pub(super) async fn of(operator: &Operator, job: JobId) -> Option<Self> {
-        let live = operator.ask(&Question::Live(job)).await.ok()?.into_live()?;
+    pub(super) async fn of(source: &Source<'_>, job: JobId) -> Option<Self> {
+        let live = source.ask(&Question::Live(job)).await.ok()?.into_live()?;
         Some(Self::new(&live.summary, live.details.clock_ms + live.now.0 / 1000))
     }
 }

@@ -10,9 +10,9 @@ use allhands_history::running::{NO_STACK, remark, with_stacks};
 use allhands_history::words::{duration, short};
 use serde::Serialize;
 
+use super::source::Source;
 use super::with_user;
 use crate::args::QueryStack;
-use crate::operator::Operator;
 use crate::output::{self, Table, hanging, printable};
 
 /// Rows that `allhands job` prints.
@@ -42,8 +42,8 @@ struct TaskView {
 
 impl RunningNow {
     /// Empty if the leader does not say, as that of an earlier release does not.
-    pub(super) async fn of(operator: &Operator, job: JobId) -> Self {
-        match operator.ask(&Question::Tasks { job, take_stacks: false }).await {
+    pub(super) async fn of(source: &Source<'_>, job: JobId) -> Self {
+        match source.ask(&Question::Tasks { job, take_stacks: false }).await {
             Ok(Answer::Tasks(running)) => Self::new(running),
             _ => Self::default(),
         }
@@ -112,8 +112,8 @@ impl Display for Stacks<'_> {
 }
 
 pub(crate) fn stack(QueryStack { job, query }: &QueryStack) -> anyhow::Result<()> {
-    with_user(query, async |operator| {
-        let ask = |question| async move { operator.ask(&question).await };
+    with_user(query, async |source| {
+        let ask = |question| async move { source.ask(&question).await };
         let view = RunningNow::new(with_stacks(*job, ask).await?);
         output::print_as(&view, &Stacks(&view), query.json)
     })

@@ -145,6 +145,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         graphs::blocked_parents_of_a_killed_worker_reuse_their_children,
         policy::policies_survive_leader_changes,
         policy::an_operator_cancels_a_group,
+        running::program_without_a_cluster_is_seen_while_it_runs_and_afterwards,
         running::running_task_shows_its_call_its_use_and_its_stack,
         record::operator_sees_task_logs_and_progress,
         record::operator_sees_the_job_timeline,
@@ -174,6 +175,7 @@ fn main() {
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),
         memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
+        running::AS_CHURNER => return running::be_churner(&words[1]),
         _ => {}
     }
     let trials = all().into_iter().map(trial).collect();

@@ -1,7 +1,10 @@
 //! What people see of a task that does not end.
 
 use std::hint::black_box;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use allhands::prelude::*;
@@ -9,7 +12,10 @@ use serde_json::Value;
 
 use crate::batch::connect;
 use crate::http::get;
-use crate::support::{Dev, eventually, output};
+use crate::support::{Again, Dev, allhands, eventually, output, run};
+
+/// First word of this program when it runs one call without a cluster, until the file of the second word exists.
+pub(crate) const AS_CHURNER: &str = "churner";
 
 /// Allocates all the time, so that signals also interrupt the allocator.
 #[inline(never)]
@@ -63,4 +69,68 @@ pub(crate) fn running_task_shows_its_call_its_use_and_its_stack() {
         assert!(matches!(error.cause(), Some(allhands::Cause::TimedOut { .. })), "{error}");
         error.to_string().split_once('\n')?.1.contains("oversleep").then_some(())
     });
+}
+
+pub(crate) fn be_churner(file: &str) {
+    Parallel::new().run([delayed(churn_until)(PathBuf::from(file))]).unwrap();
+}
+
+pub(crate) fn program_without_a_cluster_is_seen_while_it_runs_and_afterwards() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = |file: &str, history| {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.arg(AS_CHURNER).arg(folder.path().join(file)).env_remove("ALLHANDS_CLUSTER");
+        command.env("ALLHANDS_CACHE", folder.path()).env("ALLHANDS_HISTORY", history);
+        Again::start(&mut command, &folder.path().join("log"))
+    };
+    let command = |words: &[&str]| {
+        let mut command = allhands(words);
+        command.env("ALLHANDS_CACHE", folder.path());
+        command
+    };
+    let ask = |words: &[&str]| {
+        serde_json::from_str::<Value>(&run(command(words).arg("--json")).1).unwrap_or_default()
+    };
+    assert!(start("", "0").0.wait().unwrap().success());
+    assert!(!folder.path().join("history").exists());
+
+    assert!(start("", "1").0.wait().unwrap().success());
+    let over = &ask(&["jobs"])["over"][0];
+    assert!(over["job"] == 0 && over["state"] == "done" && over["done"] == 1, "{over}");
+
+    let program = start("never", "1");
+    let stack = || Some(ask(&["stack", "1"])["running_now"][0]["stack"].as_str()?.to_owned());
+    assert!(eventually("a stack", stack).contains("churn_until"));
+    assert_eq!(ask(&["jobs"])["jobs"][0]["job"], 1);
+
+    let log = folder.path().join("link");
+    let _pages = Again::start(&mut command(&["dashboard"]), &log);
+    let link = eventually("a link", || {
+        Some(
+            std::fs::read_to_string(&log)
+                .ok()?
+                .split_once("http://")?
+                .1
+                .strip_suffix('\n')?
+                .to_owned(),
+        )
+    });
+    let (address, login) = link.split_at(link.find('/').unwrap());
+    let get = |path: &str, cookie: &str| {
+        let (mut stream, mut said) = (TcpStream::connect(address).unwrap(), String::new());
+        let head = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
+        write!(stream, "GET {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+        stream.read_to_string(&mut said).map(|_| said).unwrap()
+    };
+    assert!(get("/", "a=b").starts_with("HTTP/1.1 401"));
+    let welcome = get(login, "a=b");
+    let cookie = welcome.split_once("set-cookie: ").unwrap().1.split_once(';').unwrap().0;
+    assert!(get("/", cookie).contains("ALLHANDS_HISTORY"));
+    eventually("the page", || get("/jobs/1", cookie).contains("Running now").then_some(()));
+
+    // It writes an interim summary after its first second.
+    let is_old = || ask(&["job", "1"])["running_now"][0]["age_ms"].as_u64() > Some(2000);
+    eventually("an interim summary", || is_old().then_some(()));
+    drop(program);
+    eventually("a lost job", || (ask(&["job", "1"])["state"] == "lost").then_some(()));
 }

@@ -1,7 +1,9 @@
 //! The embedded cluster: a coordinator and a worker on the session's own thread, with channels
 //! between them. Executors are real processes of this very program.
 //!
-//! Nothing survives the process, and nothing needs to: an acknowledgement means applied.
+//! Only cached results and the history survive the process: an acknowledgement means applied.
+
+mod history;
 
 use std::cell::OnceCell;
 use std::io;
@@ -17,7 +19,7 @@ use allhands_common::net::channel::Channel;
 use allhands_common::net::random;
 use allhands_common::resources::Resources;
 use allhands_scheduler::AgentConfig;
-use allhands_server::cache;
+use allhands_server::{ServerHandle, cache};
 use allhands_store::blobs::{Blob, Store};
 use allhands_store::in_place::FileInPlace;
 use allhands_store::machine;
@@ -32,6 +34,7 @@ use crate::EmbeddedConfig;
 use crate::data::LocalWorker;
 use crate::link::ClientChannel;
 use crate::program::SCRIPT;
+use history::History;
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
 const END_MAX: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
@@ -50,6 +53,7 @@ pub(super) struct Embedded {
     blobs: Blobs,
     results: PathBuf,
     local_store: cache::LocalStore,
+    history: Option<(History, ServerHandle)>,
     _folders: [Directory; 2],
 }
 
@@ -64,8 +68,15 @@ impl Embedded {
         cache::Lookup::new(self.results.clone(), OWNER, self.local_store.clone())
     }
 
+    pub(super) const fn has_history(&self) -> bool {
+        self.history.is_some()
+    }
+
     /// Ends the cluster: first the executors, then the directories that they write to.
     pub(super) async fn end(self) {
+        if let Some((history, server)) = self.history {
+            history.end(&server).await;
+        }
         // This closes the coordinator's channels. The worker then ends its executors.
         self.coordinator.abort();
         if !self.worker.is_finished() {
@@ -118,9 +129,15 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
         namespace_bytes_max: config.cache_bytes,
         local_store: Some(local_store.clone()),
     };
-    let (entrance, core) = allhands_server::embedded(&segments, cache)
+    let socket = scratch.path().join("questions");
+    let history = History::start(socket.clone());
+    let recorder = history.clone().map(|history| Box::new(history) as _);
+    let (entrance, core) = allhands_server::embedded(&segments, cache, recorder)
         .map_err(|error| Error::embedded(chain(&error)))?;
+    history.iter().for_each(|history| history.serve(&socket, &entrance));
+    let history = history.map(|history| (history, entrance.clone()));
     let mut command = ExecutorCommand::own(config.arguments);
+    command.has_history = history.is_some();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
         // Its calls bring the changes since now.
@@ -168,7 +185,8 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
         }
     });
     let folders = [data, scratch];
-    let embedded = Embedded { coordinator, worker, blobs, results, local_store, _folders: folders };
+    let embedded =
+        Embedded { coordinator, worker, blobs, results, local_store, history, _folders: folders };
     Ok((embedded, client, why))
 }
 

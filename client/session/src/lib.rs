@@ -115,6 +115,8 @@ pub struct Session {
     purpose: OnceLock<Purpose>,
     detached: DetachedJobs,
     asking: Asking,
+    /// Whether its cluster is embedded, and keeps a history.
+    has_own_history: OnceLock<bool>,
     /// Cached results of an embedded cluster.
     #[cfg(feature = "embedded")]
     lookup: OnceLock<Lookup>,

@@ -256,6 +256,7 @@ async fn embedded(
     };
     let data = Data::local(config.cluster, cluster.blobs());
     session.lookup.get_or_init(|| cluster.lookup());
+    session.has_own_history.get_or_init(|| cluster.has_history());
     session.begin_submits(config.cluster, config.session);
     _ = begun.send(Ok(data.clone()));
     beside(session, config, executable, data, client, why).await;

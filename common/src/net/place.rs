@@ -68,6 +68,14 @@ pub fn cache_directory() -> PathBuf {
     named(CACHE_VARIABLE).unwrap_or_else(folder)
 }
 
+/// `0` makes a program without a cluster keep no history.
+pub const HISTORY_VARIABLE: &str = "ALLHANDS_HISTORY";
+
+/// Where programs without a cluster keep their history.
+pub fn history_directory() -> PathBuf {
+    cache_directory().join("history")
+}
+
 /// Parses a list, `HOST:PORT,HOST:PORT,…`, without resolving names. `exec:COMMAND` is run, and may block.
 ///
 /// # Errors

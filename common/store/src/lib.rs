@@ -7,6 +7,7 @@
 //! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others,
 //!   between processes. [`stack`] has an executor write the stack of a task.
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
+//! * [`frames`] are the records of a history's files.
 //! * [`machine`] and [`open_files`] report this process's limits. [`elf`] and [`glibc`] read glibc versions.
 //!
 //! Only `cell.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
@@ -17,6 +18,7 @@ pub mod cell;
 pub mod disk;
 pub mod elf;
 mod file_system;
+pub mod frames;
 pub mod glibc;
 pub mod in_place;
 pub mod lock;

@@ -70,9 +70,9 @@ pub(crate) async fn admit(
         Asker::Owner(name) => Viewer::Owner(name),
     });
     let known = logged_in.or(certified);
-    let viewer = match known.filter(|viewer| !site.identity.is_revoked(viewer.name())) {
+    let viewer = match known.filter(|viewer| !site.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
-        None if site.address.ip().is_loopback() => Viewer::Local,
+        None if site.address.ip().is_loopback() && site.observer().is_some() => Viewer::Local,
         None => return Err(log_in_first("You are not logged in.")),
     };
     request.extensions_mut().insert(viewer);
@@ -85,8 +85,7 @@ pub(crate) async fn log_in(
     Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
 ) -> Result<impl IntoResponse, Problem> {
-    let secret =
-        site.observer.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFE));
+    let secret = site.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFE));
     let secret =
         secret.ok_or_else(|| log_in_first("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };

@@ -28,8 +28,11 @@ pub(crate) async fn stream(
         let (site, others) = (Arc::clone(&site), others.clone());
         async move {
             sleep(EVERY * number.min(1)).await;
-            let (applied, trouble) =
-                (site.observer.part().applied, site.observer.health().await.err());
+            let (applied, trouble) = match site.observer() {
+                Some(observer) => (observer.part().applied, observer.health().await.err()),
+                // There is no log that says when a program has begun.
+                None => (allhands_history::now_ms(), None),
+            };
             let data = json!({ "applied": applied, "trouble": trouble, "others": others });
             Ok(Event::default().retry(EVERY).data(data.to_string()))
         }
@@ -38,10 +41,11 @@ pub(crate) async fn stream(
 
 /// The dashboard URLs of the other coordinators, which a browser can switch to if this one stops.
 async fn other_pages(site: &Site) -> Vec<String> {
-    let mut others = site.observer.members().all;
-    others.retain(|one| one.coordinator != site.observer.id());
+    let Some(observer) = site.observer() else { return Vec::new() };
+    let mut others = observer.members().all;
+    others.retain(|one| one.coordinator != observer.id());
     let links = others.iter().map(async |one| {
-        let asked = site.observer.ask_at(one.coordinator, "", Question::Dashboard { login: false });
+        let asked = observer.ask_at(one.coordinator, "", Question::Dashboard { login: false });
         let Answer::Dashboard { link, .. } = asked.await? else { return None };
         // The loopback of another machine is of no use.
         link.filter(|link| link.starts_with("https") || one.place.starts_with("127."))

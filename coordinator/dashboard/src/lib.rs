@@ -21,12 +21,15 @@ mod pages;
 mod site;
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tls::{self, TlsError};
-use allhands_coordinator::Observer;
+use allhands_coordinator::{Asker, Observer, Secrets};
+use allhands_history::programs::Programs;
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{from_fn_with_state, map_response};
@@ -37,7 +40,10 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use listener::Limits;
-use site::Site;
+use site::{Site, Source};
+
+/// How long the link to the pages of programs is valid.
+const TICKET_LIFE: Duration = Duration::from_hours(1);
 
 /// How the pages are served.
 #[derive(Debug)]
@@ -76,9 +82,30 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
         ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
         _ => format!("https://{address}"),
     });
-    let site = Arc::new(Site::new(observer, identity, address));
+    let site = Site::new(Source::Cluster(Box::new(observer), identity), address);
+    let tls = Some(TlsAcceptor::from(Arc::new(tls)));
+    match listener::serve(listener, tls, router(site).merge(open), Limits::USUAL).await {}
+}
+
+/// Serves the pages of a user's programs without a cluster, on loopback, until the process ends. `announce` gets the link that
+/// logs in: other users of the machine may not look.
+///
+/// # Errors
+/// There is no port, or no random bytes.
+pub async fn serve_programs(programs: Programs, announce: impl FnOnce(String)) -> io::Result<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let (address, tickets) = (listener.local_addr()?, Secrets::default());
+    let ticket = tickets.issue(Asker::Operator(String::new()), TICKET_LIFE);
+    let ticket = ticket.ok_or_else(|| io::Error::other("the system has no random bytes"))?;
+    announce(format!("http://{address}/login/{ticket}"));
+    let site = Site::new(Source::Programs(programs, tickets), address);
+    match listener::serve(listener, None, router(site), Limits::USUAL).await {}
+}
+
+fn router(site: Site) -> Router {
+    let site = Arc::new(site);
     let asset = |kind, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
-    let router = pages::router()
+    pages::router()
         .route("/changes", get(changes::stream))
         .route_layer(from_fn_with_state(Arc::clone(&site), access::admit))
         .route("/login/{ticket}", get(access::log_in))
@@ -89,8 +116,6 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
         .fallback(async || layout::Problem::not_found("There is no such page."))
         .layer(map_response(access::protect))
         .with_state(site)
-        .merge(open);
-    match listener::serve(listener, TlsAcceptor::from(Arc::new(tls)), router, Limits::USUAL).await {}
 }
 
 fn read_certificate(

@@ -61,7 +61,7 @@ pub(crate) struct Peer {
 /// Answers requests with `router`, for ever.
 pub(crate) async fn serve(
     mut tcp: TcpListener,
-    tls: TlsAcceptor,
+    tls: Option<TlsAcceptor>,
     router: Router,
     limits: Limits,
 ) -> Infallible {
@@ -84,7 +84,7 @@ pub(crate) async fn serve(
 /// Returns `None` if the connection fails or is too slow, which concerns only its peer.
 async fn serve_connection(
     stream: TcpStream,
-    tls: TlsAcceptor,
+    tls: Option<TlsAcceptor>,
     router: Router,
     limits: Limits,
 ) -> Option<()> {
@@ -104,13 +104,13 @@ async fn serve_connection(
     timeout(limits.life, connection).await.ok()?.ok()
 }
 
-async fn greet(stream: TcpStream, tls: TlsAcceptor) -> io::Result<(Stream, Peer)> {
+async fn greet(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<(Stream, Peer)> {
     stream.set_nodelay(true)?;
     let mut first = [0];
     stream.peek(&mut first).await?;
-    if first != [HANDSHAKE] {
+    let Some(tls) = tls.filter(|_| first == [HANDSHAKE]) else {
         return Ok((Either::Left(stream), Peer::default()));
-    }
+    };
     let stream = tls.accept(stream).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let identity = leaf.and_then(|leaf| PeerIdentity::from_certificate(leaf).ok());
@@ -144,7 +144,7 @@ mod tests {
             .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
         let endless = async || Body::from_stream(stream::pending::<io::Result<String>>());
         let router = Router::new().route("/", get("fine")).route("/endless", get(endless));
-        tokio::spawn(serve(tcp, Arc::new(tls).into(), router, limits));
+        tokio::spawn(serve(tcp, Some(Arc::new(tls).into()), router, limits));
         address
     }
 

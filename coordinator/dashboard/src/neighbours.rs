@@ -25,7 +25,7 @@ type Attempts = (Stored, Option<Live>);
 
 impl Neighbours {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
-        let history = site.observer.history();
+        let history = site.history();
         let mut all = match site.ask(viewer, Question::Running).await {
             Ok(Answer::Summaries(running)) => running.jobs,
             _ => Vec::new(),

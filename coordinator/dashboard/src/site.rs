@@ -8,8 +8,9 @@ use allhands_common::id::JobId;
 use allhands_common::net::identity::Identity;
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::history::Summary;
-use allhands_coordinator::{Observer, Secrets};
-use allhands_history::Run;
+use allhands_coordinator::{Asker, Observer, Secrets};
+use allhands_history::programs::Programs;
+use allhands_history::{History, Run};
 use axum::http::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -23,10 +24,18 @@ const RUNS_MAX: usize = 2;
 /// How long a page waits for the history to catch up with the leader's.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
+/// Where the data of pages comes from.
+#[derive(Debug)]
+pub(crate) enum Source {
+    /// The coordinator that serves them.
+    Cluster(Box<Observer>, Identity),
+    /// A user's programs without a cluster, and the ticket of that user's link.
+    Programs(Programs, Secrets),
+}
+
 #[derive(Debug)]
 pub(crate) struct Site {
-    pub(crate) observer: Observer,
-    pub(crate) identity: Identity,
+    source: Source,
     pub(crate) address: SocketAddr,
     pub(crate) logins: Secrets,
     readers: Arc<Semaphore>,
@@ -62,20 +71,55 @@ impl Viewer {
 }
 
 impl Site {
-    pub(crate) fn new(observer: Observer, identity: Identity, address: SocketAddr) -> Self {
+    pub(crate) fn new(source: Source, address: SocketAddr) -> Self {
         let readers = Arc::new(Semaphore::new(RUNS_MAX));
-        Self { observer, identity, address, logins: Secrets::default(), readers }
+        Self { source, address, logins: Secrets::default(), readers }
+    }
+
+    /// `None` without a cluster.
+    pub(crate) fn observer(&self) -> Option<&Observer> {
+        match &self.source {
+            Source::Cluster(observer, _) => Some(observer),
+            Source::Programs(..) => None,
+        }
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        match &self.source {
+            Source::Cluster(observer, _) => observer.history(),
+            Source::Programs(programs, _) => programs.history(),
+        }
+    }
+
+    /// Who has asked for the link with this ticket. A ticket works once.
+    pub(crate) fn redeem(&self, ticket: &str) -> Option<Asker> {
+        match &self.source {
+            Source::Cluster(observer, _) => observer.redeem(ticket),
+            Source::Programs(_, tickets) => tickets.redeem(ticket),
+        }
+    }
+
+    pub(crate) fn is_revoked(&self, name: &str) -> bool {
+        matches!(&self.source, Source::Cluster(_, identity) if identity.is_revoked(name))
     }
 
     /// Asks the leader on behalf of `viewer`.
     pub(crate) async fn ask(&self, viewer: &Viewer, question: Question) -> Result<Answer, Problem> {
-        self.observer.ask_leader(viewer.name(), question).await.ok_or_else(Problem::no_leader)
+        match &self.source {
+            Source::Cluster(observer, _) => {
+                observer.ask_leader(viewer.name(), question).await.ok_or_else(Problem::no_leader)
+            }
+            Source::Programs(programs, _) => Ok(programs.ask(question).await),
+        }
     }
 
     /// Copies the leader's newest history. Call it after asking the leader, so that the history has what the leader has
     /// dropped.
     pub(crate) async fn catch_up(&self) {
-        _ = timeout(CATCH_UP, self.observer.catch_up()).await;
+        match &self.source {
+            Source::Cluster(observer, _) => _ = timeout(CATCH_UP, observer.catch_up()).await,
+            Source::Programs(programs, _) => _ = programs.ask(Question::Over).await,
+        }
     }
 
     /// Loads a run and calls `make` on it, on a blocking thread, so that the core loop is not delayed.
@@ -93,7 +137,7 @@ impl Site {
         if answer.is_ok() {
             self.catch_up().await;
         }
-        let stored = self.observer.history().stored(job).await;
+        let stored = self.history().stored(job).await;
         let made = spawn_blocking(move || {
             let _permit = permit;
             let run = stored.run(answer.ok().and_then(Answer::into_live));

@@ -11,11 +11,11 @@ use allhands_common::codec;
 use allhands_common::id::{BatchId, CoordinatorId, JobId};
 use allhands_common::wire::history::{Details, Excerpt, Live, Summaries, Summary};
 use allhands_common::wire::report::Report;
+use allhands_store::frames::{DETAILS, Frame, SUMMARY};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::frame::{DETAILS, Frame, SUMMARY};
 use crate::journal::{Extent, FileId, Journal, Listed, Retention};
 use crate::run::Run;
 
@@ -133,6 +133,11 @@ impl History {
         None
     }
 
+    /// Reads what programs without a cluster have added to the files. Returns those that still run, with their sockets.
+    pub(crate) async fn follow_programs(&self) -> Vec<(JobId, PathBuf)> {
+        self.ask(Journal::follow_programs).await
+    }
+
     /// The local files.
     pub async fn list(&self) -> Vec<Listed> {
         self.ask(|journal| journal.list()).await
@@ -162,7 +167,7 @@ impl History {
 
     async fn ask<T: Default + Send + 'static>(
         &self,
-        question: impl FnOnce(&Journal) -> T + Send + 'static,
+        question: impl FnOnce(&mut Journal) -> T + Send + 'static,
     ) -> T {
         let (tell, told) = oneshot::channel();
         let request = |journal: &mut Journal| {

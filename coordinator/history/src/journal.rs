@@ -1,6 +1,6 @@
 //! The files of the history, and an index of them in memory.
 //!
-//! A file is a sequence of [frames](crate::frame). One process writes it and the other coordinators copy it, so the shorter of
+//! A file is a sequence of [frames](allhands_store::frames). One process writes it and the other coordinators copy it, so the shorter of
 //! two copies is a prefix of the longer. Files are removed whole, least recently written first.
 //!
 //! Nothing is synced. After a crash a file counts up to its first damaged frame, and the rest is copied from the others.
@@ -16,9 +16,8 @@ use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::wire::history::{Details, Event, Summary};
 use allhands_common::wire::report::Report;
+use allhands_store::frames::{self, DETAILS, Frame, INTERIM, REPORT, SOCKET, SUMMARY};
 use serde::{Deserialize, Serialize};
-
-use crate::frame::{self, DETAILS, Frame, REPORT, SUMMARY};
 
 /// Limit on the details of one job, so that it cannot evict all others: some 300,000 attempts.
 const JOB_BYTES_MAX: u64 = 32 << 20;
@@ -134,7 +133,7 @@ impl Journal {
         Self { dir, own, retention, files, jobs, writing: None, evicted_ms: 0, now_ms: 0 }
     }
 
-    /// Indexes the existing files.
+    /// Indexes what the files have beyond the index.
     pub(crate) fn load(&mut self) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let names = fs::read_dir(&self.dir)?.flatten().map(|entry| entry.file_name());
@@ -144,9 +143,43 @@ impl Journal {
         });
         for file in files {
             // An unreadable file counts as empty.
-            self.index(file, &fs::read(self.path(file)).unwrap_or_default());
+            let (path, offset) = (self.path(file), self.files.get(&file).map_or(0, |it| it.bytes));
+            let bytes = fs::metadata(&path).map_or(0, |it| it.len()).saturating_sub(offset);
+            self.index(file, &Extent { path, offset, bytes }.read().unwrap_or_default());
         }
         Ok(())
+    }
+
+    /// See [`History::follow_programs`](crate::History::follow_programs).
+    pub(crate) fn follow_programs(&mut self) -> Vec<(JobId, PathBuf)> {
+        if self.files.keys().any(|file| !self.path(*file).exists()) {
+            (self.files, self.jobs) = Default::default();
+        }
+        _ = self.load();
+        let open = self.jobs.iter().filter(|(_, job)| job.brief.is_none()).map(|(id, _)| *id);
+        let mut running = Vec::new();
+        for id in open.collect::<Vec<_>>() {
+            let Some(socket) = self.frames(id, SOCKET).pop() else { continue };
+            if frames::is_being_written(&socket.path) {
+                let bytes = socket.read().unwrap_or_default();
+                let path =
+                    Frame::read(&bytes).and_then(|it| codec::decode::<String>(it.payload).ok());
+                running.extend(path.map(|path| (id, path.into())));
+            } else {
+                // It may have ended in order a moment ago.
+                _ = self.load();
+                self.take_interim_as_summary(id);
+            }
+        }
+        running
+    }
+
+    fn take_interim_as_summary(&mut self, id: JobId) -> Option<()> {
+        let bytes = self.frames(id, INTERIM).pop()?.read().ok()?;
+        let job = self.jobs.get_mut(&id).filter(|job| job.brief.is_none())?;
+        job.frames.iter_mut().rfind(|frame| frame.kind == INTERIM)?.kind = SUMMARY;
+        job.read(&Frame { kind: SUMMARY, ..Frame::read(&bytes)? });
+        Some(())
     }
 
     /// Sets the time, and removes files beyond the retention limits.
@@ -284,7 +317,7 @@ impl Journal {
             FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own }
         });
         self.writing = Some(file);
-        let frame = frame::write(kind, job, self.now_ms, value).map_err(io::Error::other)?;
+        let frame = frames::write(kind, job, self.now_ms, value).map_err(io::Error::other)?;
         self.append(file, &frame).map(drop)
     }
 

@@ -10,13 +10,13 @@
 //! are dropped. A [`Run`] is everything known about one job, assembled for the command and the dashboard.
 
 pub mod breakdown;
-mod frame;
 pub mod graph;
 mod history;
 mod journal;
 pub mod lanes;
 pub mod neighbour;
 pub mod phase;
+pub mod programs;
 pub mod progress;
 mod run;
 pub mod running;

@@ -202,7 +202,10 @@ impl Shell {
         let now = self.now();
         let mut config = CoreConfig::new(self.id, Term(1));
         config.unread_bytes_max = config.unread_bytes_max.min(unread_bytes_max);
-        self.dispatcher = Some(Dispatcher::resume(config, now, &self.state));
+        let dispatcher = self.dispatcher.insert(Dispatcher::resume(config, now, &self.state));
+        if self.recording.recorder.is_some() {
+            dispatcher.observe();
+        }
     }
 
     pub(crate) fn now(&self) -> Instant {

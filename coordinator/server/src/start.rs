@@ -49,6 +49,7 @@ pub enum StartError {
 pub fn embedded(
     scratch: &Path,
     cache: cache::Config,
+    recorder: Option<Box<dyn Recorder>>,
 ) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
 {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
@@ -64,6 +65,7 @@ pub fn embedded(
     let (_, members) = watch::channel(Members::default());
     let mut shell =
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
+    shell.recording.recorder = recorder;
     shell.lead_alone(room / 4);
     let channels = Channels { link_events: link_events_received, core, leadership, members };
     Ok((ServerHandle::new(link_events), async { Ok(shell.run(channels).await?) }))

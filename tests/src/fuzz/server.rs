@@ -24,8 +24,8 @@ pub fn server(bytes: &[u8]) {
             namespace_bytes_max: 1 << 20,
             local_store: None,
         };
-        let (entrance, core) =
-            allhands_server::embedded(&dir.path().join("segments"), cache).expect("it starts");
+        let (entrance, core) = allhands_server::embedded(&dir.path().join("segments"), cache, None)
+            .expect("it starts");
         let core = spawn_local(core);
         let (client, theirs) = Channel::pair();
         spawn_local(entrance.clone().client("ann".into(), theirs.into()));

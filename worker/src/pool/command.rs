@@ -65,6 +65,8 @@ pub struct ExecutorCommand {
     /// Empty, except in tests.
     pub args: Vec<OsString>,
     pub environment: Environment,
+    /// Whether executors describe their calls, for a history.
+    pub has_history: bool,
 }
 
 impl ExecutorCommand {
@@ -72,7 +74,12 @@ impl ExecutorCommand {
     /// stays right when the file is replaced by a build.
     pub fn own(args: impl IntoIterator<Item: Into<OsString>>) -> Self {
         let args = args.into_iter().map(Into::into).collect();
-        Self { exe: "/proc/self/exe".into(), args, environment: Environment::Inherited }
+        Self {
+            exe: "/proc/self/exe".into(),
+            args,
+            environment: Environment::Inherited,
+            has_history: false,
+        }
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) struct ExecutorHandle {
     pub(super) lent: LentFiles,
     /// Where it writes stacks, one at a time.
     pub(super) stack_file: Mutex<Option<File>>,
-    /// Whether its cluster has a history: an embedded one has none.
+    /// Whether its cluster has a history.
     has_history: bool,
     sequence: Cell<u32>,
     /// Batches whose common part was sent to the executor.

@@ -139,7 +139,7 @@ fn a_cancelled_executor_is_killed_with_that_cause() {
 fn program_that_never_calls_init_is_refused() {
     let environment = Environment::Inherited;
     let exe = "/bin/false".into();
-    let command = ExecutorCommand { exe, args: Vec::new(), environment };
+    let command = ExecutorCommand { exe, args: Vec::new(), environment, has_history: false };
     with_launch(Launch::Own(command), async |rig| {
         rig.spawn(ExecutorId(1), 1);
         let Death { running, cause, .. } = rig.death().await;
@@ -157,7 +157,12 @@ fn program_that_never_calls_init_is_refused() {
 #[test]
 fn error_names_a_missing_program() {
     let environment = Environment::Cleared(Vec::new());
-    let command = ExecutorCommand { exe: "/no/such/program".into(), args: Vec::new(), environment };
+    let command = ExecutorCommand {
+        exe: "/no/such/program".into(),
+        args: Vec::new(),
+        environment,
+        has_history: false,
+    };
     with_launch(Launch::Own(command), async |rig| {
         rig.spawn(ExecutorId(1), 1);
         let text = rig.death().await.cause.to_string();

@@ -1,4 +1,4 @@
-//! Tells the leader of a real cluster what the program [plans](crate::plan), and how it ends.
+//! Tells a leader that keeps a history what the program [plans](crate::plan), and how it ends.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl Reporting {
 impl Shell {
     /// Sends a tree's stamp to all workers. A leader that reads reports knows trees too.
     pub(super) fn probe(&self, stamp: String) {
-        if let Some((leader, _)) = self.reader_of_reports() {
+        if let Some((leader, _)) = self.data.data_plane().and_then(|_| self.reader_of_reports()) {
             self.send(leader, FromClient::Tree(None, FromProgram::Probe { stamp }));
         }
     }
@@ -69,9 +69,11 @@ impl Shell {
         }
     }
 
-    /// The leader, if it can read reports and has a history: an embedded one has none.
+    /// The leader, if it can read reports and has a history.
     fn reader_of_reports(&self) -> Option<(Peer, Term)> {
-        self.data.data_plane()?;
+        if self.session.has_own_history.get() != Some(&true) {
+            self.data.data_plane()?;
+        }
         self.client.leader().filter(|(peer, _)| self.reporting.peers.contains(peer))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
 use allhands_common::wire::admin::{Answer, OwnView, Question, Status};
+use allhands_coordinator::Observer;
 use allhands_history::words::{count, duration};
 use axum::Extension;
 use axum::extract::State;
@@ -23,7 +24,7 @@ pub(super) async fn workers(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
-    check(&viewer)?;
+    check(&site, &viewer)?;
     let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
     status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
     let loads: BTreeMap<_, _> = match site.ask(&viewer, Question::Usage).await {
@@ -68,7 +69,7 @@ pub(super) async fn data(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
-    check(&viewer)?;
+    check(&site, &viewer)?;
     let Answer::Blobs(mut all) = site.ask(&viewer, Question::Blobs).await? else {
         return Err(Problem::no_leader());
     };
@@ -114,10 +115,10 @@ pub(super) async fn coordinators(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
-    check(&viewer)?;
-    let members = site.observer.members().all;
+    let observer = check(&site, &viewer)?;
+    let members = observer.members().all;
     let own = members.iter().map(async |one| {
-        match site.observer.ask_at(one.coordinator, viewer.name(), Question::Own).await? {
+        match observer.ask_at(one.coordinator, viewer.name(), Question::Own).await? {
             Answer::Own(own) => Some(own),
             _ => None,
         }
@@ -128,7 +129,7 @@ pub(super) async fn coordinators(
         @for (member, own) in members.iter().zip(own) {
             @let seen = seen.iter().find(|one| one.coordinator == member.coordinator);
             tr {
-                td { (member.coordinator) @if member.coordinator == site.observer.id() { span.quiet { " serves this page" } } }
+                td { (member.coordinator) @if member.coordinator == observer.id() { span.quiet { " serves this page" } } }
                 td { (badge(own.as_ref().map_or("silent", state))) }
                 td { (member.place) }
                 td { @if let Some(leader) = own.and_then(|own| own.leader) { "coordinator " (leader) } }
@@ -164,12 +165,14 @@ async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
     }
 }
 
-fn check(viewer: &Viewer) -> Result<(), Problem> {
+fn check<'a>(site: &'a Site, viewer: &Viewer) -> Result<&'a Observer, Problem> {
+    let observer =
+        site.observer().ok_or_else(|| Problem::not_found("Only a cluster has this page."))?;
     match viewer {
         Viewer::Owner(_) => Err(Problem::forbidden(
             "This page is for operators. Your certificate shows your own jobs.",
         )),
-        Viewer::Local | Viewer::Operator(_) => Ok(()),
+        Viewer::Local | Viewer::Operator(_) => Ok(observer),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::history::Summary;
 use allhands_history::progress::exit_text;
@@ -61,7 +62,7 @@ pub(super) async fn page(
     };
     let q = params.q.clone();
     let wanted = move |job: &Summary| viewer.sees(job) && params.wants(job);
-    let over = site.observer.history().over(ROWS, wanted.clone()).await;
+    let over = site.history().over(ROWS, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
     let before = over.jobs.last().filter(|_| over.more > 0).map(|last| last.job.0);
     jobs.extend(over.jobs);
@@ -70,6 +71,12 @@ pub(super) async fn page(
     let body = html! {
         div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
         @if let Some(problem) = problem { p.notice { "Running jobs are missing here. " (problem) } }
+        @if site.observer().is_none() {
+            p.quiet {
+                "Your programs without a cluster keep this history, with some of their arguments, in "
+                code { (history_directory().display()) } ". " code { (HISTORY_VARIABLE) "=0" } " turns that off."
+            }
+        }
         @if jobs.is_empty() {
             p.quiet { @if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {

@@ -108,8 +108,8 @@ fn long_job_is_truncated_without_evicting_others() {
 /// A change of these checksums is a new kind of frame.
 #[test]
 fn journal_format_is_stable() {
-    let summary = frame::write(SUMMARY, JobId(7), NOW_MS, &summary(7, NOW_MS));
-    let details = frame::write(DETAILS, JobId(0), NOW_MS, &details(vec![ran(0, 1, 0..1)]));
+    let summary = frames::write(SUMMARY, JobId(7), NOW_MS, &summary(7, NOW_MS));
+    let details = frames::write(DETAILS, JobId(0), NOW_MS, &details(vec![ran(0, 1, 0..1)]));
     let checksum = |frame: Vec<u8>| u64::from_le_bytes(*frame.first_chunk().unwrap());
     assert_eq!(
         [summary.unwrap(), details.unwrap()].map(checksum),

@@ -34,7 +34,7 @@ pub trait Recorder: Debug + Send + Sync {
 /// The loop's side of the history.
 #[derive(Debug, Default)]
 pub(crate) struct Recording {
-    /// An embedded cluster has none.
+    /// `None` if a program without a cluster keeps no history.
     pub(crate) recorder: Option<Box<dyn Recorder>>,
     /// The clock offset that this leader has proposed: wall-clock time minus cluster time.
     pub(super) clock_ms: u64,

@@ -1,4 +1,4 @@
-//! One record of a file of the journal.
+//! The records of which the files of a history consist.
 //!
 //! ```text
 //! checksum u64 | kind u32 | payload bytes u32 | job u64 | milliseconds since 1970 u64 | payload
@@ -7,31 +7,38 @@
 //! Integers are little-endian. The checksum is XXH3 of all that follows it. A payload's layout never changes. A new layout gets
 //! a new kind, which older releases copy but do not read.
 
+use std::fs::{File, TryLockError};
+use std::path::Path;
+
 use allhands_common::codec::{self, EncodeError};
 use allhands_common::id::JobId;
 use serde::Serialize;
 use twox_hash::XxHash3_64;
 
 /// The payload is a `Summary`.
-pub(crate) const SUMMARY: u32 = 1;
+pub const SUMMARY: u32 = 1;
 /// The payload is a `Details`.
-pub(crate) const DETAILS: u32 = 2;
+pub const DETAILS: u32 = 2;
 /// The payload is a `Report`. Of several, the latest counts.
-pub(crate) const REPORT: u32 = 3;
+pub const REPORT: u32 = 3;
+/// Without a cluster: the payload is the `Summary` that counts if the program leaves no later one.
+pub const INTERIM: u32 = 4;
+/// Without a cluster: the payload is the path of the socket on which the program answers.
+pub const SOCKET: u32 = 5;
 
 const HEADER_BYTES: usize = 32;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Frame<'a> {
-    pub(crate) kind: u32,
-    pub(crate) job: JobId,
-    pub(crate) at_ms: u64,
-    pub(crate) payload: &'a [u8],
+pub struct Frame<'a> {
+    pub kind: u32,
+    pub job: JobId,
+    pub at_ms: u64,
+    pub payload: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
     /// Reads the frame at the start of `bytes`, if it is complete and intact.
-    pub(crate) fn read(bytes: &'a [u8]) -> Option<Self> {
+    pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let (checksum, checked) = bytes.split_first_chunk()?;
         let (kind, rest) = checked.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
@@ -48,16 +55,26 @@ impl<'a> Frame<'a> {
     }
 
     /// The frames of `bytes`, up to the first incomplete or damaged one.
-    pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+    pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || Self::read(bytes).inspect(|one| bytes = &bytes[one.bytes()..]))
     }
 
-    pub(crate) const fn bytes(&self) -> usize {
+    pub const fn bytes(&self) -> usize {
         HEADER_BYTES + self.payload.len()
     }
 }
 
-pub(crate) fn write(
+/// Whether the program that writes this file still runs.
+pub fn is_being_written(path: &Path) -> bool {
+    File::open(path)
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Encodes a frame.
+///
+/// # Errors
+/// `value` cannot be encoded.
+pub fn write(
     kind: u32,
     job: JobId,
     at_ms: u64,

@@ -1,0 +1,38 @@
+//! Who answers a user's questions about jobs: a cluster, or, if none is named, the programs that have run without one.
+
+use allhands_common::net::place::history_directory;
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_history::programs::Programs;
+use anyhow::{Context as _, ensure};
+
+use crate::operator::{AskError, Operator};
+
+#[derive(Debug)]
+pub(super) enum Source<'a> {
+    Cluster(&'a Operator),
+    Programs(Programs),
+}
+
+impl Source<'_> {
+    /// `Unknown` and `Refused` answers become errors.
+    pub(super) async fn ask(&self, question: &Question) -> Result<Answer, AskError> {
+        match self {
+            Self::Cluster(operator) => operator.ask(question).await,
+            Self::Programs(programs) => match programs.ask(question.clone()).await {
+                Answer::Unknown(what) => Err(AskError::Unknown { what }),
+                Answer::Refused(why) => Err(AskError::Refused { why }),
+                answer => Ok(answer),
+            },
+        }
+    }
+}
+
+pub(super) fn programs() -> anyhow::Result<Programs> {
+    let directory = history_directory();
+    ensure!(
+        directory.is_dir(),
+        "no program has left a history in {}: run one, or name a cluster as --cluster or ALLHANDS_CLUSTER",
+        directory.display()
+    );
+    Programs::open(directory).context("cannot start the thread that reads the history")
+}

@@ -1,0 +1,251 @@
+//! The history of a program without a cluster: one file in the user's cache folder, and a socket for questions while it runs.
+//!
+//! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked while the program runs. Its name
+//! has the number by which people know the job, which in this process is job 0. A thread writes it, so tasks never wait for it.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use allhands_common::codec;
+use allhands_common::frame::PROTOCOL_VERSION;
+use allhands_common::id::JobId;
+use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::history::{Details, Summary};
+use allhands_common::wire::report::{Exit, Report};
+use allhands_server::{Asker, Recorder, ServerHandle};
+use allhands_store::frames::{self, DETAILS, INTERIM, REPORT, SOCKET, SUMMARY};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::oneshot;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The programs whose history is kept, beside those that still run.
+const PROGRAMS_MAX: usize = 100;
+
+/// Limit on the details of one program: some 40,000 attempts.
+const DETAILS_BYTES_MAX: usize = 4 << 20;
+
+/// Records that may wait for the disk. Further ones are dropped.
+const QUEUED_MAX: usize = 256;
+
+/// The least pause between two interim summaries. It grows with the program's age, so that they stay few.
+const INTERIM_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long an ending program waits for the disk.
+const END_MAX: Duration = Duration::from_secs(1);
+
+const QUESTION_BYTES_MAX: u64 = 64 << 10;
+
+const OWN_JOB: JobId = JobId(0);
+
+#[derive(Debug)]
+enum Record {
+    Summary(Summary),
+    /// What stands if the program is killed.
+    Interim(Summary),
+    Report(Report),
+    Details(Details),
+    /// Dropped when all earlier records are written.
+    End(#[expect(dead_code, reason = "its drop is the message")] oneshot::Sender<()>),
+}
+
+/// The way to the thread that writes.
+#[derive(Debug, Clone)]
+pub(super) struct History(SyncSender<Record>);
+
+impl History {
+    /// `None` if the user wants no history, or no thread can be started.
+    pub(super) fn start(socket: PathBuf) -> Option<Self> {
+        if std::env::var_os(HISTORY_VARIABLE).is_some_and(|value| value == "0") {
+            return None;
+        }
+        let (directory, (records, received)) =
+            (history_directory(), mpsc::sync_channel(QUEUED_MAX));
+        let thread = std::thread::Builder::new().name("allhands-history".into()).spawn(move || {
+            if let Err(error) = write(&directory, &socket, &received) {
+                tracing::debug!(%error, directory = %directory.display(), "cannot write the history");
+            }
+        });
+        thread.ok().map(|_| Self(records))
+    }
+
+    /// Answers questions on `socket`, and writes interim summaries, for as long as the cluster runs.
+    pub(super) fn serve(&self, socket: &Path, server: &ServerHandle) {
+        if let Ok(listener) = UnixListener::bind(socket) {
+            let server = server.clone();
+            spawn_local(async move {
+                while let Ok((stream, _)) = listener.accept().await {
+                    spawn_local(answer(stream, server.clone()));
+                }
+            });
+        }
+        let (history, server, began) = (self.clone(), server.clone(), Instant::now());
+        spawn_local(async move {
+            loop {
+                sleep(INTERIM_PAUSE.max(began.elapsed() / 50)).await;
+                if history.add_interim(&server).await.is_none() {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Waits until the file is complete.
+    pub(super) async fn end(&self, server: &ServerHandle) {
+        let (written, is_written) = oneshot::channel();
+        let end = async {
+            // A job whose tasks are still being cancelled has no summary yet.
+            self.add_interim(server).await;
+            self.add(Record::End(written));
+            _ = is_written.await;
+        };
+        _ = timeout(END_MAX, end).await;
+    }
+
+    /// `None` if the job is over.
+    async fn add_interim(&self, server: &ServerHandle) -> Option<()> {
+        let live = ask(server, Question::Live(OWN_JOB)).await?.into_live()?;
+        self.add(Record::Interim(live.summary));
+        Some(())
+    }
+
+    fn add(&self, record: Record) {
+        _ = self.0.try_send(record);
+    }
+}
+
+impl Recorder for History {
+    fn summary(&self, summary: Summary) {
+        if summary.job == OWN_JOB {
+            self.add(Record::Summary(summary));
+        }
+    }
+
+    fn report(&self, job: JobId, report: Report) {
+        if job == OWN_JOB {
+            self.add(Record::Report(report));
+        }
+    }
+
+    fn details(&self, details: Vec<Details>) {
+        let own = details.into_iter().filter(|details| details.job == OWN_JOB);
+        own.for_each(|details| self.add(Record::Details(details)));
+    }
+}
+
+async fn ask(server: &ServerHandle, question: Question) -> Option<Answer> {
+    server.ask(Asker::Operator("its user".into()), question).await
+}
+
+/// Answers the one question of a connection. The socket's directory admits only this user.
+async fn answer(mut stream: UnixStream, server: ServerHandle) -> Option<()> {
+    let mut bytes = Vec::new();
+    (&mut stream).take(QUESTION_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
+    let answer = ask(&server, codec::decode(&bytes).ok()?).await?;
+    bytes.clear();
+    codec::encode(&answer.sent(PROTOCOL_VERSION), &mut bytes).ok()?;
+    stream.write_all(&bytes).await.ok()
+}
+
+fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Result<()> {
+    let (job, mut file) = create(directory)?;
+    let mut append = |frame: Result<Vec<u8>, _>| {
+        let frame = frame.map_err(io::Error::other)?;
+        file.write_all(&frame).map(|()| frame.len())
+    };
+    append(frames::write(SOCKET, job, now_ms(), &socket.to_string_lossy()))?;
+    let (mut details_bytes, mut has_report) = (0, false);
+    for record in records {
+        let now_ms = now_ms();
+        match record {
+            Record::Summary(summary) => {
+                append(frames::write(SUMMARY, job, now_ms, &Summary { job, ..summary }))?;
+            }
+            Record::Interim(summary) => {
+                if !has_report {
+                    let lost = Report {
+                        exit: Some(Exit::Lost),
+                        straggler_ms: 0,
+                        ..summary.report.clone()
+                    };
+                    append(frames::write(REPORT, job, now_ms, &lost))?;
+                }
+                let summary = Summary { job, ended_ms: Some(now_ms), ..summary };
+                append(frames::write(INTERIM, job, now_ms, &summary))?;
+            }
+            Record::Report(report) => {
+                has_report = true;
+                append(frames::write(REPORT, job, now_ms, &report))?;
+            }
+            Record::Details(details) if details_bytes < DETAILS_BYTES_MAX => {
+                let term = details.term;
+                details_bytes +=
+                    append(frames::write(DETAILS, job, now_ms, &Details { job, ..details }))?;
+                if details_bytes >= DETAILS_BYTES_MAX {
+                    let cut = Details { job, term, is_cut: true, ..Details::default() };
+                    append(frames::write(DETAILS, job, now_ms, &cut))?;
+                }
+            }
+            Record::Details(_) => {}
+            Record::End(_) => break,
+        }
+    }
+    // A process that the program has forked would keep the lock.
+    file.unlock()
+}
+
+/// Makes and locks the file with the next number, and removes the oldest.
+fn create(directory: &Path) -> io::Result<(JobId, File)> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let path = |number: u64| directory.join(format!("{number}-0"));
+    let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
+    let mut numbers: Vec<u64> =
+        names.filter_map(|name| name.to_str()?.strip_suffix("-0")?.parse().ok()).collect();
+    numbers.sort_unstable();
+    let mut number = numbers.last().map_or(0, |last| last.wrapping_add(1));
+    let file = loop {
+        match File::options().write(true).create_new(true).mode(0o600).open(path(number)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                number = number.wrapping_add(1)
+            }
+            file => break file?,
+        }
+    };
+    file.lock()?;
+    for old in numbers.iter().rev().skip(PROGRAMS_MAX - 1).map(|number| path(*number)) {
+        if !frames::is_being_written(&old) {
+            // Another program may have been quicker.
+            _ = fs::remove_file(old);
+        }
+    }
+    Ok((JobId(number), file))
+}
+
+#[expect(clippy::disallowed_methods, reason = "the history is what people read")]
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_files_are_removed_unless_their_program_still_runs() {
+        let directory = tempfile::tempdir().unwrap();
+        let _running = create(directory.path()).unwrap();
+        let numbers = (0..=PROGRAMS_MAX).map(|_| {
+            let (job, file) = create(directory.path()).unwrap();
+            file.unlock().map(|()| job.0).unwrap()
+        });
+        assert!(numbers.eq(1..=PROGRAMS_MAX as u64 + 1));
+        let exists = |name| directory.path().join(name).exists();
+        assert_eq!(["0-0", "1-0", "2-0"].map(exists), [true, false, true]);
+    }
+}

@@ -1,0 +1,150 @@
+//! The programs that this user has run without a cluster, which answer as a cluster would.
+//!
+//! Each has a file, which `client/session/src/embedded/history.rs` writes. One that still runs is asked on its socket.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use allhands_common::codec;
+use allhands_common::id::{CoordinatorId, JobId, TaskId};
+use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, Question};
+use allhands_common::wire::history::Summaries;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use crate::history::History;
+use crate::journal::Retention;
+
+/// How long a program may take to answer. One that was stopped never does.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// The number that its job has inside a program.
+const OWN_JOB: JobId = JobId(0);
+
+/// A handle on the history of programs.
+#[derive(Debug, Clone)]
+pub struct Programs(History);
+
+impl Programs {
+    /// # Errors
+    /// No thread can be started.
+    pub fn open(directory: PathBuf) -> io::Result<Self> {
+        // The programs remove old files.
+        let everything = Retention { time: Duration::MAX, bytes: u64::MAX };
+        History::open(directory, CoordinatorId(0), everything).map(Self)
+    }
+
+    /// As of the last question.
+    pub const fn history(&self) -> &History {
+        &self.0
+    }
+
+    pub async fn ask(&self, question: Question) -> Answer {
+        let running = self.0.follow_programs().await;
+        let of_all = async |question: Question| {
+            let mut answers = Vec::new();
+            for (job, socket) in &running {
+                answers.extend(ask(*job, socket, &question).await);
+            }
+            answers.into_iter()
+        };
+        let mut own = question.clone();
+        match &mut own {
+            Question::Jobs => {
+                let jobs = of_all(question).await.flat_map(|answer| match answer {
+                    Answer::Jobs(all) => all.jobs,
+                    _ => Vec::new(),
+                });
+                Answer::Jobs(Jobs { jobs: jobs.collect(), more: 0 })
+            }
+            Question::Running => {
+                let jobs = of_all(question).await.rev().flat_map(|answer| match answer {
+                    Answer::Summaries(all) => all.jobs,
+                    _ => Vec::new(),
+                });
+                Answer::Summaries(Summaries { jobs: jobs.collect(), more: 0 })
+            }
+            Question::Over => Answer::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
+            Question::History { job, from } => {
+                Answer::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
+            }
+            Question::Job(job)
+            | Question::Said(job)
+            | Question::Live(job)
+            | Question::Record { job, .. }
+            | Question::Tasks { job, .. }
+            | Question::CancelJob(job) => {
+                let job = std::mem::replace(job, OWN_JOB);
+                let Some((_, socket)) = running.iter().find(|(number, _)| *number == job) else {
+                    return Answer::Unknown(format!(
+                        "no program runs job {job}: `allhands jobs` lists the jobs"
+                    ));
+                };
+                let silent =
+                    || Answer::Unknown(format!("the program of job {job} does not answer"));
+                ask(job, socket, &own).await.unwrap_or_else(silent)
+            }
+            Question::Batches(prefix) => {
+                let found =
+                    of_all(question).await.find(|answer| *answer != Answer::Batches(Vec::new()));
+                match found {
+                    Some(found) => found,
+                    None => Answer::Batches(
+                        self.0.find(*prefix).await.map(|(_, batch)| batch).into_iter().collect(),
+                    ),
+                }
+            }
+            Question::Explain(task) | Question::CancelTask(task) => {
+                let is_question = matches!(question, Question::Explain(_));
+                match of_all(question).await.find(|answer| !matches!(answer, Answer::Unknown(_))) {
+                    Some(found) => found,
+                    None if is_question
+                        && let Some(lines) = self.explain(*task, &running).await =>
+                    {
+                        Answer::Explanation(lines)
+                    }
+                    None => Answer::Unknown(format!("task {task} is over, or was never submitted")),
+                }
+            }
+            _ => Answer::Refused("only a cluster can answer this: name one with --cluster".into()),
+        }
+    }
+
+    async fn explain(&self, task: TaskId, running: &[(JobId, PathBuf)]) -> Option<Vec<String>> {
+        let (job, _) = self.0.find(task.batch.0).await?;
+        let live = match running.iter().find(|(number, _)| *number == job) {
+            Some((_, socket)) => ask(job, socket, &Question::Live(OWN_JOB)).await?.into_live(),
+            None => None,
+        };
+        self.0.stored(job).await.run(live)?.explain(task)
+    }
+}
+
+/// Asks the program of `job`. The answer has that number in place of the program's own.
+async fn ask(job: JobId, socket: &Path, question: &Question) -> Option<Answer> {
+    let mut bytes = Vec::new();
+    codec::encode(question, &mut bytes).ok()?;
+    let exchange = async {
+        let mut stream = UnixStream::connect(socket).await?;
+        stream.write_all(&bytes).await?;
+        stream.shutdown().await?;
+        bytes.clear();
+        stream.read_to_end(&mut bytes).await
+    };
+    timeout(ANSWER_MAX, exchange).await.ok()?.ok()?;
+    let mut answer = codec::decode::<Answer>(&bytes).ok()?.received();
+    match &mut answer {
+        Answer::Jobs(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
+        Answer::Summaries(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
+        Answer::Job(view) => view.summary.job = job,
+        Answer::Live(live) => (live.summary.job, live.details.job) = (job, job),
+        Answer::Record(page) => page.job = job,
+        Answer::Done(text) | Answer::Unknown(text) => {
+            *text = text.replace(&format!("job {OWN_JOB} "), &format!("job {job} "));
+        }
+        _ => {}
+    }
+    Some(answer)
+}
