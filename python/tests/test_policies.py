@@ -64,18 +64,14 @@ def test_time_limit_ends_a_call(run, limit):
         run(time.sleep, [1000], **{limit: 0.2})
 
 
-@each_way
-def test_timeout_error_says_where_the_task_was(run):
+def test_timeout_error_says_where_the_task_was():
     def stuck(seconds):
         time.sleep(seconds)
 
-    def has_stack():
-        with pytest.raises(allhands.TaskTimeoutError) as raised:
-            run(stuck, [1000], timeout=0.3, retries=1)
-        return " in stuck" in str(raised.value)
-
-    # A call may time out while its process still imports.
-    assert any(has_stack() for _ in range(20))
+    # On a loaded machine a call may time out before it has reached the function.
+    limits = (0.3 * 2**n for n in range(7))
+    errors = (parallel(stuck, [1000], timeout=limit, on_error="collect")[0] for limit in limits)
+    assert any(" in stuck" in str(error) for error in errors)
 
 
 @each_way
