@@ -166,6 +166,28 @@ impl Cluster {
         Ok(Self::of(start(Source::Remote { identity, places, job }, Absence::default())?))
     }
 
+    /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
+    pub(crate) fn of_runs(self) -> Result<Self> {
+        if self.data().data_plane().is_none() || self.session().purpose() != Purpose::Own {
+            return Ok(self);
+        }
+        let mut runs = self.0.runs();
+        if let Some(known) = &*runs {
+            return Ok(Self(Arc::clone(known)));
+        }
+        let (new, own) = (self.again(None, Purpose::Runs)?, Arc::clone(self.session()));
+        new.listen(move |note| own.listeners.tell(vec![note]))?;
+        *runs = Some(Arc::clone(&new.0));
+        drop(runs);
+        Ok(new)
+    }
+
+    /// The session, and that of its named runs.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {
+        let runs = self.0.runs().as_ref().map(|runs| Arc::clone(&runs.session));
+        [Arc::clone(self.session())].into_iter().chain(runs)
+    }
+
     /// Wraps a started session, and registers it for [`known`](Self::known).
     pub(crate) fn of(running: Running) -> Self {
         Self(running.listed())

@@ -79,9 +79,14 @@ pub trait Args: Sized {
     #[doc(hidden)]
     fn give(self, writer: &ArgWriter<'_>);
 
-    /// Checks that the arguments decode. Skips those whose bit is set in `stand_ins`.
+    /// Checks that the arguments decode. Skips those whose bit is set in `stand_ins`, and writes the others `again`.
     #[doc(hidden)]
-    fn check(codec: Codec, args: &[&[u8]], stand_ins: u8) -> Result<(), BadArgument>;
+    fn check(
+        codec: Codec,
+        args: &[&[u8]],
+        stand_ins: u8,
+        again: Option<&mut ArgWriter<'_>>,
+    ) -> Result<(), BadArgument>;
 
     /// Formats the arguments in parentheses, each with its name if `names` has one.
     #[doc(hidden)]
@@ -200,6 +205,15 @@ const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
     args.len() < wanted
 }
 
+fn write_again(
+    writer: &mut Option<&mut ArgWriter<'_>>,
+    value: crate::payload::Encode<'_>,
+    position: u8,
+) -> Result<(), BadArgument> {
+    let written = writer.as_mut().map_or(Ok(()), |writer| writer.put_encoded(value, 0, ""));
+    written.map_err(|error| BadArgument { position, message: error.to_string() })
+}
+
 #[cold]
 fn wrong_count(wanted: u8, got: usize) -> BadArgument {
     let position = u8::try_from(got).unwrap_or(u8::MAX).min(wanted);
@@ -222,12 +236,18 @@ macro_rules! arities {
                 $(_writer.give($place, self.$place);)*
             }
 
-            fn check(_codec: Codec, args: &[&[u8]], _stand_ins: u8) -> Result<(), BadArgument> {
+            fn check(
+                _codec: Codec,
+                args: &[&[u8]],
+                _stand_ins: u8,
+                mut _again: Option<&mut ArgWriter<'_>>,
+            ) -> Result<(), BadArgument> {
                 if args.len() != $arity {
                     return Err(wrong_count($arity, args.len()));
                 }
                 $(if _stand_ins & 1 << $place == 0 {
-                    take_one::<$T>(_codec, args, $place)?;
+                    let value = take_one::<$T>(_codec, args, $place)?;
+                    write_again(&mut _again, &crate::payload::encoder(&value), $place)?;
                 })*
                 Ok(())
             }

@@ -42,7 +42,7 @@ use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;
 use crate::entered;
 use crate::error::{Error, Finished, Result, RunError};
-use crate::function::call::ParallelOptions;
+use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, listed};
 use crate::function::judge::RetryWhen;
@@ -176,13 +176,19 @@ impl Settings {
         Self::new(policy, env.into_iter().chain([variable]).collect(), call)
     }
 
-    /// Opens a run, which is shown as `name`. The interpreter stores long arguments itself.
+    /// Opens a run. With a `name` it can be taken up again, for `keep`. The interpreter stores long arguments itself.
     ///
     /// # Errors
     /// The cluster is unavailable.
-    pub fn open(&self, name: Option<String>, ahead: ReadAhead) -> Result<UntypedRun> {
+    pub fn open(
+        &self,
+        name: Option<String>,
+        keep: Option<Duration>,
+        ahead: ReadAhead,
+    ) -> Result<UntypedRun> {
         let mut options = self.options.clone();
-        (options.name, options.max_nbytes) = (name, None);
+        (options.resume, options.name, options.max_nbytes) = (name.clone(), name, None);
+        options.keep_ms = keep.map_or(options.keep_ms, millis);
         options.pre_dispatch = (!ahead.grows).then_some(ahead.calls).filter(|calls| *calls > 0);
         Ok(UntypedRun::open(&options, ahead)?)
     }

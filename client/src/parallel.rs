@@ -5,6 +5,7 @@
 //! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
 //! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
+//! * `resume` gives the calls of a named run their keys in the cache.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
 //!
@@ -22,6 +23,7 @@ mod on_error;
 mod options;
 mod outcome;
 mod reduce;
+mod resume;
 mod run;
 mod sink;
 mod stream;
@@ -295,6 +297,7 @@ impl<M: OnError> Parallel<M> {
         F: Fn(&C, I::Item) -> R + NoCapture,
         R: Ret<K>,
     {
+        let canonical = map::canonical(&self.options, &crate::payload::encoder(&context))?;
         let mut bytes =
             map::encode_context(&context).map_err(|source| fail(Reason::Context { source }))?;
         let Options { max_nbytes, cluster, .. } = &self.options;
@@ -302,7 +305,7 @@ impl<M: OnError> Parallel<M> {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
         let label = Some(std::any::type_name::<F>().to_owned());
-        let shared = MapContext { context: bytes, named: mention::take(), label };
+        let shared = MapContext { context: bytes, named: mention::take(), label, canonical };
         let calls = map::calls::<C, I, F, R, K>(items, f);
         self.gather(calls, shared)
     }

@@ -26,6 +26,9 @@ pub struct Caching {
     pub refresh: bool,
 }
 
+/// What precedes the name of a run in the namespace of its results.
+pub const RUN_PREFIX: &str = "run:";
+
 /// Extracts the key from the strings of a task whose batch has [`Caching`].
 pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
     let key = strings.last()?;

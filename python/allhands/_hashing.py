@@ -94,7 +94,14 @@ class _Scope:
         return hashlib.sha256(repr((digest, self.notes)).encode()).hexdigest()
 
     def inner(self, owner: object, is_own: bool = False) -> "_Scope":
-        return _Scope(self.key, (*self.within, owner), is_own)
+        return type(self)(self.key, (*self.within, owner), is_own)
+
+    def is_by_name(self, value: Any) -> bool:
+        """Whether the name of a class or a memoized function is all that counts."""
+        return _is_importable(value)
+
+    def module(self, module: ModuleType) -> list[object]:
+        return ["module", module.__name__]
 
     def whole(self, value: object, owner: object = None) -> str:
         """The digest of a value that `owner` holds, with its notes."""
@@ -271,18 +278,18 @@ def _hasher(has_numpy: bool) -> Any:
                 return list, ([part.func],)
             if isinstance(part, FunctionType):
                 return list, (scope.function(part),)
-            if isinstance(part, type) and not _is_importable(part):
+            if isinstance(part, type) and not scope.is_by_name(part):
                 if part.__module__ == "builtins" and "__dict__" not in vars(part):
                     return list, (["builtins", part.__qualname__],)
                 return list, (scope.cls(part),)
             if isinstance(part, ModuleType):
-                return list, (["module", part.__name__],)
+                return list, (scope.module(part),)
             if isinstance(part, memoryview):
                 return list, ([part.format, part.shape, bytes(part)],)
             if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
                 # The order of its items differs from process to process.
                 return list, (["frozenset", set(part)],)
-            if type(part) is _script.MEMOIZED and not _is_importable(part):
+            if type(part) is _script.MEMOIZED and not scope.is_by_name(part):
                 return list, (["memoized", part.__wrapped__],)
             return NotImplemented
 

@@ -32,7 +32,7 @@ class Mapping:
         changed: threading.Condition,
         lock: AbstractContextManager[Any],
     ) -> None:
-        self.run = _native.Run(caller.run_options(), None, AHEAD)
+        self.run = _native.Run(caller.run_options(), None, None, AHEAD)
         self._rows = Rows(caller, self.run, chunksize, is_whole=is_whole, may_queue=True, lock=lock)
         self._chunksize, self._changed = chunksize, changed
         #: By the index of the first: the values of neighbouring calls, or the exception of one.

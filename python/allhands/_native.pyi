@@ -98,7 +98,9 @@ class Part:
 class Run:
     """Calls that stream into batches. With `may_queue` a call waits here for the window."""
 
-    def __init__(self, options: Options, name: str | None, ahead: tuple[int, int, bool]) -> None:
+    def __init__(
+        self, options: Options, name: str | None, keep: float | None, ahead: tuple[int, int, bool]
+    ) -> None:
         """`ahead` is the first window: calls for each slot, calls in all, and whether it grows."""
     def part(
         self,
@@ -113,10 +115,21 @@ class Run:
     ) -> tuple[bool, tuple[Any] | None]:
         """Append plain calls of the part's function. Whether more follow, and one that is not."""
     def append_plain(
-        self, part: Part, args: tuple[Any, ...], kwargs: dict[str, Any], may_queue: bool
+        self,
+        part: Part,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        digest: Callable[[], bytes | None] | None,
+        may_queue: bool,
     ) -> bool: ...
     def append(
-        self, part: Part, parcel: _Parcel, text: str, place: bytes, stored: int, may_queue: bool
+        self,
+        part: Part,
+        parcel: _Parcel,
+        text_and_place: tuple[str, bytes],
+        digest: bytes | None,
+        stored: int,
+        may_queue: bool,
     ) -> None: ...
     def expect(self, total: int) -> None:
         """How many calls there are in all."""
@@ -133,6 +146,8 @@ class Run:
     def refusal(self) -> Exception | None:
         """If it has ended and all outcomes were read: the error of a call that was not sent."""
     def cancel(self) -> None: ...
+    def fail(self) -> None:
+        """Cancel. This process may take a named run up again."""
     def read(self) -> list[tuple[int, Any]]:
         """Outcomes that have arrived, by index. See `_calls.read_piece`."""
     def wait(self, timeout: float | None) -> bool:

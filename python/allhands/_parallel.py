@@ -13,22 +13,28 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from itertools import chain
-from typing import Any, Literal, Self, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
 from allhands import _coroutines, _native, _nesting, _policy, _reduce, _session
 from allhands._arrays import Folder
+from allhands._cache import is_usable
 from allhands._calls import Call, Caller, name_of, named, read_piece
 from allhands._chunking import chunked
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._globals import Lifetime
 from allhands._rows import Rows
-from allhands._units import size_in_bytes
+from allhands._units import seconds, size_in_bytes
+
+if TYPE_CHECKING:
+    from allhands._resume import Digests
 
 #: The values of neighbouring calls, or the exception of one, with the index of the first.
 Piece = tuple[int, list[Any] | BaseException]
 
 #: A window that takes any number of calls.
 ALL = 1 << 40
+
+NAME_BYTES_MAX = 128
 
 _NO_INITIAL: Any = object()
 
@@ -84,7 +90,14 @@ class Parallel:
     fail_after : int, optional
         Collect exceptions, but raise the first one when this many calls have failed.
     name : str, optional
-        The name of these calls in the dashboard. The default is the function's name.
+        Makes this a run that can be taken up again. A program that is started again gets the
+        finished results, waits for the running calls, and runs only the missing and failed ones.
+        On a cluster, the calls that were sent go on when the program is gone. A call is the same
+        only if its function, the globals that it uses, and its arguments are. In a task, the name
+        is only shown in the dashboard.
+    keep : float or timedelta, optional
+        How long the results of a named run are used after they were computed. The default is a
+        week. They are in the result cache, which evicts them sooner if it is full.
     **policy
         retries : how often a call runs again after an exception or a timeout, or a `Retries`.
         resources : what each call needs, like `{"cpus": 2, "memory": "4G", "gpu": 1}`.
@@ -148,6 +161,7 @@ class Parallel:
         on_error: Literal["raise", "collect"] = "raise",
         fail_after: int | None = None,
         name: str | None = None,
+        keep: float | timedelta | None = None,
         **policy: Unpack[_policy.SharedPolicy],
     ) -> None:
         _check(
@@ -179,16 +193,20 @@ class Parallel:
         self._temp_folder = temp_folder
         self._prefers_threads = prefer == "threads"
         self._shares_memory = backend == "threading" or require == "sharedmem"
-        self._name = name
+        if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+            raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
+        if keep is not None and name is None:
+            raise ValueError("cannot keep the results of a run without a name: pass name= too")
+        self._name, self._keep = name, None if keep is None else seconds("keep", keep)
         #: After so many failed calls the first exception is raised.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
         self._policy = _policy.read("Parallel", policy, _policy.SharedPolicy)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
-        if self._shares_memory and (self._policy or self._fail_after != 1):
+        if self._shares_memory and (self._policy or self._fail_after != 1 or name):
             raise ValueError(
-                'cannot use policy options, on_error or fail_after with backend="threading" '
-                'or require="sharedmem"'
+                "cannot use policy options, name, on_error or fail_after with "
+                'backend="threading" or require="sharedmem"'
             )
         self._settings: dict[str, Any] = {
             "max_nbytes": size_in_bytes(max_nbytes),
@@ -294,9 +312,23 @@ class Parallel:
         return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
 
     def _is_inline(self) -> bool:
-        """Whether the calls run in this thread. With a policy they need the cluster."""
+        """Whether the calls run in this thread. With a policy or a name they need the cluster."""
         is_one = _session.effective_n_jobs(self.n_jobs) == 1
-        return is_one and not (self._policy and _session.effective_n_jobs(2) == 2)
+        needs_cluster = self._policy or self._is_named()
+        return is_one and not (needs_cluster and _session.effective_n_jobs(2) == 2)
+
+    def _is_named(self) -> bool:
+        """Whether the run can be taken up again. The calls of a task end with it."""
+        return self._name is not None and _session.entered is None
+
+    def _digests(self, caller: Caller) -> "Digests | None":
+        if not (self._is_named() and is_usable()):
+            return None
+        from allhands._resume import Digests
+
+        env = caller.look_around().env
+        env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
+        return Digests((env, self._settings["initializer"], self._settings["initargs"]))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Yield an empty list once the first calls are sent, then lists of results."""
@@ -369,11 +401,16 @@ class Parallel:
         calls, each = chunked(iter(iterable), (self._batch_size() or 1) if may_chunk else 1)
         size = self._batch_size() if each == 1 else 1
         caller = self._caller(is_single=False, size=size)
-        run = _native.Run(caller.run_options(), self._name, self._ahead(is_listed, size))
+        digests = self._digests(caller)
+        name = self._name if digests or not self._is_named() else None
+        # What was not sent cannot go on without the program.
+        ahead = self._ahead(is_listed or bool(digests), size)
+        run = _native.Run(caller.run_options(), name, self._keep, ahead)
+        is_complete = False
         try:
             if total:
                 run.expect(-(-total // each))
-            rows = Rows(caller, run, size, is_listed=is_listed, is_whole=each > 1)
+            rows = Rows(caller, run, size, is_listed=is_listed, is_whole=each > 1, digests=digests)
             outcomes = _Outcomes(run, each)
 
             def feed() -> bool:
@@ -402,8 +439,12 @@ class Parallel:
                     has_more = has_more and feed()
                     if not (has_more and run.room()) and not outcomes.wait(timeout):
                         raise self._overdue()
+            is_complete = True
             yield []
         finally:
+            # The program has got no result of a list that is incomplete.
+            if self.return_as == "list" and not is_complete:
+                run.fail()
             run.cancel()
 
     def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:

@@ -17,8 +17,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from types import FunctionType, MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from allhands import _native, _nesting, _prelude, _script
 from allhands._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
@@ -27,6 +28,9 @@ from allhands._context import REPEATED_BYTES_MAX
 from allhands._globals import ArgumentPickler
 from allhands._pickling import DEFINITIONS, Parcel
 from allhands._text import arguments_text
+
+if TYPE_CHECKING:
+    from allhands._resume import Digests, Moment
 
 #: Functions with a part of their own. The calls of further ones share a part.
 FUNCTIONS_MAX = 32
@@ -70,6 +74,8 @@ class _Part:
     held: dict[int, object]
     #: Of its prelude. None if the program cannot change that.
     digest: object
+    #: In a named run: the digest of the function, and the definitions as the prelude has them.
+    known: "tuple[str, Moment] | None"
 
 
 class Rows:
@@ -78,7 +84,7 @@ class Rows:
     `together`: how many calls may share their objects, as in one of joblib's batches. With None it
     depends on their duration.
     `is_whole`: the calls have nothing in common, and each is its own bundle.
-    `lock` guards `caller`.
+    `lock` guards `caller`. A named run has `digests`.
     """
 
     def __init__(
@@ -91,8 +97,10 @@ class Rows:
         is_whole: bool = False,
         may_queue: bool = False,
         lock: AbstractContextManager[Any] | None = None,
+        digests: "Digests | None" = None,
     ) -> None:
         self._caller, self._run, self._together = caller, run, together
+        self._digests = digests
         self._is_listed, self._may_queue = is_listed, may_queue
         self._lock = lock or nullcontext()
         self._parts: dict[str, _Part] = {}
@@ -117,7 +125,7 @@ class Rows:
         try:
             while self._may_queue or (run.room() and time.monotonic() < until):
                 last = self._part
-                part = None if last is None or self._is_due(last) else last.native
+                part = None if last is None or last.known or self._is_due(last) else last.native
                 has_more, call = run.extend(part, calls, self._may_queue)
                 if not has_more:
                     return False
@@ -136,16 +144,15 @@ class Rows:
                 self._arrays.popleft()
 
     def _append(self, call: Call, others: Iterator[Call]) -> None:
-        function, args, kwargs = call
         with self._lock:
             opened = len(self._parts)
-            part, is_own = self._part_of(function)
+            part, is_own = self._part_of(call[0])
             if len(self._parts) == opened and self._is_due(part) and self._has_changed(part):
                 self._is_whole, self._parts, self._part = True, {}, None
             self._read += 1
             if self._is_whole:
                 size = min(self._bundle_calls_max(), BUNDLE_CALLS_MAX)
-            elif is_own and self._run.append_plain(part.native, args, kwargs, self._may_queue):
+            elif is_own and self._append_plain(part, call):
                 return
             else:
                 size = self._bundles.size
@@ -214,7 +221,12 @@ class Rows:
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
         is_constant = not definitions and (function is None or imported_as(function))
         digest = None if is_constant else _digest(parcel)
-        part = _Part(native, label, setup, function, _cells(function), definitions, held, digest)
+        known, moment = None, dict[int, Any]()
+        if self._digests:
+            known = self._digests.of(function, moment), moment
+            self._digests.of(definitions, moment)
+        cells = _cells(function)
+        part = _Part(native, label, setup, function, cells, definitions, held, digest, known)
         self._part = self._parts[label] = part
         return part
 
@@ -224,6 +236,18 @@ class Rows:
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
         return self._open(part.label, part.function, part.definitions)
+
+    def _key(self, part: _Part, is_own: bool, call: Call) -> bytes | None:
+        """In a named run, the digest of a call that takes its definitions from the prelude."""
+        if not (self._digests and part.known):
+            return None
+        function, moment = part.known
+        function = function if is_own else self._digests.of(call[0], moment)
+        return self._digests.of_call(function, call[1], call[2], moment)
+
+    def _append_plain(self, part: _Part, call: Call) -> bool:
+        key = partial(self._key, part, True, call) if part.known else None
+        return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
         """Append a call with its own pickle. Returns False if it needs a bundle."""
@@ -244,7 +268,9 @@ class Rows:
             raise unsendable(name_of(call[0]), error)  # noqa: B904
         if part.held and not part.held.keys().isdisjoint(pickler.memo.copy()):
             return False
-        self._send(self._refreshed(part), parcel, call, b"", arrays.stored_bytes - before)
+        part = self._refreshed(part)
+        key = self._key(part, is_own, call)
+        self._send(part, parcel, call, b"", key, arrays.stored_bytes - before)
         if pickler.length > LONG_BYTES:
             self._bundles.note(1, pickler.length)
         return True
@@ -255,13 +281,17 @@ class Rows:
         parcel = self._caller.pack_calls(calls, REPEATED_BYTES_MAX if len(calls) > 1 else None)
         stored = (arrays.stored_bytes - before) // len(calls)
         number = self._bundles.note(len(calls), _weight(parcel))
+        digests, now = self._digests, dict[int, Any]()
         for place, call in enumerate(calls):
             part = self._refreshed(self._part_of(call[0])[0])
-            self._send(part, parcel, call, _prelude.PLACE.pack(number, place), stored)
+            key = digests.of_call(digests.of(call[0], now), *call[1:], now) if digests else None
+            self._send(part, parcel, call, _prelude.PLACE.pack(number, place), key, stored)
 
-    def _send(self, part: _Part, parcel: Parcel, call: Call, place: bytes, stored: int) -> None:
+    def _send(
+        self, part: _Part, parcel: Parcel, call: Call, place: bytes, key: bytes | None, stored: int
+    ) -> None:
         text = arguments_text(call[1], call[2])
-        self._run.append(part.native, parcel, text, place, stored, self._may_queue)
+        self._run.append(part.native, parcel, (text, place), key, stored, self._may_queue)
         if parcel[1]:
             sent, _, queued = self._run.counts()
             self._arrays.append((sent + queued - 1, parcel[1]))

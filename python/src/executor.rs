@@ -98,7 +98,7 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
     outcome.unwrap_or_else(|error| panic!("cannot send the task's outcome: {error}"))
 }
 
-/// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes.
+/// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes. A key may follow.
 pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     // To decode may fetch arrays, which must not stop the threads of other tasks.
     let handles = match strings.get(3).map(|handles| interpreter::decode::<Handles>(handles)) {
@@ -111,7 +111,7 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
         let ready = READY.with_borrow(|ready| {
             Some(ready.as_ref().filter(|ready| ready.batch == batch)?.function.clone_ref(py))
         });
-        if let (Some(function), [arguments]) = (ready, strings) {
+        if let (Some(function), [arguments] | [arguments, _]) = (ready, strings) {
             return run_plain(function.bind(py), arguments, out);
         }
         READY.take();
@@ -215,7 +215,7 @@ pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
         })
     };
     match strings {
-        [arguments] => plain(arguments).unwrap_or_default(),
+        [arguments] | [arguments, _] => plain(arguments).unwrap_or_default(),
         [_, text, ..] => String::from_utf8_lossy(text).into_owned(),
         [] => String::new(),
     }

@@ -6,6 +6,7 @@ use std::task::{Wake, Waker};
 
 use allhands::interpreter::{self, ReadAhead, UntypedCall, UntypedRun, is_executor};
 use pyo3::prelude::*;
+use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
 use pyo3::sync::MutexExt;
 use pyo3::types::{PyDict, PyList, PyTuple};
 
@@ -17,7 +18,7 @@ use crate::function::row_function;
 use crate::options::Options;
 use crate::outcome::{self, Read};
 use crate::plain;
-use crate::wait::interruptible;
+use crate::wait::{duration, interruptible};
 
 /// One thread may append calls while another reads outcomes.
 #[pyclass(frozen, module = "allhands._native")]
@@ -93,12 +94,13 @@ impl Run {
         py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Appends a call if its arguments are plain. Returns whether the window has room for the next.
+    /// Appends a call if its arguments are plain. Only then is `digest` called. Returns whether the window has room for the next.
     #[inline]
     fn try_plain(
         &self,
         part: &Part,
         (args, kwargs): (&Bound<'_, PyTuple>, &Bound<'_, PyDict>),
+        digest: Option<&Bound<'_, PyAny>>,
         may_queue: bool,
         buffer: &mut Vec<u8>,
     ) -> PyResult<Option<bool>> {
@@ -107,7 +109,8 @@ impl Run {
         if plain::Writer::new(buffer, Some(part.held.bind(py))).call(args, kwargs).is_none() {
             return Ok(None);
         }
-        let call = part.part.get()?.call(&[buffer]);
+        let digest = digest.map(|digest| digest.call0()?.extract()).transpose()?;
+        let call = part.part.get()?.call(&[buffer]).with_digest(digest);
         // A task may have to wait for its worker.
         match is_executor() {
             true => self.detached(py, |state| state.append(call, may_queue)).map(Some),
@@ -123,10 +126,12 @@ impl Run {
         py: Python<'_>,
         options: &Options,
         name: Option<String>,
+        keep: Option<f64>,
         ahead: (usize, usize, bool),
     ) -> PyResult<Self> {
         let (per_slot, calls, grows) = ahead;
-        let open = || options.settings.open(name, ReadAhead { per_slot, calls, grows });
+        let ahead = ReadAhead { per_slot, calls, grows };
+        let open = || options.settings.open(name, keep.map(duration), ahead);
         let mut run = py.detach(open).map_err(of_cluster)?;
         run.measure_window();
         let (run, queue) = (Some(run), VecDeque::new());
@@ -160,7 +165,7 @@ impl Run {
             let call = call?;
             let has_room = match (part, delayed::parts_of(&call)) {
                 (Some(part), Some((function, args, kwargs))) if function.is(&part.function) => {
-                    self.try_plain(part, (&args, &kwargs), may_queue, &mut buffer)?
+                    self.try_plain(part, (&args, &kwargs), None, may_queue, &mut buffer)?
                 }
                 _ => None,
             };
@@ -178,29 +183,32 @@ impl Run {
         part: &Part,
         args: &Bound<'_, PyTuple>,
         kwargs: &Bound<'_, PyDict>,
+        digest: Option<&Bound<'_, PyAny>>,
         may_queue: bool,
     ) -> PyResult<bool> {
-        Ok(self.try_plain(part, (args, kwargs), may_queue, &mut Vec::new())?.is_some())
+        Ok(self.try_plain(part, (args, kwargs), digest, may_queue, &mut Vec::new())?.is_some())
     }
 
     fn append(
         &self,
         part: &Part,
         parcel: Given<'_>,
-        text: &str,
-        place: &[u8],
+        text_and_place: (PyBackedStr, PyBackedBytes),
+        digest: Option<[u8; 32]>,
         stored_bytes: usize,
         may_queue: bool,
     ) -> PyResult<()> {
-        let (pickle, arrays, executions) = parcel;
+        let ((pickle, arrays, executions), (text, place)) = (parcel, text_and_place);
         let py = pickle.py();
-        let call = part.part.get()?.call(&[pickle.as_bytes(), text.as_bytes(), place]);
-        if arrays.is_empty() && executions.is_empty() && !is_executor() {
+        let call = part.part.get()?.call(&[pickle.as_bytes(), text.as_bytes(), &place]);
+        // A key comes after the handles, so that executors can tell the two apart.
+        if digest.is_none() && arrays.is_empty() && executions.is_empty() && !is_executor() {
             return self.state(py)?.append(call, may_queue).map(drop);
         }
         let handles = Handles::new(&arrays, &executions)?;
         self.detached(py, |state| {
-            state.append(call.with_handles(&handles, stored_bytes), may_queue).map(drop)
+            let call = call.with_handles(&handles, stored_bytes).with_digest(digest);
+            state.append(call, may_queue).map(drop)
         })
     }
 
@@ -260,6 +268,13 @@ impl Run {
             state.run = None;
             Ok(())
         });
+    }
+
+    fn fail(&self, py: Python<'_>) -> PyResult<()> {
+        self.detached(py, |state| {
+            state.run.take().into_iter().for_each(UntypedRun::fail);
+            Ok(())
+        })
     }
 
     fn read<'py>(&self, py: Python<'py>) -> PyResult<Vec<(usize, Bound<'py, PyAny>)>> {

@@ -328,12 +328,8 @@ impl Session {
     pub fn recall(&self, cluster: ClusterId, caching: &Caching, key: &CacheKey) -> Option<Outcome> {
         let lookup = self.lookup.get()?;
         let found = lookup.find(caching, key);
-        if found.is_none()
-            && let Some(why) = lookup.refusal()
-        {
-            notice(format_args!(
-                "results are not cached: {why} (`ALLHANDS_CACHE` names another place)"
-            ));
+        if found.is_none() {
+            self.warn_without_cache();
         }
         let Found { tag, codec, value: bytes, blobs } = found?;
         let arrays = blobs.into_iter().map(|blob| Mapping::claimed(Stored::here(cluster, blob)));
@@ -344,6 +340,16 @@ impl Session {
     #[cfg(not(feature = "embedded"))]
     pub const fn recall(&self, _: ClusterId, _: &Caching, _: &CacheKey) -> Option<Outcome> {
         None
+    }
+
+    /// Tells the user, once, if the cache of an embedded cluster cannot be used.
+    pub fn warn_without_cache(&self) {
+        #[cfg(feature = "embedded")]
+        if let Some(why) = self.lookup.get().and_then(Lookup::refusal) {
+            notice(format_args!(
+                "results are not cached: {why} (`ALLHANDS_CACHE` names another place)"
+            ));
+        }
     }
 
     /// Marks the cached results that this process has read directly as used.

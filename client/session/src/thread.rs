@@ -81,6 +81,8 @@ pub struct Running {
     pub session: Arc<Session>,
     /// The session's blobs.
     pub data: Data,
+    /// The session of its named runs, which ends with it. Arrays in their results need it until then.
+    runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
 }
@@ -133,12 +135,21 @@ pub fn start(source: Source, absence: Absence) -> Result<Running, Error> {
         })
         .map_err(Error::thread)?;
     match begins.recv() {
-        Ok(begun) => begun.map(|data| Running { session, data, ended: Mutex::new(ended) }),
+        Ok(begun) => begun.map(|data| Running::new(session, data, ended)),
         Err(mpsc::RecvError) => Err(Error::thread(std::io::Error::other("it panicked"))),
     }
 }
 
 impl Running {
+    const fn new(session: Arc<Session>, data: Data, ended: mpsc::Receiver<()>) -> Self {
+        Self { session, data, runs: Mutex::new(None), ended: Mutex::new(ended) }
+    }
+
+    /// The session of its named runs, if there was one.
+    pub fn runs(&self) -> MutexGuard<'_, Option<Arc<Self>>> {
+        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Registers the session, so that [`known`] finds it.
     pub fn listed(self) -> Arc<Self> {
         let running = Arc::new(self);
@@ -151,6 +162,8 @@ impl Running {
 
     /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
+        let runs = self.runs().take();
+        runs.iter().for_each(|runs| runs.end());
         let left = self.session.close();
         if left > 0 {
             let how = match SCRIPT.get() {
@@ -310,7 +323,7 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
         .unwrap();
         drop(alive);
     });
-    Running { session, data: Data::local(cluster, NoWorker), ended: Mutex::new(ended) }
+    Running::new(session, Data::local(cluster, NoWorker), ended)
 }
 
 #[cfg(not(feature = "embedded"))]

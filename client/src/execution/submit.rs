@@ -142,7 +142,8 @@ impl Cluster {
     /// [`Cancelled`](crate::Cause::Cancelled). So do calls that are submitted later. Other sessions
     /// have their own jobs, and are not affected.
     pub fn cancel(&self, reason: impl Into<String>) {
-        self.session().cancel_job(reason.into());
+        let reason = reason.into();
+        self.sessions().for_each(|session| session.cancel_job(reason.clone()));
     }
 
     /// Cancels the unfinished calls in the [`group`](Delayed::group) `name`, from this session and
@@ -151,7 +152,7 @@ impl Cluster {
     /// Calls that are submitted to the group later run normally. A call that is shared through
     /// [`memo`](Delayed::memo) or [`defer`](Delayed::defer) keeps running for its other callers.
     pub fn cancel_group(&self, name: &str) {
-        self.session().cancel_group(name);
+        self.sessions().for_each(|session| session.cancel_group(name));
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use allhands_calls::arrays::mention;
 use allhands_calls::promise::named::{self, NamedExecution};
-use allhands_common::caching::Caching;
+use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{BatchSpec, Policy};
@@ -146,6 +146,29 @@ impl Call {
             extra.error = named::gather(write).0.err();
         }
         extra.patch.cached = Some(Arc::clone(cached));
+    }
+
+    /// Sets what stands for the arguments in [`key_again`](Self::key_again).
+    pub(crate) fn set_digest(&mut self, digest: CacheKey) {
+        self.arguments.set_key(Some(digest)).unwrap_or_else(|error| self.refuse(&error));
+    }
+
+    /// Caches the result of a call whose arguments are encoded already. `change` makes the final key of the usual one.
+    pub(crate) fn key_again(
+        &mut self,
+        cached: Arc<Cached>,
+        change: &mut dyn FnMut(CacheKey) -> CacheKey,
+    ) -> Result<(), ArgumentError> {
+        self.take_error().map_or(Ok(()), Err)?;
+        let key = match self.arguments.key() {
+            _ if !self.needs().is_empty() => None,
+            Some(digest) => Some(cached.key(&digest.0)),
+            None => Some(key::of_encoded(self.entry, &cached, &self.arguments)?),
+        };
+        self.patch_mut().cached = Some(cached);
+        self.arguments
+            .set_key(key.map(change))
+            .map_err(|error| first::refused(self.entry, 0, &error))
     }
 
     /// The cache settings, if the result is cached.

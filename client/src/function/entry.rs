@@ -36,8 +36,8 @@ use crate::function::judge::{self, Judge, RetryWhen};
 use crate::function::registry::{Task, known};
 use crate::function::{Args, BadArgument, Function, NoCapture, Ret};
 use crate::payload::{
-    Codec, DecodeError, Encode, check_round_trip, encoder, error_text, kind_status, needs_names,
-    shape_digest, stand_ins_text,
+    ArgWriter, Codec, DecodeError, Encode, check_round_trip, encoder, error_text, kind_status,
+    needs_names, shape_digest, stand_ins_text,
 };
 use crate::source::Digest;
 
@@ -53,8 +53,8 @@ const RETURNS_BYTES_MAX: usize = 256;
 /// It does not catch panics.
 pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 
-/// Checks that encoded arguments decode. Skips stand-ins.
-type CheckFn = fn(Codec, &[&[u8]], u8) -> Result<(), BadArgument>;
+/// Checks that encoded arguments decode. Skips stand-ins, and writes the others again if there is a writer.
+type CheckFn = fn(Codec, &[&[u8]], u8, Option<&mut ArgWriter<'_>>) -> Result<(), BadArgument>;
 
 /// Formats encoded arguments, with the names of their parameters if known.
 pub type TextFn = fn(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
@@ -122,14 +122,15 @@ impl Entry {
         self.task
     }
 
-    /// Checks that encoded arguments decode. Skips those whose bit is set in `stand_ins`.
+    /// Checks that encoded arguments decode. Skips those whose bit is set in `stand_ins`, and writes the others `again`.
     pub(crate) fn check(
         &self,
         codec: Codec,
         args: &[&[u8]],
         stand_ins: u8,
+        again: Option<&mut ArgWriter<'_>>,
     ) -> Result<(), BadArgument> {
-        (self.check)(codec, args, stand_ins)
+        (self.check)(codec, args, stand_ins, again)
     }
 
     /// Whether bincode cannot carry the result.
@@ -445,7 +446,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         &Entry {
             magic: MAGIC,
             call: Self::call,
-            check: |_, _, _| Ok(()),
+            check: |_, _, _, _| Ok(()),
             result_needs_names: || false,
             result_shape: shape_digest::<bool>,
             text: |_, _, _| String::new(),

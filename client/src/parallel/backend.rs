@@ -44,6 +44,7 @@ impl Backend {
             Some(cluster) => cluster.clone(),
             None => Cluster::from_env()?,
         };
+        let cluster = if options.run_name().is_some() { cluster.of_runs()? } else { cluster };
         Ok(Self { caller: Arc::clone(cluster.session()) as _, cluster: Some(cluster) })
     }
 

@@ -165,6 +165,7 @@ impl Gather {
             Place::Cluster(run) => {
                 let arrived = std::mem::take(&mut run.inbox.mail().arrived);
                 if let Some(reason) = self.refused {
+                    run.note_failed();
                     return Err(RunError::new(reason, run.finished(arrived)));
                 }
                 run.show_end(self.display);
@@ -310,6 +311,7 @@ pub(super) fn conclude(
             Err(error) => Reason::Task(error),
         }
     };
+    run.note_failed();
     Err(RunError::new(reason, run.finished(arrived)))
 }
 

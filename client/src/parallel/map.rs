@@ -16,13 +16,14 @@ use allhands_calls::context::with_context;
 use allhands_common::id::BatchId;
 use bytes::Bytes;
 
+use super::{Options, fail};
 use crate::cluster::Cluster;
-use crate::error::Error;
+use crate::error::{Error, Reason, RunError};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret};
 use crate::payload::{
-    Codec, DecodeError, EncodeError, check_round_trip, decode, encode, needs_names,
+    Codec, DecodeError, Encode, EncodeError, check_round_trip, decode, encode, needs_names,
 };
 use crate::shared::put::inline_on;
 use crate::shared::{Shared, put};
@@ -102,6 +103,15 @@ pub(super) fn encode_context<C: Arg>(context: &C) -> Result<Bytes, EncodeError> 
         return Ok(bytes.into());
     }
     write(Codec::Cbor).map(Bytes::from)
+}
+
+/// The canonical form of a context, if the keys of a named run need it.
+pub(super) fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
+    let mut bytes = Vec::new();
+    if options.run_name().is_some() {
+        context(Codec::Canonical, &mut bytes).map_err(|source| fail(Reason::Context { source }))?;
+    }
+    Ok(bytes)
 }
 
 /// Stores a long context in `cluster` or, in a task, with the worker. Returns the handle to send instead.

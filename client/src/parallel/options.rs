@@ -37,6 +37,9 @@ impl From<u32> for BatchSize {
 /// Arguments beyond this are stored and sent once, as in joblib.
 const MAX_NBYTES: usize = 1 << 20;
 
+/// How long the results of a named run are used, unless it says otherwise: a week, so that they survive a weekend.
+const KEEP_MS: u64 = 7 * 24 * 3_600_000;
+
 /// All options except the `OnError` mode.
 #[derive(Clone)]
 pub(crate) struct Options {
@@ -44,6 +47,9 @@ pub(crate) struct Options {
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Vec<PathBuf>,
     pub(crate) name: Option<String>,
+    /// The name under which a later program takes these calls up.
+    pub(crate) resume: Option<String>,
+    pub(crate) keep_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
     pub(crate) replicas: Option<u8>,
@@ -95,6 +101,8 @@ impl Options {
             env: Vec::new(),
             files: Vec::new(),
             name: None,
+            resume: None,
+            keep_ms: KEEP_MS,
             pre_dispatch: None,
             max_nbytes: Some(MAX_NBYTES),
             replicas: None,
@@ -111,8 +119,13 @@ impl Options {
     }
 
     /// Whether tasks run in the caller's thread, unless their results are cached.
-    pub(super) const fn inline(&self) -> bool {
-        self.policy.n_jobs == 1
+    pub(super) fn inline(&self) -> bool {
+        self.policy.n_jobs == 1 && self.run_name().is_none()
+    }
+
+    /// The name of the run, if it can be taken up again. The calls of a task end with it.
+    pub(super) fn run_name(&self) -> Option<&str> {
+        self.resume.as_deref().filter(|_| !executor::is_executor())
     }
 
     /// Validates the options. Invalid ones fail the call, so that the builder never panics.
@@ -153,6 +166,9 @@ impl Options {
         if let Some(group) = &policy.group {
             check_group(group).map_err(Reason::Option)?;
         }
+        if self.resume.as_ref().is_some_and(|name| check_group(name).is_err()) {
+            return Err(Reason::Option("the name of a run must be 1 to 128 bytes long"));
+        }
         if stop_after == Some(0) {
             return Err(Reason::Option(
                 "fail_after(0) is invalid: give the number of failures that ends the call, or \
@@ -181,6 +197,7 @@ impl fmt::Debug for Options {
             .field("env", &self.env)
             .field("files", &self.files)
             .field("name", &self.name)
+            .field("resume", &self.resume)
             .field("pre_dispatch", &self.pre_dispatch)
             .field("verbose", &self.verbose)
             .field("cluster", &self.cluster)
@@ -345,6 +362,36 @@ impl<M: OnError> Parallel<M> {
     /// Sets the name under which the call is shown. The default is the name of its first function.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.options.name = Some(name.into());
+        self
+    }
+
+    /// Makes this a named run, which the program takes up again when it is started again.
+    ///
+    /// It then gets the finished results, waits for the calls that still run, and runs only those
+    /// that are missing or have failed. On a cluster, the calls that were sent go on when the
+    /// program is gone.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// # fn simulate(seed: u64) -> f64 { seed as f64 }
+    /// let results = Parallel::new().resume("sweep").run((0..10_000).map(delayed(simulate)))?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// A call is the same only if the build of the program, its arguments, its context and
+    /// [`env`](Self::env) are. Equal calls of one program are separate calls. With `n_jobs(1)` the
+    /// calls run on the cluster, one at a time. This option has no effect inside a task, nor on
+    /// [`reduce`](Self::reduce) and [`fold`](Self::fold).
+    pub fn resume(mut self, name: impl Into<String>) -> Self {
+        let name = self.options.resume.insert(name.into());
+        self.options.name.get_or_insert_with(|| name.clone());
+        self
+    }
+
+    /// Sets how long the results of a [named run](Self::resume) are used after they were computed.
+    /// The default is a week. They are in the result cache, which evicts them sooner if it is full.
+    pub fn keep(mut self, time: Duration) -> Self {
+        self.options.keep_ms = millis(time);
         self
     }
 

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use super::Options;
 use super::backend::Backend;
 use super::groups::Groups;
+use super::resume::Keys;
 use crate::error::{Finished, Reason, RunError};
 use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
@@ -62,6 +63,8 @@ pub(crate) struct Run {
     groups: Groups,
     /// Its share of the job's total. `None` in a task, and once all its tasks are given.
     planned: Option<plan::Plan>,
+    /// Set in a named run.
+    keys: Option<Box<Keys>>,
 }
 
 /// How a `Parallel` is to run.
@@ -92,6 +95,8 @@ pub(super) struct MapContext {
     pub(super) named: Vec<mention::NamedArray>,
     /// The function's display name. The entry's own name would be that of an internal wrapper.
     pub(super) label: Option<String>,
+    /// The context in canonical form. Empty unless the run is named.
+    pub(super) canonical: Vec<u8>,
 }
 
 impl MapContext {
@@ -136,7 +141,9 @@ impl Run {
     pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
         let Plan { options, stop_after, errors_count, shared } = plan;
         let mut policy = options.policy.clone();
-        policy.fail_after = stop_after;
+        let keys = Keys::of(options, &shared.canonical).map(Box::new);
+        // Failures stop a named run only while its program is there to hear of them.
+        policy.fail_after = stop_after.filter(|_| keys.is_none());
         policy.errors_count = errors_count;
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
         let rules = Rules { hold, stop_after, errors_count, replicas };
@@ -174,7 +181,13 @@ impl Run {
             told: false,
             groups,
             planned,
+            keys,
         })
+    }
+
+    /// Notes that the call has failed. If it is a named run, this process may take it up again.
+    pub(super) fn note_failed(&self) {
+        self.keys.iter().for_each(|keys| keys.give_back());
     }
 
     /// Says how many tasks the call has in all, for those who watch its job. Until then that is unknown.
@@ -220,6 +233,14 @@ impl Run {
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
     pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
+        if let Some(keys) = &mut self.keys {
+            keys.give(call, &self.defaults.shared.label, self.given)?;
+            if self.given == 0
+                && let Some(cluster) = self.backend.cluster()
+            {
+                cluster.session().warn_without_cache();
+            }
+        }
         let target = match self.last_plain {
             Some(target) if ptr::eq(target.entry, call.entry) && call.patch().is_none() => target,
             _ => self.place(call)?,

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use allhands_calls::arrays::mention;
 use allhands_calls::inbox::{Arrived, Wanted};
+use allhands_common::caching::CacheKey;
+use allhands_session::data::Data;
 use serde::Serialize;
 
 use super::gather::WINDOW_BYTES;
@@ -78,13 +80,21 @@ impl UntypedRun {
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
         let written = mention::during(|| encode(Codec::Bincode, context, &mut bytes));
-        let shared =
-            MapContext { context: bytes.into(), named: mention::take(), label: Some(label) };
+        let (context, named) = (bytes.into(), mention::take());
+        let shared = MapContext { context, named, label: Some(label), canonical: Vec::new() };
         written.map_err(|source| fail(Reason::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base);
-        defaults.env.extend(env);
+        let plane = self.outcomes.run.backend.data().and_then(Data::data_plane);
+        let listings = plane.map(|plane| plane.entrust_trees(&env)).transpose();
+        let listings = listings.map_err(|error| fail(Reason::Cluster(error.into())))?;
+        defaults.env.extend(env.into_iter().chain(listings.unwrap_or_default()));
         defaults.shared = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })
+    }
+
+    /// Cancels the rest because the run has failed. If it is named, this process may take it up again.
+    pub fn fail(self) {
+        self.outcomes.run.note_failed();
     }
 
     /// Says how many calls there are in all, for those who watch the job.
@@ -223,6 +233,13 @@ impl Part {
 }
 
 impl UntypedCall {
+    /// Sets the digest of the function and the arguments, which every call of a named run needs. It adds a last string.
+    #[must_use]
+    pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
+        digest.into_iter().for_each(|digest| self.call.set_digest(CacheKey(digest)));
+        self
+    }
+
     /// Appends a string with the encoded `handles` on arrays and executions, which the cluster then keeps for the task.
     /// `stored_bytes` of the arrays were stored for this call.
     #[must_use]

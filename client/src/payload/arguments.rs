@@ -346,7 +346,7 @@ impl<'a> ArgWriter<'a> {
         self.put_encoded(&encoder(value), size_of_val(value), type_name::<T>())
     }
 
-    fn put_encoded(
+    pub(crate) fn put_encoded(
         &mut self,
         encode: Encode<'_>,
         size: usize,

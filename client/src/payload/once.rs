@@ -29,6 +29,8 @@ pub(crate) struct Once {
     length: usize,
     /// The canonical form, once a cache key has needed it.
     canonical: OnceLock<Vec<u8>>,
+    /// The hash of the encoded value, once the key of a named run has needed it.
+    digest: OnceLock<[u8; 32]>,
     /// The blob that holds the encoded value, while that blob is in use.
     stored: Mutex<Option<Weak<Stored>>>,
     value: OnceLock<Value>,
@@ -46,7 +48,8 @@ impl Once {
     /// A placeholder for a vector whose encoding will have `length` bytes.
     pub(super) fn awaited(length: usize) -> Self {
         let (bytes, canonical) = (OnceLock::new(), OnceLock::new());
-        Self { bytes, length, canonical, stored: Mutex::default(), value: OnceLock::new() }
+        let digest = OnceLock::new();
+        Self { bytes, length, canonical, digest, stored: Mutex::default(), value: OnceLock::new() }
     }
 
     /// Fills the placeholder.
@@ -63,6 +66,11 @@ impl Once {
                 Vec::new()
             }
         })
+    }
+
+    /// The hash of the encoded value. It is numbers or text, which have only one encoding.
+    pub(crate) fn digest(&self) -> &[u8; 32] {
+        self.digest.get_or_init(|| blake3::hash(self.bytes()).into())
     }
 
     /// Whether the value is behind an `Arc`, and so may be in many calls.
@@ -176,7 +184,14 @@ pub(super) fn write(
     encode(codec, &mut bytes)?;
     let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
     let value = Value::Arc(known.clone).into();
-    let once = Arc::new(Once { bytes: bytes.into(), length, canonical, stored, value });
+    let once = Arc::new(Once {
+        bytes: bytes.into(),
+        length,
+        canonical,
+        digest: OnceLock::new(),
+        stored,
+        value,
+    });
     let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
     written.push((key, Arc::downgrade(&once)));
     Ok(Some(once))

@@ -1,5 +1,6 @@
 //! Functions whose results are cached, on an embedded cluster with a directory of the test.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -657,5 +658,49 @@ fn result_being_read_survives_eviction() {
         for arrays in [read, unread.ok().unwrap()] {
             assert!(arrays[0].iter().copied().eq(n..n + LONG) && arrays[2][0] == n);
         }
+    }
+}
+
+/// Fails for 3 until `counts` has a neighbour.
+fn mendable(n: u64, map: HashMap<u64, u64>, array: Shared<[u64]>, counts: PathBuf) -> u64 {
+    assert!(n != 3 || counts.with_extension("mended").exists());
+    tally(&counts);
+    n + map[&n] + array[1]
+}
+
+#[allhands::test]
+fn named_run_repeats_only_failed_and_changed_calls() {
+    let place = Place::new();
+    // Each map has another order, and each cluster another handle on the array.
+    let run = |second: u64| {
+        let cluster = place.cluster();
+        let array = cluster.put(&[0, second][..]).unwrap();
+        let map = || (0..20).map(|n| (n, n)).collect();
+        let call = |n| delayed(mendable)(n, map(), array.clone(), place.counts.clone());
+        Parallel::new().on(&cluster).n_jobs(1).resume("mendable").run((0..4).map(call)).ok()
+    };
+    assert_eq!((run(10), place.counted()), (None, 3));
+    assert_eq!((run(20), place.counted()), (None, 6));
+    std::fs::write(place.counts.with_extension("mended"), "").unwrap();
+    assert_eq!((run(10), place.counted()), (Some(vec![10, 12, 14, 16]), 7));
+}
+
+#[allhands::test]
+fn equal_calls_of_a_named_run_are_separate_calls() {
+    let place = Place::new();
+    let parallel = Parallel::new().on(&place.cluster()).resume("draws");
+    let draw = || parallel.map(vec![place.counts.clone(); 3], |counts| tally(&counts)).unwrap();
+    let mut all = [draw(), draw()].concat();
+    all.sort_unstable();
+    assert_eq!(all, [1, 2, 3, 4, 5, 6]);
+}
+
+#[allhands::test]
+fn context_is_part_of_the_calls_of_a_named_run() {
+    let place = Place::new();
+    let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("context");
+    let divide = |by: u64| parallel.map_with(by, [1, 0], |by, n: u64| by / n).unwrap_err();
+    for by in [5, 7] {
+        assert_eq!(divide(by).partial::<u64>()[0], Some(by));
     }
 }

@@ -19,6 +19,7 @@
 //! | the load of workers, orders to them, and their loss | `workers` |
 //! | messages to clients, and the delivery of outcomes | `clients` |
 //! | cache look-ups, and computing equal cached calls only once | `single_flight` |
+//! | that a named run replaces an earlier one | `named_runs` |
 //! | what operators see | `view` |
 
 mod attempts;
@@ -29,6 +30,7 @@ mod clients;
 mod effects;
 mod graph;
 mod handlers;
+mod named_runs;
 mod place;
 mod single_flight;
 mod timers;

@@ -18,7 +18,6 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId, WorkerId};
 use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable};
 use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
-use allhands_scheduler::client::Purpose;
 use allhands_store::machine;
 use allhands_store::tree::{pack, stamp};
 
@@ -136,7 +135,7 @@ impl DataPlane {
     /// A file cannot be read, or there is no room for the blobs.
     pub fn entrust_trees(&self, env: &[(String, String)]) -> Result<Vec<(String, String)>, Error> {
         let mut variables = Vec::new();
-        if !matches!(self.session().purpose(), Purpose::Detached { .. }) {
+        if !self.session().purpose().opens_detached() {
             return Ok(variables);
         }
         for (name, stamp) in

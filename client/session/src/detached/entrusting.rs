@@ -11,7 +11,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::wire::client::{Entrusted, Placement};
-use allhands_scheduler::client::{Event, Purpose};
+use allhands_scheduler::client::Event;
 
 use super::{Session, Unknown};
 
@@ -75,7 +75,7 @@ impl Session {
         named: &[NamedArray],
         (long, held): (&[BlobRef], &[KeepAlive]),
     ) -> Result<(), Error> {
-        if !matches!(self.purpose(), Purpose::Detached { .. }) {
+        if !self.purpose().opens_detached() {
             return Ok(());
         }
         let arrays = named.iter().filter_map(|NamedArray { mapping, .. }| {

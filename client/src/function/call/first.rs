@@ -75,7 +75,7 @@ fn candidates(entry: &'static Entry, known: &KnownFunction) -> (Codec, &'static 
 fn write_in(codec: Codec, entry: &'static Entry, put: Put<'_>) -> Result<Arguments, ArgumentError> {
     let arguments = encode_in(codec, entry, put, false)?;
     let stand_ins = arguments.stand_ins();
-    match arguments.with_slices(|args| entry.check(codec, args, stand_ins)) {
+    match arguments.with_slices(|args| entry.check(codec, args, stand_ins, None)) {
         Ok(()) => Ok(arguments),
         Err(bad) => Err(refused(entry, bad.position, &bad.message)),
     }

@@ -1,5 +1,7 @@
 //! Computes the cache key of a call, by encoding its arguments again in canonical form.
 
+use allhands_common::caching::CacheKey;
+
 use super::first::{Put, refused};
 use crate::function::entry::Entry;
 use crate::function::registry::Cached;
@@ -25,4 +27,24 @@ pub(super) fn write(
     }
     let position = arguments.arity() as u8;
     arguments.set_key(key).map_err(|error| refused(entry, position, &error))
+}
+
+/// The key of a call whose values are gone. They are decoded, because the order of a map's entries must not count.
+pub(super) fn of_encoded(
+    entry: &'static Entry,
+    cached: &Cached,
+    arguments: &Arguments,
+) -> Result<CacheKey, ArgumentError> {
+    let (mut canonical, mut skipped) = (Vec::new(), 0);
+    for place in 0..arguments.arity() {
+        if let Some(digest) = arguments.once(place).map(|once| once.digest()) {
+            canonical.extend([place as u8].iter().chain(digest));
+            skipped |= 1 << place;
+        }
+    }
+    let mut values = Arguments::for_key(0);
+    let mut writer = ArgWriter::new(&mut values);
+    let read = |args: &[&[u8]]| entry.check(arguments.codec(), args, skipped, Some(&mut writer));
+    arguments.with_slices(read).map_err(|bad| refused(entry, bad.position, &bad.message))?;
+    Ok(cached.key(&[&[skipped], &canonical[..], values.canonical()].concat()))
 }

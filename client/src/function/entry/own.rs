@@ -18,7 +18,7 @@ impl Entry {
         Self {
             magic: MAGIC,
             call,
-            check: |_, _, _| Ok(()),
+            check: |_, _, _, _| Ok(()),
             result_needs_names,
             result_shape: shape_digest::<W>,
             text: |_, _, _| String::new(),
@@ -51,7 +51,7 @@ static RETURNS: Entry = Entry {
         args.iter().for_each(|bytes| out.extend_from_slice(bytes));
         CallStatus::Done
     },
-    check: |_, _, _| Ok(()),
+    check: |_, _, _, _| Ok(()),
     result_needs_names: || false,
     result_shape: shape_digest::<()>,
     text: |_, _, _| String::new(),

@@ -9,7 +9,8 @@
 
 use std::sync::LazyLock;
 
-use allhands_common::caching::{CacheKey, Caching};
+use allhands_common::caching::{CacheKey, Caching, RUN_PREFIX};
+use allhands_common::function::FunctionName;
 use allhands_session::program;
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
@@ -46,6 +47,27 @@ impl Cached {
         Self::new(entry, task, said, namespace, max_age_ms)
     }
 
+    /// The settings of a function in the named run `run`, whose calls have `shared` in common. With a place in the `build`, the
+    /// whole program is the function's version. Returns `None` if that cannot be determined.
+    pub(crate) fn of_run(
+        run: &str,
+        keep_ms: u64,
+        function: String,
+        build: Option<FunctionName>,
+        shared: &str,
+    ) -> Option<Self> {
+        let version = match build {
+            Some(name) => format!("{}+{:x}", program::own_id()?, name.offset),
+            None => String::new(),
+        };
+        let (namespace, max_age_ms) = (format!("{RUN_PREFIX}{run}"), Some(keep_ms));
+        Some(Self {
+            function: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
+            caching: Caching { function, version, namespace, max_age_ms, refresh: false },
+            ignored: 0,
+        })
+    }
+
     /// Returns `None` if the function's version cannot be determined.
     fn new(
         entry: &'static Entry,
@@ -74,11 +96,7 @@ impl Cached {
             Some(task) if task.functions.is_empty() => entry.type_name(),
             _ => "",
         };
-        let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 cached function");
-        for text in [namespace, &function, &version, instance] {
-            hasher.update(&(text.len() as u64).to_le_bytes());
-            hasher.update(text.as_bytes());
-        }
+        let mut hasher = hasher_of([namespace, &function, &version, instance]);
         hasher.update(&entry.result_shape().to_bytes());
         let namespace = namespace.to_owned();
         Some(Self {
@@ -97,4 +115,13 @@ impl Cached {
         hasher.update(arguments);
         CacheKey(hasher.finalize().into())
     }
+}
+
+fn hasher_of(texts: [&str; 4]) -> blake3::Hasher {
+    let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 cached function");
+    for text in texts {
+        hasher.update(&(text.len() as u64).to_le_bytes());
+        hasher.update(text.as_bytes());
+    }
+    hasher
 }

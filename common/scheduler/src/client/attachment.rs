@@ -24,6 +24,15 @@ pub enum Purpose {
     Detached { retention_ms: u64 },
     /// A detached job that another session has opened.
     Attach(JobId),
+    /// A detached job for named runs. Their results are in the cache, so it keeps none once it is over.
+    Runs,
+}
+
+impl Purpose {
+    /// Whether the session opens a job that outlives it.
+    pub const fn opens_detached(self) -> bool {
+        matches!(self, Self::Detached { .. } | Self::Runs)
+    }
 }
 
 /// A detached job that this session has opened or attached to.
@@ -69,6 +78,7 @@ impl Client {
             Purpose::Detached { retention_ms } => {
                 FromClient::OpenJob { request, program, name, detached: Some(retention_ms) }
             }
+            Purpose::Runs => FromClient::OpenJob { request, program, name, detached: Some(0) },
             Purpose::Attach(job) => FromClient::AttachJob { request, job },
         };
         self.send(peer, message, out);
@@ -79,7 +89,7 @@ impl Client {
     pub(super) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let is_wanted = match self.config.purpose {
             Purpose::Own => self.leader == Some(peer),
-            Purpose::Detached { .. } => true,
+            Purpose::Detached { .. } | Purpose::Runs => true,
             Purpose::Attach(_) => false,
         };
         if is_wanted && !self.attachment.held_by.contains(&peer) {
@@ -113,7 +123,7 @@ impl Client {
         self.request_answered();
         self.send_job_cancel(out);
         self.look(out);
-        if matches!(self.config.purpose, Purpose::Detached { .. }) {
+        if self.config.purpose.opens_detached() {
             let name = self.config.name.clone();
             out.push(Action::JobOpen(AttachedJob { job, name, batches: Vec::new() }));
         }
@@ -195,7 +205,7 @@ impl Client {
     }
 
     /// Handles an expired lease. A session that was attached to another's job attaches again and reads on. A session that
-    /// opened a detached job loses it.
+    /// opened a detached job loses it, unless that is for named runs: those get another.
     pub(super) fn job_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.purpose, self.job) {
             (_, JobState::Refused) => {}
@@ -207,7 +217,7 @@ impl Client {
                 );
                 self.lose_job(reason, out);
             }
-            (Purpose::Own | Purpose::Detached { .. } | Purpose::Attach(_), _) => {
+            (Purpose::Own | Purpose::Runs | Purpose::Detached { .. } | Purpose::Attach(_), _) => {
                 self.job = JobState::Idle
             }
         }

@@ -13,6 +13,7 @@ use allhands_common::wire::worker::Order;
 
 use super::Dispatcher;
 use super::attempts::report::Origin;
+use super::named_runs::run_of;
 use super::place::ANY;
 use crate::{Action, Effect, State};
 
@@ -42,6 +43,9 @@ impl Dispatcher {
                 self.clients.close(session, out);
                 self.graph.forget_awaited(session);
                 self.timers.watch_jobs_of(state, session);
+                if state.jobs.values().any(|job| job.session == session) {
+                    self.replace_runs(state, out);
+                }
                 self.blobs.remove_session(session);
                 self.blob_handler().end_all_keeps(session);
                 self.blobs.needs.forget_session(session);
@@ -61,7 +65,7 @@ impl Dispatcher {
                 }
                 self.clients.tell(session, ToClient::Refused { batch, request, reason }, out);
             }
-            Effect::BatchOpened { batch, .. } => self.batch_opened(state, batch),
+            Effect::BatchOpened { batch, .. } => self.batch_opened(state, batch, out),
             Effect::Appended { batch, range } => self.appended(state, batch, range),
             Effect::Sealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
@@ -129,8 +133,11 @@ impl Dispatcher {
         }
     }
 
-    fn batch_opened(&mut self, state: &State, id: BatchId) {
+    fn batch_opened(&mut self, state: &State, id: BatchId, out: &mut Vec<Action>) {
         self.task_handler(state).watch_batch(id);
+        if state.batches.get(&id).and_then(|batch| run_of(state, batch)).is_some() {
+            self.replace_runs(state, out);
+        }
         let argument = state.batches.get(&id).and_then(|batch| batch.arguments.first());
         self.clients.tell_appended(state, id, argument.map_or(0, |argument| argument.bytes.into()));
     }

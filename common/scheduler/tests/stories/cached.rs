@@ -13,6 +13,7 @@ use allhands_scheduler::{Action, Command, Effect, Event, Explanation};
 
 use crate::support::*;
 
+mod named_runs;
 mod reservations;
 
 fn cached() -> Policy {

@@ -58,10 +58,13 @@ impl Lookup {
         }
     }
 
+    fn table(&self) -> &Result<Arc<Table>, String> {
+        self.table.get_or_init(|| Table::open(&self.directory).map_err(|error| chain(&error)))
+    }
+
     /// Looks up a result. One that was just computed may not be written yet.
     pub fn find(&self, caching: &Caching, key: &CacheKey) -> Option<Found> {
-        let open = || Table::open(&self.directory).map_err(|error| chain(&error));
-        let table = self.table.get_or_init(open);
+        let table = self.table();
         let (key, now_ms) = (self.owner.key(key), machine_ms());
         if self.written_h.swap(hour_of(now_ms), Ordering::Relaxed) != hour_of(now_ms) {
             self.count();
@@ -83,7 +86,7 @@ impl Lookup {
 
     /// Why the table cannot be opened. Meant for the user, so it is returned only once.
     pub fn refusal(&self) -> Option<&str> {
-        let why = self.table.get()?.as_ref().err()?;
+        let why = self.table().as_ref().err()?;
         (!self.has_said.swap(true, Ordering::Relaxed)).then_some(why)
     }
 

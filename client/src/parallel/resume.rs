@@ -1,0 +1,104 @@
+//! Named runs: their calls are cached under keys that only the same call of the same run has.
+//!
+//! ```text
+//! call = the cache's key of the arguments, with the run's name, its variables and context, and the build of the program
+//! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
+//! ```
+//! The cache does the rest: it has the finished results, and lets a call wait for an equal one that runs.
+
+use std::collections::BTreeSet;
+use std::ptr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use allhands_common::caching::CacheKey;
+
+use super::Options;
+use crate::error::Reason;
+use crate::function::call::Call;
+use crate::function::entry::Entry;
+use crate::function::registry::Cached;
+
+/// The first half of a call's key, and its number among the equal calls of this process.
+type Turn = ([u8; 16], u32);
+
+/// The calls that this process has made. The next equal one is another call, even in another `Parallel`: it may be random.
+static TAKEN: Mutex<BTreeSet<Turn>> = Mutex::new(BTreeSet::new());
+
+fn taken() -> MutexGuard<'static, BTreeSet<Turn>> {
+    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Gives the calls of one named run their keys.
+#[derive(Debug)]
+pub(super) struct Keys {
+    name: String,
+    keep_ms: u64,
+    /// A digest of what all calls get beside their arguments.
+    shared: String,
+    /// The settings of the last call, with its function and label.
+    last: Option<(&'static Entry, Option<String>, Arc<Cached>)>,
+    turns: Vec<Turn>,
+}
+
+impl Keys {
+    /// `None` unless `options` name a run. `context` is that of `map_with`, in canonical form.
+    pub(super) fn of(options: &Options, context: &[u8]) -> Option<Self> {
+        let name = options.run_name()?.to_owned();
+        let mut shared = blake3::Hasher::new();
+        shared.update(format!("{:?}", options.env).as_bytes()).update(context);
+        let shared = shared.finalize().to_string();
+        Some(Self { name, keep_ms: options.keep_ms, shared, last: None, turns: Vec::new() })
+    }
+
+    /// Makes `call` a cached one, unless it is already.
+    #[cold]
+    pub(super) fn give(
+        &mut self,
+        call: &mut Call,
+        label: &Option<String>,
+        index: usize,
+    ) -> Result<(), Reason> {
+        if call.caching().is_some() {
+            return Ok(());
+        }
+        let entry = call.entry;
+        let cached = match &self.last {
+            Some((of, shown, cached)) if ptr::eq(*of, entry) && shown == label => {
+                Arc::clone(cached)
+            }
+            _ => {
+                let function = label.clone().unwrap_or_else(|| entry.label());
+                let name = entry.name().map_err(|source| Reason::Function { index, source })?;
+                // An interpreter has put its function into the key already.
+                let build = call.arguments.key().is_none().then_some(name);
+                let cached =
+                    Cached::of_run(&self.name, self.keep_ms, function, build, &self.shared);
+                let cached = Arc::new(cached.ok_or(Reason::Option(
+                    "cannot resume the run: /proc/self/exe is unreadable, so a changed program \
+                     would not be noticed; mount /proc, or leave out `resume`",
+                ))?);
+                Arc::clone(&self.last.insert((entry, label.clone(), cached)).2)
+            }
+        };
+        let keyed = call.key_again(cached, &mut |call| self.take_turn(call));
+        keyed.map_err(|source| Reason::Argument { index, source })
+    }
+
+    fn take_turn(&mut self, call: CacheKey) -> CacheKey {
+        let half = std::array::from_fn(|at| call.0[at]);
+        let mut taken = taken();
+        let before = taken.range((half, 0)..=(half, u32::MAX)).next_back();
+        let number = before.map_or(0, |(_, last)| last + 1);
+        taken.insert((half, number));
+        drop(taken);
+        self.turns.push((half, number));
+        let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a run");
+        CacheKey(hasher.update(&call.0).update(&number.to_le_bytes()).finalize().into())
+    }
+
+    /// Lets this process take the run up again, because it has failed.
+    pub(super) fn give_back(&self) {
+        let mut taken = taken();
+        self.turns.iter().for_each(|turn| _ = taken.remove(turn));
+    }
+}

@@ -1,0 +1,70 @@
+//! A named run that is taken up again.
+
+use allhands_common::id::{BatchId, RequestId, SessionId};
+
+use super::*;
+
+fn of_run(name: &str) -> Policy {
+    let mut policy = Policy { batch_size: Some(1), n_jobs: 1, ..cached() };
+    policy.caching.iter_mut().for_each(|caching| caching.namespace = format!("run:{name}"));
+    policy
+}
+
+/// Ann's run `sweep` has three calls, and the first runs.
+fn begun() -> Leader {
+    let mut leader = Leader::with_workers(1, 4);
+    let (request, name) = (RequestId(1), "sweep.py".into());
+    leader.client(FromClient::OpenJob { request, program: program(), name, detached: Some(0) });
+    leader.submit_in(JobId(1), 0, 3, of_run("sweep"));
+    assert_eq!(runs(&leader.answer(0, vec![key(1), key(2), key(3)], None)).len(), 1);
+    leader
+}
+
+/// Another program of `owner` begins a run.
+fn begin_another(leader: &mut Leader, number: u8, owner: &str, run: &str) {
+    let (session, low, name) = (SessionId([number; 16]), RequestId(0), "sweep.py".into());
+    let messages = [
+        FromClient::Attach { session, low, batches: Vec::new() },
+        FromClient::OpenJob { request: low, program: program(), name, detached: Some(0) },
+        FromClient::OpenBatch {
+            batch: BatchId([number; 16]),
+            sequence: 0,
+            call: 0,
+            job: JobId(leader.state.jobs.keys().map(|job| job.0 + 1).max().unwrap()),
+            spec: spec(of_run(run)).into(),
+            context: Default::default(),
+            tasks: 3,
+            segment: arguments(range(0, 3)).into(),
+            sealed: true,
+            kept: false,
+            mentions: Vec::new(),
+        },
+    ];
+    for message in messages {
+        leader.step(Event::Client { session, owner: owner.into(), message });
+    }
+}
+
+fn ended(leader: &Leader) -> [bool; 3] {
+    [0, 1, 2].map(|index| leader.state.batches[&batch(0)].has_ended(index))
+}
+
+#[test]
+fn later_run_replaces_the_unstarted_calls_of_a_program_that_is_gone() {
+    let mut leader = begun();
+    leader.client(FromClient::Detach);
+    begin_another(&mut leader, 101, "bob", "sweep");
+    begin_another(&mut leader, 102, "ann", "other");
+    assert_eq!(ended(&leader), [false; 3]);
+    begin_another(&mut leader, 103, "ann", "sweep");
+    assert_eq!(ended(&leader), [false, true, true]);
+}
+
+#[test]
+fn run_is_not_replaced_while_its_program_is_there() {
+    let mut leader = begun();
+    begin_another(&mut leader, 101, "ann", "sweep");
+    assert_eq!(ended(&leader), [false; 3]);
+    leader.client(FromClient::Detach);
+    assert_eq!(ended(&leader), [false, true, true]);
+}

@@ -1,0 +1,221 @@
+"""Digests of the calls of a named run. They are the cache's keys, but leave nothing out.
+
+The cache sees only a function's own code. Here its globals count too, and all that it uses of the
+program's own modules. Each such *definition* is described once, with the others that it refers to.
+"""
+
+import dis
+import hashlib
+import importlib.util
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from allhands import _launcher, _script
+from allhands._code import code_frame, code_text
+from allhands._hashing import Key, _is_importable, _Scope, _settings
+from allhands._sources import is_installed, loaded_text
+
+#: A function with one of these names may reach any attribute of a module.
+_DYNAMIC = frozenset({"getattr", "vars", "__dict__", "eval", "exec"})
+
+
+class _Described(NamedTuple):
+    #: Held, so that no other object gets its id.
+    value: object
+    digest: str
+    uses: list[Any]
+
+
+#: Definitions as they were at one moment, by their ids.
+Moment = dict[int, _Described]
+
+
+class Digests:
+    """Computes the digests of one run. `shared` is what all its calls depend on."""
+
+    def __init__(self, shared: object) -> None:
+        #: Executors import these, so the program's later changes do not reach them.
+        self._imported: Moment = {}
+        self._sources: dict[str, tuple[str, set[str]]] = {}
+        self._shared = self.of((_launcher.PYTHON, shared), {})
+
+    def of_call(self, function: str, args: object, kwargs: object, moment: Moment) -> bytes:
+        """`function` is a result of `of`."""
+        whole = self._shared + function + self.of((args, kwargs), moment)
+        return hashlib.sha256(whole.encode()).digest()
+
+    def of(self, value: object, moment: Moment) -> str:
+        """The digest of a value. Definitions that `moment` has count as they were then."""
+        walk = _Walk(self)
+        found = [_Described(value, _Whole(walk).whole(value), walk.uses)]
+        places: dict[int, int] = {}
+        for described in found:
+            for used in described.uses:
+                if places.setdefault(id(used), len(found)) == len(found):
+                    found.append(self._described(used, moment))
+        graph = [(one.digest, [places[id(used)] for used in one.uses]) for one in found]
+        return hashlib.sha256(repr(graph).encode()).hexdigest()
+
+    def _described(self, definition: Any, moment: Moment) -> _Described:
+        known = self._imported if _is_importable(definition) else moment
+        if id(definition) not in known:
+            walk = _Walk(self)
+            parts = _Whole(walk).describe(definition)
+            digest = hashlib.sha256(repr(parts).encode()).hexdigest()
+            known[id(definition)] = _Described(definition, digest, walk.uses)
+        return known[id(definition)]
+
+    def sources(self, modules: set[str]) -> list[str]:
+        """Digests of the program's own packages among `modules`, and of those that they import."""
+        names = sorted({name.partition(".")[0] for name in modules})
+        for name in names:
+            if name not in self._sources:
+                self._sources[name] = _read_package(name)
+            names += sorted(self._sources[name][1].difference(names))
+        return [self._sources[name][0] for name in names]
+
+
+class _Walk(Key):
+    """Collects the definitions that one value refers to."""
+
+    def __init__(self, digests: Digests) -> None:
+        self.digests, self.uses = digests, list[Any]()
+
+    def refer(self, definition: object) -> list[object]:
+        place = next((at for at, one in enumerate(self.uses) if one is definition), len(self.uses))
+        self.uses[place : place + 1] = [definition]
+        return ["definition", place]
+
+
+class _Whole(_Scope):
+    key: _Walk
+
+    def function(self, function: FunctionType) -> list[object]:
+        return self.key.refer(function)
+
+    def cls(self, cls: type) -> list[object]:
+        return self.key.refer(cls)
+
+    def is_by_name(self, value: Any) -> bool:
+        return _is_importable(value) and not _is_own(sys.modules[value.__module__])
+
+    def module(self, module: ModuleType) -> list[object]:
+        return [module.__name__, self.key.digests.sources({module.__name__})]
+
+    def describe(self, definition: Any) -> list[object]:
+        parts: list[object] = [definition.__module__, definition.__qualname__]
+        if isinstance(definition, type):
+            return [*parts, self._members(definition)]
+        code, module = definition.__code__, definition.__globals__.get("__name__") or ""
+        values = {"": (definition.__defaults__, definition.__kwdefaults__)}
+        for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True):
+            # The cell may be empty.
+            with suppress(ValueError):
+                values[f"cell {name}"] = cell.cell_contents
+        modules: set[str] = set()
+        if not is_installed(code.co_filename):
+            values |= {f".{k}": v for k, v in vars(definition).items() if not k.startswith("__")}
+            values |= _globals(definition, modules)
+            modules |= {name or module for name in _imports(code)}
+        elif _is_importable(definition):
+            values = {}
+        # A module's own objects need not be picklable. Its text stands for those.
+        is_imported = _script.namespace(module) is None and "<" not in definition.__qualname__
+        for name, value in values.items():
+            if is_imported and _is_random(value):
+                value = value.__name__
+            inner = self.inner(definition)
+            if not (digest := inner.held(value, is_imported or name.isidentifier())):
+                modules.add(module)
+            parts.append((name, inner.with_notes(digest)))
+        return [*parts, code_text(code), code_frame(code), self.key.digests.sources(modules)]
+
+
+def _globals(function: FunctionType, whole: set[str]) -> dict[str, Any]:
+    """The globals that a function uses. Modules that it may use in any way are added to `whole`."""
+    code, found = function.__code__, function.__globals__
+    names, attributes = _script.global_names(code), _script.attribute_names(code)
+    values: dict[str, Any] = {name: found[name] for name in names if name in found}
+    values |= _settings(values, attributes)
+    is_dynamic = not _DYNAMIC.isdisjoint((*names, *attributes))
+    for name, value in values.items():
+        if isinstance(value, ModuleType):
+            values[name] = value.__name__
+            if is_dynamic or not _is_only_prefix(code, name.rpartition(".")[2]):
+                whole.add(value.__name__)
+    return values
+
+
+def _is_random(value: object) -> bool:
+    """Whether this is a function of `random`. Its pickle has a state that no executor gets."""
+    if not isinstance(value, BuiltinFunctionType | MethodType):
+        return False
+    modules = map(sys.modules.get, ("random", "numpy.random"))
+    return any(getattr(module, value.__name__, None) is value for module in modules)
+
+
+def _is_only_prefix(code: CodeType, name: str) -> bool:
+    """Whether `name` is followed by a dot wherever it is used."""
+    for inner in _codes(code):
+        steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
+        for step, after in pairwise(steps):
+            is_load = step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
+            if is_load and step.argval == name and after.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+                return False
+    return True
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes(constant)
+
+
+def _imports(code: CodeType) -> set[str]:
+    """The packages that some code imports. "" is its own, which a relative import names."""
+    names = set()
+    for inner in _codes(code):
+        steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
+        # The level is loaded first, then the names that follow `import`.
+        for level, step in zip(steps, steps[2:], strict=False):
+            if step.opname == "IMPORT_NAME":
+                names.add("" if level.argval else step.argval.partition(".")[0])
+    return names
+
+
+def _is_own(module: ModuleType) -> bool:
+    path = getattr(module, "__file__", None) or ""
+    is_ours = module.__name__.partition(".")[0] == "allhands"
+    return path.endswith(".py") and not is_installed(path) and not is_ours
+
+
+def _read_package(name: str) -> tuple[str, set[str]]:
+    """The digest of a package's text, and what it imports. Nothing of an installed one."""
+    paths: list[Path] = []
+    with suppress(ImportError, ValueError):
+        if name not in ("allhands", "__main__") and (spec := importlib.util.find_spec(name)):
+            folders = spec.submodule_search_locations
+            if folders is None:
+                paths = [Path(spec.origin)] if spec.origin and spec.origin.endswith(".py") else []
+            for folder in folders or ():
+                paths += [] if is_installed(f"{folder}/") else sorted(Path(folder).rglob("*.py"))
+    # Executors run the text that the program has loaded, even if the file was edited since.
+    loaded = {
+        vars(module).get("__file__"): loaded_text(other)
+        for other, module in list(sys.modules.items())
+        if other.partition(".")[0] == name and type(module) is ModuleType
+    }
+    digest, imports = hashlib.sha256(), set[str]()
+    for path in paths:
+        if not is_installed(str(path)):
+            with suppress(OSError, SyntaxError, ValueError):
+                text = loaded.get(str(path)) or path.read_bytes()
+                digest.update(repr((path.name, text)).encode())
+                imports |= _imports(compile(text, path, "exec", dont_inherit=True))
+    return digest.hexdigest(), imports - {""}

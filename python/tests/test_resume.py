@@ -1,0 +1,123 @@
+"""Named runs, which a program takes up again."""
+
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+import uuid
+
+import pytest
+from support import COMMAND, until
+
+from allhands import Parallel, delayed
+
+KILLED = """
+import os, sys, time
+from allhands import Parallel, delayed
+
+def step(n):
+    with open("ran", "a") as file:
+        print(n, file=file)
+    while n >= 10 and not os.path.exists("gate"):
+        time.sleep(0.01)
+    return n * n
+
+print(Parallel(name=sys.argv[1], batch_size=1)(delayed(step)(n) for n in range(20)))
+"""
+
+
+HELPER = """
+from random import random
+from threading import Lock
+
+LOCK = Lock()
+def deep(): return {}
+def imported(): return LOCK and random() < 1 and deep()
+"""
+
+
+def test_killed_run_is_taken_up(cluster, program, tmp_path):
+    name, ran = uuid.uuid4().hex, tmp_path / "ran"
+    (tmp_path / "program.py").write_text(KILLED)
+    with subprocess.Popen([sys.executable, "program.py", name], cwd=tmp_path) as first:
+        until(lambda: ran.exists() and sum(int(n) >= 10 for n in ran.read_text().split()) == 2)
+        if cluster == "embedded":
+            listed = [COMMAND, "cache", "ls", "--json"]
+            until(lambda: f'"run:{name}"' in subprocess.check_output(listed, text=True))
+        first.send_signal(signal.SIGKILL)
+    (tmp_path / "gate").touch()
+    if cluster == "remote":
+        until(lambda: len(ran.read_text().split()) == 20)
+    assert program(KILLED, name).stdout == f"{[n * n for n in range(20)]}\n"
+    assert len(ran.read_text().split()) < (21 if cluster == "remote" else 32)
+
+
+def test_any_change_runs_a_call_anew(monkeypatch, program, tmp_path):
+    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+    script = """
+        import dataclasses, random
+        import numpy as np
+        from allhands import Parallel, delayed
+        from helper import imported
+
+        GLOBAL = 1
+        def called(): return 2
+        def inside():
+            import lazy
+            return lazy.VALUE
+        @dataclasses.dataclass
+        class Argument:
+            def method(self): return 4
+        def run(function, *args): return function(*args), random.random()
+        def closure(value): return lambda: value
+
+        functions = [lambda: GLOBAL, lambda: called(), imported, inside, closure(6)]
+        calls = [delayed(run)(one) for one in functions] + [delayed(run)(Argument().method)]
+        calls += [delayed(run)(np.sum, np.full(1 << 18, 7)), delayed(run)(abs, 8)]
+        for result in Parallel(name="changes")(calls):
+            print(*result)
+    """
+
+    def results(text, helper, lazy):
+        (tmp_path / "helper.py").write_text(HELPER.format(helper))
+        (tmp_path / "lazy.py").write_text(f"VALUE = {lazy}")
+        env = {"PYTHONDONTWRITEBYTECODE": "1", "ALLHANDS_CACHE": str(tmp_path / "cache")}
+        return [line.split() for line in program(text, **env).stdout.splitlines()]
+
+    first = results(script, 3, 5)
+    assert results("# A comment.\n" + textwrap.dedent(script), 3, 5) == first
+    for old in ("= 1", "return 2", "return 4", "closure(6", "18, 7"):
+        script = script.replace(old, old + "0")
+    changed = results(script, 30, 50)
+    assert [int(value) for value, _ in changed] == [10, 20, 30, 50, 60, 40, 70 << 18, 8]
+    assert changed[-1] == first[-1]
+
+
+def test_equal_calls_are_separate_calls(cluster):
+    parallel = Parallel(name=uuid.uuid4().hex)
+    draws = [parallel(delayed(os.urandom)(8) for _ in range(5)) for _ in range(2)]
+    assert len({*draws[0], *draws[1]}) == 10
+
+
+def _once(folder, n):
+    if n == 2 and not (folder / "mended").exists():
+        raise KeyError(n)
+    (folder / str(n)).mkdir()
+    return n
+
+
+def test_failed_run_is_taken_up_by_the_same_program(cluster, tmp_path):
+    parallel = Parallel(1, name=uuid.uuid4().hex, keep=600)
+    with pytest.raises(KeyError):
+        parallel(delayed(_once)(tmp_path, n) for n in range(3))
+    (tmp_path / "mended").touch()
+    assert parallel(delayed(_once)(tmp_path, n) for n in range(4)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "options", [{"keep": 1}, {"name": ""}, {"name": "a", "require": "sharedmem"}]
+)
+def test_invalid_options_are_refused(options):
+    with pytest.raises(ValueError, match="name"):
+        Parallel(**options)
