@@ -32,7 +32,7 @@ use allhands_session::Session;
 use allhands_session::data::Data;
 use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, unknown};
 
 /// How long the first contact may take: two attempts, and an election of a cluster that just starts.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(6);
@@ -163,7 +163,8 @@ impl Cluster {
         };
         let (identity, places) = data_plane.place();
         let job = JobSpec { name, purpose };
-        Ok(Self::of(start(Source::Remote { identity, places, job }, Absence::default())?))
+        let absence = if purpose == Purpose::Runs { self.0.absence } else { Absence::default() };
+        Ok(Self::of(start(Source::Remote { identity, places, job }, absence)?))
     }
 
     /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
@@ -176,6 +177,8 @@ impl Cluster {
             return Ok(Self(Arc::clone(known)));
         }
         let (new, own) = (self.again(None, Purpose::Runs)?, Arc::clone(self.session()));
+        // Workers are asked by way of the job whether they need the program's files.
+        new.session().wait_job(self.0.absence.patience).map_err(unknown)?;
         new.listen(move |note| own.listeners.tell(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
         drop(runs);

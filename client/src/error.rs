@@ -81,7 +81,7 @@ impl Error {
         }
     }
 
-    const fn of_cluster(&self) -> Option<&ClusterError> {
+    pub(crate) const fn of_cluster(&self) -> Option<&ClusterError> {
         match &self.0 {
             Kind::Cluster(error) => Some(error),
             Kind::Run(_) => None,

@@ -41,7 +41,7 @@ pub use allhands_store::tree::{Kind as RootKind, Selection};
 use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;
 use crate::entered;
-use crate::error::{Error, Finished, Result, RunError};
+use crate::error::{Error, Finished, Result, RunError, TaskError, TaskErrorKind};
 use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, listed};
@@ -214,6 +214,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 /// [`Job::results`], while other threads use `job` too. Only one may read its results at a time.
 pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
     job.read(|_| true)
+}
+
+/// Whether a single call was cancelled because the session's lease had expired.
+pub fn has_expired(error: &TaskError) -> bool {
+    let TaskErrorKind::Cluster(error) = error.kind() else { return false };
+    error.of_cluster().is_some_and(|error| error.is_expiry())
 }
 
 /// The batch of the task on this thread.

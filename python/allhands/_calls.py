@@ -18,7 +18,7 @@ import cloudpickle
 from allhands import _exceptions, _native, _nesting, _script, _session, _settings
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._context import CODE, REPEATED_BYTES_MAX, Surroundings
-from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
+from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
 from allhands._globals import Lifetime, Sender
 from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._text import arguments_text
@@ -230,7 +230,8 @@ class Caller:
                 _nesting.thread.link = execution
             return execution
 
-        return Sent(submit(), submit if self.is_idempotent else None)
+        is_free = job is None and not awaited and not call.parcel[2]
+        return Sent(submit(), submit if self.is_idempotent else None, is_free)
 
 
 class Setup(NamedTuple):
@@ -291,19 +292,24 @@ class Sent:
     """A submitted call.
 
     The cluster replaces a lost result only with identical bytes, because it may have been read. If
-    this object is the only reader, any result will do, and `again` resubmits the call.
+    this object is the only reader, any result will do, and `again` resubmits the call. With
+    `may_repeat` it does so too when the program's lease has expired.
     """
 
     def __init__(
-        self, execution: _native.Execution, again: Callable[[], _native.Execution] | None = None
+        self,
+        execution: _native.Execution,
+        again: Callable[[], _native.Execution] | None = None,
+        may_repeat: bool = False,
     ) -> None:
         self.execution, self._again, self._losses = execution, again, 0
+        self._may_repeat = may_repeat
 
     @overload
     def wait(self) -> Outcome: ...
     @overload
-    def wait(self, timeout: float | None) -> Outcome | None: ...
-    def wait(self, timeout: float | None = None) -> Outcome | None:
+    def wait(self, timeout: float | None, until_repeated: bool = False) -> Outcome | None: ...
+    def wait(self, timeout: float | None = None, until_repeated: bool = False) -> Outcome | None:
         try:
             while True:
                 try:
@@ -319,6 +325,12 @@ class Sent:
                     if self._again is None or self._losses > LOSSES_MAX:
                         raise
                     self.execution = self._again()
+                except LeaseExpiredError:
+                    if self._again is None or not self._may_repeat:
+                        raise
+                    self.execution = self._again()
+                    if until_repeated:
+                        return None
         except ClusterError as error:
             return Outcome(error=error)
 

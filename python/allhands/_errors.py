@@ -19,6 +19,10 @@ class ClusterError(RuntimeError):
     """
 
 
+class LeaseExpiredError(ClusterError):
+    """A call was cancelled, because its program was away from the cluster for too long."""
+
+
 class TaskError(ClusterError):
     """A task ended without a result or an exception of its own, for example on a lost worker.
 

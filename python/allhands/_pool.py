@@ -322,7 +322,9 @@ class Pool:
             try:
                 if not isinstance(work, Sent):
                     raise work if isinstance(work, Exception) else futures.CancelledError()
-                outcome = work.wait()
+                if (outcome := work.wait(None, until_repeated=True)) is None:
+                    self._watch.add(number, work.execution)
+                    continue
             except BaseException as error:
                 outcome = Outcome(error=error)
             self._complete(future, outcome)

@@ -7,6 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::{PyErr, import_exception};
 
 import_exception!(allhands._errors, ClusterError);
+import_exception!(allhands._errors, LeaseExpiredError);
 import_exception!(allhands._errors, ResultLostError);
 import_exception!(allhands._errors, TaskError);
 import_exception!(allhands._errors, TaskCancelledError);
@@ -49,6 +50,7 @@ pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
         None if matches!(error.kind(), TaskErrorKind::Undecodable { .. }) => {
             ResultLostError::new_err(text)
         }
+        None if allhands::interpreter::has_expired(error) => LeaseExpiredError::new_err(text),
         None => refusal(text),
     }
 }

@@ -213,6 +213,53 @@ pub(crate) fn calls_of_a_killed_client_are_cancelled_after_its_lease() {
     assert_eq!(done, [0, 1]);
 }
 
+/// First word of this program when it is a client that is to be stopped.
+pub(crate) const AS_SLEEPER: &str = "sleeper";
+
+/// Every third call ends at once, so that the unfinished ones are no neighbours.
+fn gated(n: u64, folder: PathBuf) -> u64 {
+    if !n.is_multiple_of(3) {
+        std::fs::write(folder.join(format!("begun-{}", n / 100)), "").unwrap();
+        wait_for(folder.join("gate"));
+    }
+    n
+}
+
+/// Has calls of each kind under way, with a short lease.
+pub(crate) fn be_sleeper(directory: &str) {
+    let folder = PathBuf::from(directory);
+    let addresses = std::fs::read_to_string(folder.join("cluster")).unwrap();
+    let remote = Cluster::remote(addresses.trim(), folder.join("client"));
+    let cluster = remote.lease(Duration::from_secs(3)).connect().unwrap();
+    let calls = |from: u64, to| (from..to).map(|n| delayed(gated)(n, folder.clone()));
+    let parallel = Parallel::new().on(&cluster).n_jobs(2).batch_size(1);
+    let all = parallel.start(calls(0, 20)).unwrap();
+    let single = parallel.start(calls(100, 101)).unwrap();
+    let once = parallel.clone().idempotent(false).start(calls(200, 201)).unwrap();
+    let named = parallel.clone().resume("sleeper").start(calls(300, 320)).unwrap();
+    let streamed = parallel.pre_dispatch(6).run_iter(calls(400, 420)).map(Result::unwrap);
+    assert!(streamed.eq(400..420));
+    for (batch, expected) in [(all, 0..20), (single, 100..101), (named, 300..320)] {
+        assert_eq!(batch.wait().unwrap(), expected.collect::<Vec<u64>>());
+    }
+    assert!(once.wait().unwrap_err().to_string().contains("longer than its lease"));
+}
+
+pub(crate) fn program_that_wakes_after_its_lease_submits_its_calls_again() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "8"]);
+    let mut program = Command::new(std::env::current_exe().unwrap());
+    let mut program = Client(program.arg(AS_SLEEPER).arg(dev.dir()).spawn().unwrap());
+    let has_begun = |kind| dev.dir().join(format!("begun-{kind}")).exists();
+    eventually("its tasks run", || (0..5).all(has_begun).then_some(()));
+    let pid = Pid::from_child(&program.0);
+    kill_process(pid, Signal::STOP).unwrap();
+    eventually("its own job is gone", || (dev.status()?["jobs"] == 1).then_some(()));
+    std::fs::write(dev.dir().join("gate"), "").unwrap();
+    eventually("its named run has ended", || (dev.status()?["jobs"] == 0).then_some(()));
+    kill_process(pid, Signal::CONT).unwrap();
+    assert!(eventually("it ends", || program.0.try_wait().unwrap()).success());
+}
+
 struct Client(Child);
 
 impl Drop for Client {

@@ -63,6 +63,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::drained_worker_returns_unstarted_tasks_and_exits,
         faults::a_deadline_needs_no_coordinator,
         faults::calls_of_a_killed_client_are_cancelled_after_its_lease,
+        faults::program_that_wakes_after_its_lease_submits_its_calls_again,
         faults::worker_drains_without_a_leader,
         faults::disconnected_program_gets_an_outcome_for_every_call,
         faults::embedded_cluster_survives_a_paused_program,
@@ -160,6 +161,7 @@ fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words.first().map_or("", String::as_str) {
         faults::AS_CLIENT => return faults::be_client(&words[1]),
+        faults::AS_SLEEPER => return faults::be_sleeper(&words[1]),
         faults::AS_PAUSED => return faults::be_paused(&words[1]),
         detached::AS_OPENER => return detached::be_opener(&words[1], &words[2]),
         detached::AS_GIVER => return detached::be_giver(&words[1], &words[2]),

@@ -171,6 +171,11 @@ impl Error {
         }
     }
 
+    /// Whether the calls were cancelled because the session's lease had expired.
+    pub fn is_expiry(&self) -> bool {
+        matches!(*self.kind, Kind::Expired)
+    }
+
     /// Whether a retry might succeed without manual intervention.
     pub fn retry_can_help(&self) -> bool {
         match &*self.kind {

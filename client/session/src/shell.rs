@@ -1,5 +1,6 @@
 //! The session's loop: it feeds events to the `Client` and carries out the resulting actions.
 
+mod calls;
 mod direct;
 mod lineage;
 mod naming;
@@ -20,6 +21,7 @@ use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
+use calls::{Call, Replacements};
 use direct::Direct;
 use lineage::{Requester, Rerun};
 use report::Reporting;
@@ -69,6 +71,7 @@ struct Shell {
     direct: Direct,
     reporting: Reporting,
     batches: BTreeMap<BatchId, Opened>,
+    replacements: Replacements,
     /// Outcomes that wait for results on other machines.
     deliveries: Deliveries<Arc<Received>>,
     /// Batches whose outcomes refer to blobs on workers.
@@ -95,8 +98,8 @@ struct Shell {
 
 /// An unfinished batch.
 enum Opened {
-    /// All or part of one call, and the number of delivered outcome segments if the call holds them all.
-    Call(Arc<Outbox>, u32),
+    /// All or part of one call.
+    Call(Call),
     /// Calls of one task each.
     Singles(Singles),
 }
@@ -178,6 +181,7 @@ impl Shell {
             direct: Direct::default(),
             reporting: Reporting::default(),
             batches: BTreeMap::new(),
+            replacements: Replacements::new(),
             deliveries: Deliveries::default(),
             naming: BTreeSet::new(),
             reruns: BTreeMap::new(),
@@ -286,34 +290,18 @@ impl Shell {
         {
             return self.join_singles(outbox, &spec, cut);
         }
-        if let Some((spec, context)) = taken.open {
-            let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
+        if let Some((spec, context)) = taken.open.take() {
+            let call = Call::new(Arc::clone(&outbox), Arc::new(spec), context, self.now());
+            let Some(batch) = self.open_call(call) else { return };
             outbox.set_destination(Destination::Whole(batch));
-            self.batches.insert(batch, Opened::Call(Arc::clone(&outbox), 0));
-            let (spec, call) = (Arc::new(spec), outbox.inbox.number_call(sequence));
-            let kept = false;
-            self.events.push(Event::Open { batch, sequence, call, spec, context, kept });
         }
-        let batch = match outbox.destination() {
-            Some(Destination::Whole(batch)) => batch,
-            Some(Destination::Task(batch, task)) => {
-                if taken.cancel.is_some() {
-                    self.leave_singles(batch, task);
-                }
-                return;
+        match (self.replacements_of(&outbox), outbox.destination()) {
+            (Some(batches), _) => self.feed(&outbox, &batches, taken),
+            (None, Some(Destination::Whole(batch))) => self.feed(&outbox, &[batch], taken),
+            (None, Some(Destination::Task(batch, task))) if taken.cancel.is_some() => {
+                self.leave_singles(batch, task);
             }
-            None => return,
-        };
-        self.events.extend(taken.segments.into_iter().map(|cut| cut.append_to(batch)));
-        if taken.sealed {
-            self.events.push(Event::Seal { batch });
-        }
-        if taken.consumed > 0 {
-            self.events.push(Event::Consumed { batch, segments: taken.consumed });
-        }
-        if let Some(reason) = taken.cancel {
-            self.forget(&batch);
-            self.events.push(Event::Cancel { batch, reason });
+            (None, Some(Destination::Task(..)) | None) => {}
         }
     }
 
@@ -387,8 +375,8 @@ impl Shell {
                 Action::Deliver { batch, range, segment } => self.came(batch, range, segment),
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
-                        Some(Opened::Call(outbox, _)) => {
-                            outbox.inbox.commit(outbox.part, tasks);
+                        Some(Opened::Call(Call { outbox, first, .. })) => {
+                            outbox.inbox.commit(outbox.part, tasks.saturating_add(*first));
                         }
                         // A call of one task never waits for room for another.
                         Some(Opened::Singles(_)) => {}
@@ -398,6 +386,10 @@ impl Shell {
                 Action::End { batch, end: End::Leaderless { waited, reached, .. } } => {
                     let last_words = self.session.last_words();
                     self.end_in_order(batch, End::Leaderless { waited, reached, last_words });
+                }
+                // `Renamed` follows, and decides.
+                Action::End { batch, end: End::Expired } if self.batches.contains_key(&batch) => {
+                    self.session.close_batch(batch);
                 }
                 Action::End { batch, end } => self.end_in_order(batch, end),
                 Action::Slots(slots) => {
@@ -446,6 +438,8 @@ impl Shell {
                 Action::Renamed(session) => {
                     self.session.submits_renamed(session);
                     self.session.plan_anew();
+                    self.events.extend(self.session.entrust_again());
+                    self.submit_again();
                 }
                 Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
                 Action::NoWorkers => notice(
@@ -483,6 +477,7 @@ impl Shell {
         }
         self.session.close_batch(batch);
         match self.forget(&batch) {
+            Some(Opened::Call(call)) if !self.ends_part(&call.outbox, batch, &end) => {}
             Some(opened) => opened.end(&end),
             None => {
                 self.session.detached.end(batch, &end);
@@ -504,23 +499,14 @@ impl Opened {
                 singles.deliver(range, &outcomes)?;
                 Ok(Some(singles.held))
             }
-            Self::Call(outbox, held) => {
-                if outbox.inbox.deliver(outbox.part, range, outcomes) {
-                    outbox.stop();
-                }
-                if !outbox.inbox.rules().hold {
-                    return Ok(None);
-                }
-                *held += 1;
-                Ok(Some(*held))
-            }
+            Self::Call(call) => Ok(call.deliver(range, outcomes)),
         }
     }
 
     fn end(self, end: &End) {
         match self {
             Self::Singles(singles) => singles.end(end),
-            Self::Call(outbox, _) => {
+            Self::Call(Call { outbox, .. }) => {
                 outbox.stop();
                 outbox.inbox.end(outbox.part, end.clone());
             }

@@ -81,6 +81,7 @@ pub struct Running {
     pub session: Arc<Session>,
     /// The session's blobs.
     pub data: Data,
+    pub absence: Absence,
     /// The session of its named runs, which ends with it. Arrays in their results need it until then.
     runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
@@ -135,14 +136,19 @@ pub fn start(source: Source, absence: Absence) -> Result<Running, Error> {
         })
         .map_err(Error::thread)?;
     match begins.recv() {
-        Ok(begun) => begun.map(|data| Running::new(session, data, ended)),
+        Ok(begun) => begun.map(|data| Running::new(session, data, absence, ended)),
         Err(mpsc::RecvError) => Err(Error::thread(std::io::Error::other("it panicked"))),
     }
 }
 
 impl Running {
-    const fn new(session: Arc<Session>, data: Data, ended: mpsc::Receiver<()>) -> Self {
-        Self { session, data, runs: Mutex::new(None), ended: Mutex::new(ended) }
+    const fn new(
+        session: Arc<Session>,
+        data: Data,
+        absence: Absence,
+        ended: mpsc::Receiver<()>,
+    ) -> Self {
+        Self { session, data, absence, runs: Mutex::new(None), ended: Mutex::new(ended) }
     }
 
     /// The session of its named runs, if there was one.
@@ -323,7 +329,7 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
         .unwrap();
         drop(alive);
     });
-    Running::new(session, Data::local(cluster, NoWorker), ended)
+    Running::new(session, Data::local(cluster, NoWorker), Absence::default(), ended)
 }
 
 #[cfg(not(feature = "embedded"))]

@@ -8,6 +8,7 @@
 //! calls of a program that dies are cancelled when its lease runs out.
 
 mod acknowledge;
+mod again;
 mod attachment;
 mod awaits;
 mod batch;
@@ -24,6 +25,7 @@ mod receive;
 mod send;
 mod wants;
 
+pub use again::Again;
 pub use attachment::{AttachedJob, Purpose};
 pub use direct::{WorkerEvent, WorkerLink};
 pub use event::{Action, End, Event, Peer};

@@ -11,7 +11,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::wire::client::{Entrusted, Placement};
-use allhands_scheduler::client::Event;
+use allhands_scheduler::client::{Event, Purpose};
 
 use super::{Session, Unknown};
 
@@ -25,6 +25,7 @@ pub(super) struct Entrusting {
 
 #[derive(Debug)]
 struct EntrustedBlob {
+    order: Entrusted,
     /// `None` until a leader reports it.
     placement: Option<Placement>,
     /// Keeps the blob offered until workers have it.
@@ -91,13 +92,21 @@ impl Session {
             if table.entrusting.blobs.len() >= JOB_BLOBS_MAX {
                 return Err(Error::new(ErrorKind::TooManyEntrusted));
             }
-            table.entrusting.blobs.insert(blob.id, EntrustedBlob { placement: None, held });
-            let replicas = replicas.unwrap_or(JOB_REPLICAS);
-            table.events.push(Event::Entrust { blobs: vec![Entrusted { blob, replicas }] });
+            let order = Entrusted { blob, replicas: replicas.unwrap_or(JOB_REPLICAS) };
+            table.entrusting.blobs.insert(blob.id, EntrustedBlob { order, placement: None, held });
+            table.events.push(Event::Entrust { blobs: vec![order] });
             drop(table);
             self.bell.notify_one();
         }
         Ok(())
+    }
+
+    /// What the next job of named runs needs to go on without this process.
+    pub(crate) fn entrust_again(&self) -> Option<Event> {
+        let table = self.detached.table();
+        let blobs: Vec<_> = table.entrusting.blobs.values().map(|given| given.order).collect();
+        drop(table);
+        (self.purpose() == Purpose::Runs && !blobs.is_empty()).then_some(Event::Entrust { blobs })
     }
 
     /// Records the status of blobs, as reported by the leader.

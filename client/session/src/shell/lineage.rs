@@ -57,7 +57,7 @@ impl Shell {
     /// The lineage of a task whose outcome this process has not delivered yet.
     pub(super) fn lineage_of(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
-            Some(Opened::Call(outbox, _)) => outbox.called(task.index),
+            Some(Opened::Call(call)) => call.outbox.called(call.first + task.index),
             Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
             None => self.session.submits_called(task),
         };

@@ -126,7 +126,7 @@ impl Shell {
     /// How many workers keep the arrays that a task has left.
     fn replicas_of(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
-            Some(Opened::Call(outbox, _)) => outbox.replicas(),
+            Some(Opened::Call(call)) => call.outbox.replicas(),
             Some(Opened::Singles(singles)) => singles.call(task).map_or(1, |call| call.replicas()),
             None => 1,
         }

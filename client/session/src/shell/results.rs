@@ -148,9 +148,6 @@ impl Shell {
         outcomes: Result<Outcomes, SegmentError>,
     ) {
         let Some(opened) = self.batches.get_mut(&batch) else { return };
-        if let Opened::Call(outbox, _) = opened {
-            outbox.release(range);
-        }
         if self.naming.contains(&batch) {
             self.events.push(Event::Fetched { batch, tasks: range });
         }

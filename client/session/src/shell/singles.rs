@@ -13,14 +13,18 @@ use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentError};
+use allhands_common::time::Instant;
 use allhands_scheduler::client::{End, Event};
+use bytes::Bytes;
 
+use super::calls::Call;
 use super::{Opened, Shell};
 use crate::submits::{Key, Submission};
 
 /// The calls of one batch that wait for their outcomes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Singles {
+    spec: Arc<BatchSpec>,
     /// By task index, from `first` on.
     calls: VecDeque<Option<Arc<Outbox>>>,
     first: u32,
@@ -70,6 +74,16 @@ pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
 }
 
 impl Singles {
+    fn new(spec: &BatchSpec) -> Self {
+        Self { spec: Arc::new(spec.clone()), calls: VecDeque::new(), first: 0, held: 0 }
+    }
+
+    /// The remaining calls, as if each had a batch of its own.
+    pub(super) fn into_calls(self, now: Instant) -> Vec<Call> {
+        let call = |outbox| Call::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
+        self.calls.into_iter().flatten().map(call).map(Call::of_one_task).collect()
+    }
+
     /// Removes a call, with or without its outcome. Returns `None` if it was already removed.
     fn leave(&mut self, task: u32) -> Option<Arc<Outbox>> {
         let at = task.checked_sub(self.first)? as usize;
@@ -142,7 +156,7 @@ impl Shell {
         call.set_destination(Destination::Task(task.batch, task.index));
         let opened = self.batches.entry(task.batch);
         if let Opened::Singles(singles) =
-            opened.or_insert_with(|| Opened::Singles(Singles::default()))
+            opened.or_insert_with(|| Opened::Singles(Singles::new(spec)))
         {
             singles.calls.push_back(Some(call));
         }

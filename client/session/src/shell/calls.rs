@@ -1,0 +1,229 @@
+//! The batches of `Parallel`s, and how they are submitted again when the session's lease has expired.
+//!
+//! A part of a run is one batch. After an expiry it is several: one for each range of unfinished tasks, and one for the tasks
+//! to come. Its caller sees no difference.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use allhands_calls::outbox::{Outbox, Taken};
+use allhands_calls::outcomes::Outcomes;
+use allhands_calls::writer::Cut;
+use allhands_common::id::BatchId;
+use allhands_common::policy::BatchSpec;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
+use allhands_common::time::Instant;
+use allhands_scheduler::client::{Again, End, Event, Purpose};
+use bytes::Bytes;
+
+use super::{Opened, Shell};
+use crate::notice::notice;
+
+/// A batch of a part.
+pub(super) struct Call {
+    pub(super) outbox: Arc<Outbox>,
+    spec: Arc<BatchSpec>,
+    context: Bytes,
+    since: Instant,
+    /// The index of its first task in the part.
+    pub(super) first: u32,
+    /// The index of its next task in the part. `None` once it is sealed.
+    next: Option<u32>,
+    /// By their indices in the part.
+    unfinished: RangeSet,
+    /// The number of delivered outcome segments, if they count as consumed at once.
+    held: Option<u32>,
+    /// Whether its tasks refer to executions, which end with their session.
+    has_needs: bool,
+}
+
+/// The batches that have replaced a part's own, by the address of its outbox. An open one is last.
+pub(super) type Replacements = BTreeMap<usize, Vec<BatchId>>;
+
+/// Argument segments, each with its number of tasks.
+type Segments = Vec<(u32, Bytes)>;
+
+fn address(outbox: &Arc<Outbox>) -> usize {
+    Arc::as_ptr(outbox).addr()
+}
+
+impl Call {
+    pub(super) fn new(
+        outbox: Arc<Outbox>,
+        spec: Arc<BatchSpec>,
+        context: Bytes,
+        since: Instant,
+    ) -> Self {
+        let (held, unfinished) = (outbox.inbox.rules().hold.then_some(0), RangeSet::new());
+        let (first, next, has_needs) = (0, Some(0), false);
+        Self { outbox, spec, context, since, first, next, unfinished, held, has_needs }
+    }
+
+    /// The same with one unfinished task, and no more to come.
+    pub(super) fn of_one_task(self) -> Self {
+        Self { next: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
+    }
+
+    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as consuming.
+    pub(super) fn deliver(&mut self, range: TaskRange, outcomes: Outcomes) -> Option<u32> {
+        let range = TaskRange::new(self.first + range.start, self.first + range.end);
+        self.unfinished.remove(range);
+        self.outbox.release(range);
+        if self.outbox.inbox.deliver(self.outbox.part, range, outcomes) {
+            self.outbox.stop();
+        }
+        self.held = self.held.map(|held| held + 1);
+        self.held
+    }
+
+    fn append(&mut self, cut: &Cut) {
+        if let Some(next) = &mut self.next {
+            self.unfinished.insert(TaskRange::new(*next, *next + cut.tasks));
+            *next += cut.tasks;
+        }
+        self.has_needs |= !cut.mentions.is_empty();
+    }
+
+    /// The argument segments of `tasks`. `None` if some were dropped to save memory.
+    fn arguments(&self, tasks: TaskRange) -> Option<Segments> {
+        let pending = self.outbox.inbox.mail().pending_of(self.outbox.part).covering(tasks);
+        let cut = pending.into_iter().filter(|_| !tasks.is_empty()).map(|pending| {
+            let (own, from) = (pending.range.intersection(tasks), pending.range.start);
+            let rows = TaskRange::new(own.start - from, own.end - from);
+            Some((own.len(), Segment::parse(pending.arguments).ok()?.slice(rows).ok()?))
+        });
+        let cut: Vec<_> = cut.collect::<Option<_>>()?;
+        (cut.iter().map(|(tasks, _)| tasks).sum::<u32>() == tasks.len()).then_some(cut)
+    }
+
+    /// The batches that replace this one, with their arguments. `None` if it cannot be submitted again.
+    fn again(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
+        let planned = Again::plan(&self.spec.policy, now - self.since, &self.unfinished, self.next);
+        let batch = |Again { tasks, policy, is_sealed }| {
+            let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
+            let call = Self {
+                first: tasks.start,
+                next: (!is_sealed).then_some(tasks.end),
+                unfinished: RangeSet::of(tasks),
+                // The caller counts the segments of all batches together.
+                held: Some(0),
+                ..Self::new(Arc::clone(&self.outbox), spec, self.context.clone(), now)
+            };
+            Some((call, self.arguments(tasks)?))
+        };
+        planned.filter(|_| !self.has_needs)?.into_iter().map(batch).collect()
+    }
+}
+
+impl Shell {
+    /// Opens the batch of `call`.
+    pub(super) fn open_call(&mut self, call: Call) -> Option<BatchId> {
+        let (batch, sequence) = self.session.submits.name_batch()?;
+        let (spec, context) = (Arc::clone(&call.spec), call.context.clone());
+        let number = call.outbox.inbox.number_call(sequence);
+        self.events.push(Event::Open { batch, sequence, call: number, spec, context, kept: false });
+        self.batches.insert(batch, Opened::Call(call));
+        Some(batch)
+    }
+
+    /// The batches of a part that was submitted again.
+    pub(super) fn replacements_of(&self, outbox: &Arc<Outbox>) -> Option<Vec<BatchId>> {
+        self.replacements.get(&address(outbox)).cloned()
+    }
+
+    /// Passes a caller's changes on to the `batches` of its part.
+    pub(super) fn feed(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: Taken) {
+        if let Some(&batch) = batches.last()
+            && let Some(Opened::Call(call)) = self.batches.get_mut(&batch)
+        {
+            taken.segments.iter().for_each(|cut| call.append(cut));
+            self.events.extend(taken.segments.into_iter().map(|cut| cut.append_to(batch)));
+            if taken.sealed {
+                call.next = None;
+                self.events.push(Event::Seal { batch });
+            }
+        }
+        if let [batch] = *batches
+            && taken.consumed > 0
+            && !self.replacements.contains_key(&address(outbox))
+        {
+            self.events.push(Event::Consumed { batch, segments: taken.consumed });
+        }
+        if let Some(reason) = taken.cancel {
+            self.replacements.remove(&address(outbox));
+            self.cancel_all(batches, &reason);
+        }
+    }
+
+    fn cancel_all(&mut self, batches: &[BatchId], reason: &str) {
+        for &batch in batches {
+            self.forget(&batch);
+            self.events.push(Event::Cancel { batch, reason: reason.to_owned() });
+        }
+    }
+
+    /// Notes the end of one of a part's batches. Returns whether the part ends with it.
+    pub(super) fn ends_part(&mut self, outbox: &Arc<Outbox>, batch: BatchId, end: &End) -> bool {
+        let Some(mut others) = self.replacements.remove(&address(outbox)) else { return true };
+        others.retain(|other| *other != batch);
+        if *end == (End::Complete { rest: None }) && !others.is_empty() {
+            self.replacements.insert(address(outbox), others);
+            return false;
+        }
+        self.cancel_all(&others, "another part of its call has ended early");
+        true
+    }
+
+    /// Submits the unfinished calls of all `Parallel`s to the new session, or ends them if that is not allowed.
+    pub(super) fn submit_again(&mut self) {
+        let mut parts: BTreeMap<usize, Vec<Call>> = BTreeMap::new();
+        for batch in self.batches.keys().copied().collect::<Vec<_>>() {
+            let calls = match self.forget(&batch) {
+                Some(Opened::Call(call)) => vec![call],
+                Some(Opened::Singles(singles)) => singles.into_calls(self.now()),
+                None => continue,
+            };
+            calls.into_iter().for_each(|it| parts.entry(address(&it.outbox)).or_default().push(it));
+        }
+        self.replacements.clear();
+        // A detached job goes on, and takes no more calls.
+        let is_allowed = matches!(self.session.purpose(), Purpose::Own | Purpose::Runs);
+        let mut tasks = 0;
+        for (address, mut calls) in parts {
+            calls.sort_by_key(|call| call.first);
+            let outbox = Arc::clone(&calls[0].outbox);
+            let again = calls.iter().map(|call| call.again(self.now()).filter(|_| is_allowed));
+            let end = match again.collect::<Option<Vec<_>>>() {
+                None => End::Expired,
+                Some(again) if again.iter().all(Vec::is_empty) => End::Complete { rest: None },
+                Some(again) => {
+                    tasks += calls.iter().map(|call| u64::from(call.unfinished.len())).sum::<u64>();
+                    let opened = again.into_iter().flatten().filter_map(|it| self.open_again(it));
+                    let opened = opened.collect();
+                    self.replacements.insert(address, opened);
+                    continue;
+                }
+            };
+            outbox.stop();
+            outbox.inbox.end(outbox.part, end);
+        }
+        if tasks > 0 {
+            notice(format_args!(
+                "this program was away from the cluster for longer than its lease: its \
+                 unfinished calls are submitted again: {tasks}"
+            ));
+        }
+    }
+
+    fn open_again(&mut self, (call, arguments): (Call, Segments)) -> Option<BatchId> {
+        let is_sealed = call.next.is_none();
+        let batch = self.open_call(call)?;
+        for (tasks, segment) in arguments {
+            let mentions = Vec::new();
+            self.events.push(Event::Append { batch, tasks, segment, mentions, needs: None });
+        }
+        self.events.extend(is_sealed.then_some(Event::Seal { batch }));
+        Some(batch)
+    }
+}

@@ -1,0 +1,68 @@
+//! What is submitted again after a lease has expired, and the cluster has cancelled the program's calls.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::policy::Policy;
+use allhands_common::range::{RangeSet, TaskRange};
+
+/// A new batch for neighbouring tasks of a cancelled one. So a task's old index is its new one plus `tasks.start`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Again {
+    pub tasks: TaskRange,
+    pub policy: Policy,
+    /// If not, it gets the tasks that the caller has yet to give.
+    pub is_sealed: bool,
+}
+
+impl Again {
+    /// The batches that replace one which was opened `age` ago. `next` is the index of its next task, unless it was sealed.
+    /// Returns `None` if its tasks must not run again: nobody knows which of them had begun.
+    pub fn plan(
+        policy: &Policy,
+        age: Duration,
+        unfinished: &RangeSet,
+        next: Option<u32>,
+    ) -> Option<Vec<Self>> {
+        if !policy.idempotent && !unfinished.is_empty() {
+            return None;
+        }
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(age_ms));
+        let policy = Policy { deadline_ms, ..policy.clone() };
+        let open = next.map(|next| {
+            // The caller counts whole ranges from its first task, and would wait for one that this batch never fills.
+            let batch_size = policy.batch_size.filter(|size| next.is_multiple_of(*size));
+            let policy = Policy { batch_size, ..policy.clone() };
+            Self { tasks: TaskRange::new(next, next), policy, is_sealed: false }
+        });
+        let sealed = |tasks| Self { tasks, policy: policy.clone(), is_sealed: true };
+        Some(unfinished.iter().map(sealed).chain(open).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AGE: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn unfinished_tasks_get_batches_with_the_rest_of_the_deadline() {
+        let policy = Policy { deadline_ms: Some(61_000), batch_size: Some(4), ..Policy::default() };
+        let mut unfinished = RangeSet::of(TaskRange::new(0, 10));
+        unfinished.remove(TaskRange::new(4, 8));
+        let planned = Again::plan(&policy, AGE, &unfinished, Some(10)).unwrap();
+        assert!(planned.iter().all(|again| again.policy.deadline_ms == Some(1000)));
+        let shown = |it: &Again| (it.tasks.start, it.tasks.end, it.policy.batch_size, it.is_sealed);
+        let shown: Vec<_> = planned.iter().map(shown).collect();
+        assert_eq!(shown, [(0, 4, Some(4), true), (8, 10, Some(4), true), (10, 10, None, false)]);
+    }
+
+    #[test]
+    fn tasks_that_must_not_run_twice_are_not_submitted_again() {
+        let policy = Policy { idempotent: false, ..Policy::default() };
+        assert_eq!(Again::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None), None);
+        assert_eq!(Again::plan(&policy, AGE, &RangeSet::new(), Some(4)).unwrap().len(), 1);
+    }
+}
