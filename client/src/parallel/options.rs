@@ -315,7 +315,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets the priority. Calls with a higher priority start first. The default is 0.
+    /// Sets the priority. Of one identity's calls, those with a higher priority start first. The default is 0.
     pub fn priority(mut self, priority: i16) -> Self {
         self.options.policy.priority = priority;
         self

@@ -20,6 +20,7 @@ use super::Config;
 use super::backlog::{ActiveBatch, Backlog};
 use super::check::{Violation, broken};
 use super::handlers::AttemptHandler;
+use super::place::shares::is_shared;
 use super::workers::classes::ClassId;
 use super::workers::{Worker, Workers};
 
@@ -245,6 +246,9 @@ impl AttemptHandler<'_> {
         let (batch, job, worker) = (attempt.batch, attempt.job, attempt.worker);
         let long = i32::from(!attempt.short) * (i32::from(does) - i32::from(did));
         self.workers.rehold(worker, &before, &after, long);
+        if did && !does && is_shared(self.state) {
+            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.since));
+        }
         if did != does {
             self.task_handler().count_range(job, batch, does);
         }

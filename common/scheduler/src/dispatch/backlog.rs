@@ -18,6 +18,7 @@ use super::attempts::Attempts;
 use super::blobs::unfetched::Unfetched;
 use super::handlers::TaskHandler;
 use super::place::limits::{could_start, passed};
+use super::place::shares::Sharing;
 use super::place::size::Cost;
 use super::workers::Workers;
 use super::workers::classes::ClassId;
@@ -34,6 +35,7 @@ pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
     active: BTreeMap<BatchId, ActiveBatch>,
     queues: Queues,
+    pub(super) sharing: Sharing,
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped: SortedMap<CallId, Capped>,
     /// Measured run time of one task, per function. Kept while a job runs the program.

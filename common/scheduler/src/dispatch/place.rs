@@ -20,6 +20,7 @@ pub(super) mod balance;
 mod crowds;
 pub(super) mod limits;
 pub(super) mod pump;
+pub(super) mod shares;
 pub(super) mod size;
 pub(super) mod threads;
 pub(super) mod unplaceable;

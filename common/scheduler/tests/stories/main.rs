@@ -30,6 +30,7 @@ mod reports_agent;
 mod resources;
 mod rounds;
 mod runs;
+mod shares;
 mod starts;
 mod starts_agent;
 mod support;

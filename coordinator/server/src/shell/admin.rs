@@ -350,8 +350,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             let lines = workers.iter().map(|(worker, lacks)| format!("worker {worker}: {lacks}"));
             std::iter::once("no worker can run it".into()).chain(lines).collect()
         }
-        Explanation::Queued { before } => {
-            vec![format!("it waits for a slot; {before} tasks of its batch are before it")]
+        Explanation::Queued { before, holders } => {
+            let own = format!("it waits for a slot; {before} tasks of its batch are before it");
+            let held =
+                holders.iter().map(|(job, owner)| format!("job {job} of {owner} holds slots"));
+            std::iter::once(own).chain(held).collect()
         }
     };
     lines.extend(group.map(|group| format!("it belongs to group {group}")));

@@ -1,5 +1,5 @@
-//! The queue of batches: highest priority first, then the job with the fewest assigned ranges, then the batch with the
-//! fewest.
+//! The queue of batches: the identity whose turn it is (`place::shares`), then the highest priority, then the job with the
+//! fewest assigned ranges, then the batch with the fewest.
 //!
 //! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource needs and program) has its
 //! own queue, so that a class without a free worker is skipped as a whole.
@@ -71,9 +71,11 @@ impl Queues {
             })
     }
 
-    /// The next batch that is not among those `passed`, and not among `full`: a whole class, or one job of it.
-    pub(in crate::dispatch) fn next(
+    /// The next batch that is not among those `passed`, and not among `full`: a whole class, or one job of it. `rank` orders the
+    /// identities of jobs, if there are several.
+    pub(in crate::dispatch) fn next<R: Ord>(
         &self,
+        rank: Option<impl Fn(JobId) -> R>,
         full: &[(ClassId, Option<JobId>)],
         passed: &[BatchId],
     ) -> Option<(ClassId, JobId, BatchId)> {
@@ -87,6 +89,10 @@ impl Queues {
             let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
             jobs.filter_map(move |(job, all)| Some((priority, held(job), class, *job, first(all)?)))
         });
+        if let Some(rank) = rank {
+            let next = all.min_by_key(|(priority, held, _, job, _)| (rank(*job), *priority, *held));
+            return next.map(|(.., class, job, batch)| (class, job, batch));
+        }
         let top = all.next()?;
         let equals = core::iter::once(top).chain(all.take_while(|next| next.0 == top.0));
         let (.., class, job, batch) = equals.min_by_key(|(_, held, ..)| *held)?;
@@ -126,6 +132,11 @@ impl Queues {
     /// Number of assigned ranges of each job that has any.
     pub(in crate::dispatch) const fn running(&self) -> &SortedMap<JobId, u32> {
         &self.running
+    }
+
+    /// The jobs that have batches waiting, once for each priority and class.
+    pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> + '_ {
+        self.lines.iter().flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
     }
 
     /// Every batch that waits, in no order.

@@ -6,6 +6,7 @@ use allhands_common::id::{JobId, WorkerId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
+use super::shares::{Shares, is_shared};
 use super::{Candidate, Choice};
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{Worker, Workers};
@@ -16,8 +17,14 @@ use crate::{Action, State};
 const LOOKED_AT_MAX: usize = 8;
 
 impl Workers {
-    /// The least loaded worker with room for a range of `job`.
-    fn roomy_worker(&self, id: ClassId, job: JobId, short: bool) -> Option<WorkerId> {
+    /// The least loaded worker with room for a range of `job`: to run it at once or, with `may_queue`, next.
+    fn roomy_worker(
+        &self,
+        id: ClassId,
+        job: JobId,
+        short: bool,
+        may_queue: bool,
+    ) -> Option<WorkerId> {
         let class = self.class(id)?;
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
         let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
@@ -28,6 +35,10 @@ impl Workers {
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
         let able = self.lenders().filter(|(_, worker)| worker.suits(&class.need, &class.program));
         let idle = roomy.filter(is_idle).or_else(|| self.idle_lender(id, job));
+        // Several slots are seldom idle at once, unless a worker has the range to save them for.
+        if !may_queue && class.need.cpus == 1 {
+            return idle;
+        }
         idle.or(roomy).or_else(|| able.map(|(id, _)| id).find(has_room))
     }
 }
@@ -36,9 +47,16 @@ impl Dispatcher {
     /// Assigns queued tasks while workers have room.
     pub(in crate::dispatch) fn pump(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let (mut full, mut passed) = (Vec::new(), Vec::new());
-        while let Some((class, job, batch)) = self.backlog.queues().next(&full, &passed) {
+        let is_shared = is_shared(state);
+        loop {
+            let (queues, sharing) = (self.backlog.queues(), &self.backlog.sharing);
+            let shares = is_shared.then(|| Shares::of(state, queues, &self.workers));
+            let rank = shares.as_ref().map(|shares| |job| shares.rank(sharing, job));
+            let Some((class, job, batch)) = queues.next(rank, &full, &passed) else { break };
             let short = self.backlog.is_short(state, batch);
-            let Some(roomy) = self.workers.roomy_worker(class, job, short) else {
+            let may_queue = !shares.as_ref().is_some_and(|shares| shares.needs_idle_slot(job));
+            let Some(roomy) = self.workers.roomy_worker(class, job, short, may_queue) else {
+                shares.iter().for_each(|shares| self.make_way(now, shares, job));
                 // Other jobs of the class may fit on the slots that this one lends.
                 full.push((class, self.workers.is_starting(job).then_some(job)));
                 self.task_handler(state).note_no_room(now, class);

@@ -12,6 +12,9 @@ use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::state::{Batch, Fate, FaultKind};
 
+/// Jobs that are named as the holders of slots: a line of a terminal.
+const HOLDERS_MAX: usize = 3;
+
 /// Where a task stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Explanation {
@@ -86,6 +89,8 @@ pub enum Explanation {
     Queued {
         /// Tasks before it in its batch.
         before: u32,
+        /// The other jobs that hold the most slots, each with its identity.
+        holders: Vec<(JobId, String)>,
     },
 }
 
@@ -231,7 +236,16 @@ impl Dispatcher {
             }
             None => task.index,
         };
-        Explanation::Queued { before }
+        Explanation::Queued { before, holders: self.holders(state, batch.job) }
+    }
+
+    /// The jobs beside `own` that hold the most slots.
+    fn holders(&self, state: &State, own: JobId) -> Vec<(JobId, String)> {
+        let others = self.backlog.queues().running().iter().filter(|(job, _)| **job != own);
+        let mut others: Vec<_> = others.collect();
+        others.sort_by_key(|(_, ranges)| core::cmp::Reverse(**ranges));
+        let named = |(job, _): (&JobId, _)| Some((*job, state.jobs.get(job)?.owner.clone()));
+        others.into_iter().filter_map(named).take(HOLDERS_MAX).collect()
     }
 }
 
