@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -241,6 +242,9 @@ pub(crate) struct Coordinator {
     /// dashboard needs TLS and a login
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
     pub(crate) http: Option<SocketAddr>,
+    /// Ask for a login to the dashboard on loopback too: tasks on this machine could read it otherwise
+    #[arg(long)]
+    pub(crate) http_login: bool,
     /// The TLS certificate for browsers, as PEM [default: the coordinator's own, which browsers warn about]
     #[arg(long, value_name = "FILE", requires_all = ["http", "http_key"])]
     pub(crate) http_cert: Option<PathBuf>,
@@ -295,6 +299,9 @@ pub(crate) struct Worker {
     /// The user that tasks run as, if the worker runs as root; that user must be able to reach --dir
     #[arg(long, value_name = "NAME|UID:GID")]
     pub(crate) user: Option<User>,
+    /// Instead of --user: give each client identity a user and a group of its own, with an unused id of this range
+    #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
+    pub(crate) user_ids: Option<RangeInclusive<u32>>,
     /// When asked to stop while no coordinator is reachable, how long it keeps trying to deliver its results
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
     pub(crate) leave_after: Duration,
@@ -421,6 +428,14 @@ pub(crate) struct Cancel {
     pub(crate) group: Option<String>,
     #[command(flatten)]
     pub(crate) query: Query,
+}
+
+fn user_ids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
+    let range = text.split_once('-').and_then(|(a, b)| Some(a.parse().ok()?..=b.parse().ok()?));
+    let is_valid = |ids: &RangeInclusive<u32>| {
+        !(ids.is_empty() || ids.contains(&0) || ids.contains(&u32::MAX))
+    };
+    range.filter(is_valid).ok_or("expected two rising user ids above 0, as in 70000-79999")
 }
 
 /// The user that tasks run as.

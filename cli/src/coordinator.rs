@@ -118,6 +118,7 @@ async fn serve(
             identity: config.identity.clone(),
             host: place(&config).rsplit_once(':').unwrap_or_default().0.to_owned(),
             certificate: command.http_cert.clone().zip(command.http_key.clone()),
+            needs_login: command.http_login,
         };
         let observer = coordinator.observer();
         let serving = allhands_dashboard::serve(pages, observer.clone(), http::router(observer));

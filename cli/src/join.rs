@@ -148,10 +148,14 @@ pub(crate) fn script(
         ("data-listen", &format!("{any}:{DATA_PORT}")),
         ("token", &token.to_string()),
         ("dir", "/var/lib/allhands/worker"),
-        ("user", "allhands-tasks"),
     ];
-    let flags = flags.map(|(name, value)| (name.to_owned(), toml::Value::from(value)));
-    let configuration = toml::Table::from_iter(flags.into_iter().chain(more)).to_string();
+    // The two flags exclude each other.
+    let users = (!more.contains_key("user")).then_some(("user-ids", "70000-79999"));
+    let flags = flags
+        .into_iter()
+        .chain(users)
+        .map(|(name, value)| (name.to_owned(), toml::Value::from(value)));
+    let configuration = toml::Table::from_iter(flags.chain(more)).to_string();
     let variables = [
         ("archive", archive.unwrap_or_default()),
         ("notice", &spot.map(|cloud| spot_notice_command(cloud, METADATA)).unwrap_or_default()),

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/worker-id    63 random bits: who this worker is, for as long as the directory lives
 //! DIR/lock         locked while a worker runs there
+//! DIR/users        the user id of each client identity, with --user-ids
 //! DIR/programs/    executables by their hash
 //! DIR/trees/       Python environments and other files of programs
 //! DIR/blobs/       the chunk store
@@ -31,6 +32,7 @@ use allhands_transfer::node;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, Plane};
 use allhands_worker::pool::{Launch, Stored, output};
+use allhands_worker::users::Users;
 use allhands_worker::{Config, Coordinators, Standing, platform};
 use anyhow::{Context, ensure};
 use rustix::system::uname;
@@ -50,8 +52,12 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie()?;
     // Blobs that tasks map are open files too.
     open_files::allow(u64::MAX);
+    ensure!(
+        command.user_ids.is_none() || rustix::process::geteuid().is_root(),
+        "cannot use --user-ids: only root may change users; start the worker as root, or leave the flag out"
+    );
     // An executor that runs as another user must reach its program and its socket.
-    let mode = if command.user.is_some() { PASSABLE } else { PRIVATE };
+    let mode = if changes_user(command) { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;
     let identity = Identity::load(&folder).context("cannot use the identity")?;
     let own = identity.own();
@@ -64,7 +70,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
     let unmade = "cannot create a scratch directory";
     let scratch = Directory::for_sockets().context(unmade)?;
-    if command.user.is_some() {
+    if changes_user(command) {
         scratch.let_others_pass().context(unmade)?;
     }
     let places = place::parse(&command.coordinators.join(","))?;
@@ -128,17 +134,16 @@ fn config(
         resources: resources(command),
         platform: platform::of_this_machine(),
     };
-    let user = command.user.as_ref().map(uid_and_gid).transpose()?;
     let stored = Stored {
         programs: command.dir.join("programs"),
-        helper: helper(user.is_some())?,
-        user,
+        helper: helper(changes_user(command))?,
+        users: users(command)?,
         variables: std::env::current_exe()
             .map(|path| (COMMAND_VARIABLE.into(), path.into()))
             .into_iter()
             .collect(),
     };
-    if command.user.is_none() && rustix::process::geteuid().is_root() {
+    if !changes_user(command) && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }
     let output = output::to_log().context("cannot start the thread that logs executors' output")?;
@@ -163,6 +168,21 @@ fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
         false => Ok("/proc/self/exe".into()),
         true => std::env::current_exe().context("cannot find the path of this executable"),
     }
+}
+
+const fn changes_user(command: &Worker) -> bool {
+    command.user.is_some() || command.user_ids.is_some()
+}
+
+fn users(command: &Worker) -> anyhow::Result<Users> {
+    let Some(range) = command.user_ids.clone() else {
+        return Ok(Users::One(command.user.as_ref().map(uid_and_gid).transpose()?));
+    };
+    let file = command.dir.join("users");
+    let is_in_use =
+        |id| uzers::get_user_by_uid(id).is_some() || uzers::get_group_by_gid(id).is_some();
+    Users::of_identities(range, file.clone(), is_in_use)
+        .with_context(|| format!("cannot read {}", file.display()))
 }
 
 /// A user's id and group.

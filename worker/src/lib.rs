@@ -24,6 +24,7 @@ mod session;
 mod shell;
 mod standing;
 mod trees;
+pub mod users;
 
 pub use session::Coordinators;
 pub use shell::{Config, END_MAX, RunError, run};

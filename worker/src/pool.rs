@@ -135,7 +135,7 @@ impl Pool {
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
-        let of_job = spawn.job.map_or(Ok(None), |job| self.jobs.of(job, executor, &self.config));
+        let of_job = spawn.job.map_or(Ok(None), |job| self.jobs.of(job, &spawn, &self.config));
         tokio::task::spawn_local(supervisor.run(spawn, of_job));
     }
 

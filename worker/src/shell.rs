@@ -127,7 +127,7 @@ pub async fn run(
     let trees = match (&launch, &plane) {
         (Launch::Stored(stored), Some(plane)) => {
             let folder = stored.programs.with_file_name("trees");
-            let trees = Trees::open(&folder, plane.fetcher(), stored.user, &agent);
+            let trees = Trees::open(&folder, plane.fetcher(), stored.users.clone(), &agent);
             Some(Rc::new(trees.map_err(RunError::Programs)?))
         }
         (Launch::Own(_), _) | (_, None) => None,

@@ -34,6 +34,7 @@ use tokio::sync::{Mutex, broadcast};
 use tokio::time::Instant;
 
 use crate::fetch::Fetcher;
+use crate::users::Users;
 use download::Download;
 
 /// Answers that wait for the downloads. One that is dropped is asked for again.
@@ -49,8 +50,7 @@ pub(crate) struct Trees {
     shelf: Arc<Shelf>,
     store: Store,
     fetcher: Fetcher,
-    /// Who runs tasks, if not this process's user.
-    user: Option<User>,
+    users: Users,
     worker: String,
     glibc: Option<Version>,
     answers: broadcast::Sender<FromProgram>,
@@ -96,18 +96,18 @@ impl Trees {
     pub(crate) fn open(
         folder: &Path,
         fetcher: Fetcher,
-        user: Option<User>,
+        users: Users,
         agent: &AgentConfig,
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
-        let shelf = Shelf::open(folder, &store, user)?;
+        let shelf = Shelf::open(folder, &store)?;
         let (worker, glibc) = (agent.name.clone(), agent.platform.glibc);
         let (answers, leases) = (broadcast::Sender::new(ANSWERS_MAX), RefCell::default());
         Ok(Self {
             shelf,
             store,
             fetcher,
-            user,
+            users,
             worker,
             glibc,
             answers,
@@ -123,7 +123,7 @@ impl Trees {
             _ = self.answers.send(said);
             return;
         };
-        let (fetcher, user) = (self.fetcher.clone(), self.user);
+        let (fetcher, user) = (self.fetcher.clone(), self.users.any());
         tokio::spawn(async move {
             let Some(tree) = stamp::tree(&stamp) else { return };
             let is_shared = blocking(move || stamp::is_shared(&stamp, user)).await;
@@ -201,7 +201,7 @@ impl Trees {
         tree: TreeId,
         stamp: String,
     ) -> Result<Place, TreeError> {
-        let user = self.user;
+        let user = self.users.of(&spawn.owner)?;
         if blocking(move || stamp::is_shared(&stamp, user)).await {
             return Ok(Place::default());
         }
@@ -211,21 +211,21 @@ impl Trees {
         });
         let mut download = Download::new(self, spawn, tree);
         let listing = Arc::new(download.listing(kept).await?);
-        // With the owner, so that no user's program can put files into another's tree.
-        let key = digest(&(&spawn.owner, &*listing));
+        // With the owner, so that no user's program can put files into another's tree. Only `user` may read it.
+        let key = digest(&(&spawn.owner, user, &*listing));
         // Another job may be fetching the same.
         let turn = self.lease(key);
         let _turn = turn.lock().await;
         let shelf = Arc::clone(&self.shelf);
         let tree = match blocking(move || shelf.get(&key)).await {
             Some(tree) => tree,
-            None if self.has_copy(&listing).await => return Ok(Place::default()),
+            None if self.has_copy(&listing, user).await => return Ok(Place::default()),
             None => {
                 self.check(&listing)?;
                 let packs = download.packs(&listing).await?;
                 let (shelf, store) = (Arc::clone(&self.shelf), self.store.clone());
                 let listing = Arc::clone(&listing);
-                blocking(move || shelf.assemble(key, &listing, packs, &store)).await?
+                blocking(move || shelf.assemble(key, &listing, packs, &store, user)).await?
             }
         };
         let in_tree = |folder| within(&tree.root(), folder).display().to_string();
@@ -234,8 +234,8 @@ impl Trees {
     }
 
     /// Whether this machine has files of the same paths, lengths and times, as from the same image.
-    async fn has_copy(&self, listing: &Arc<Listing>) -> bool {
-        let (listing, user) = (Arc::clone(listing), self.user);
+    async fn has_copy(&self, listing: &Arc<Listing>, user: Option<User>) -> bool {
+        let listing = Arc::clone(listing);
         blocking(move || {
             let selection = &listing.selection;
             selection.roots.iter().all(|(path, _)| stamp::may_read(user, path.as_ref()))

@@ -54,7 +54,7 @@ async fn stored_programs_run_as_they_should() {
     let launch = Launch::Stored(Stored {
         programs: directory.path().to_owned(),
         helper,
-        user,
+        users: allhands_worker::users::Users::One(user),
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);

@@ -120,7 +120,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
         launch: Launch::Stored(Stored {
             programs: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
-            user: None,
+            users: allhands_worker::users::Users::One(None),
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use crate::batch::connect;
-use crate::support::{Dev, eventually, kill_9};
+use crate::support::{Dev, eventually, kill_9, output};
 
 #[allhands::task(cache(namespace = "watched"))]
 fn triple(n: u64) -> u64 {
@@ -73,4 +73,18 @@ pub(crate) fn coordinators_expose_health_and_metrics_over_http() {
         let (status, why) = get(&dev, follower, "/healthz");
         (status == 503 && why.contains("majority")).then_some(())
     });
+}
+
+pub(crate) fn dashboard_can_ask_for_a_login_on_loopback() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0", "--http"]);
+    assert_eq!(get(&dev, 1, "/").0, 200);
+    kill_9(dev.pid("coordinator-1"));
+    let _again = dev.start_again_as("coordinator-1", |mut command| {
+        command.arg("--http-login");
+        command
+    });
+    eventually("it leads", || dev.leader());
+    assert_eq!(["/", "/changes", "/metrics"].map(|path| get(&dev, 1, path).0), [401, 401, 200]);
+    let link = output(&mut dev.ask(["dashboard"]));
+    assert_eq!(get(&dev, 1, link[link.find("/login/").unwrap()..].trim()).0, 303);
 }

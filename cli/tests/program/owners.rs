@@ -20,7 +20,7 @@ use crate::operator::json;
 use crate::support::{Dev, allhands, eventually, output, run};
 
 /// The directory of a user who has joined with a token. It has no `admin`.
-fn join(dev: &Dev, name: &str) -> PathBuf {
+pub(crate) fn join(dev: &Dev, name: &str) -> PathBuf {
     let made = json(dev, &["token", "create", "--role", "client", "--name", name]);
     let words = made["command"].as_str().unwrap().split(' ').skip(1).take(4);
     let directory = dev.dir().join("users").join(name);

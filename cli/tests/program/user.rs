@@ -1,12 +1,13 @@
 //! Tasks that run as somebody else than their worker.
 
+use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use allhands::prelude::*;
 
-use crate::batch::connect;
+use crate::batch::{connect, connect_to};
 use crate::support::{Again, Dev, allhands, eventually, output};
 
 /// An unprivileged user.
@@ -20,6 +21,10 @@ fn whoami(n: u64) -> (u64, u32) {
 
 /// Calls `test` with a cluster whose worker runs tasks as [`NOBODY`].
 fn with_another_user(test: impl FnOnce(&Dev)) {
+    with_users(&format!("--user={NOBODY}:{NOBODY}"), test);
+}
+
+fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
     if !rustix::process::geteuid().is_root() {
         return println!("skipped: only root can start tasks as another user");
     }
@@ -33,8 +38,8 @@ fn with_another_user(test: impl FnOnce(&Dev)) {
     output(Command::new("cp").args(["-p", env!("CARGO_BIN_EXE_allhands")]).arg(&command));
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
     let mut worker = Command::new(command);
-    worker.args(["worker", "--slots", "2", "--coordinators", addresses.trim(), "--user"]);
-    worker.arg(format!("{NOBODY}:{NOBODY}")).arg("--identity").arg(dev.dir().join("other"));
+    worker.args(["worker", "--slots", "2", "--coordinators", addresses.trim(), flag]);
+    worker.arg("--identity").arg(dev.dir().join("other"));
     worker.arg("--dir").arg(place.path().join("data"));
     let _worker = Again::start(&mut worker, &dev.dir().join("other.log"));
     eventually("it has registered", || (dev.workers_ready() == 1).then_some(()));
@@ -68,5 +73,35 @@ pub(crate) fn named_files_travel_as_they_are_at_each_run() {
             let found = parallel.map([table.clone(), other.clone()], read).unwrap();
             assert_eq!(found, [Some(text.to_owned()), None]);
         }
+    });
+}
+
+/// The places that have something of this task's.
+fn places(_: Shared<[u8]>) -> Vec<PathBuf> {
+    let temporary = std::env::temp_dir().join("secret");
+    std::fs::write(&temporary, "secret").unwrap();
+    let variables = format!("/proc/{}/environ", std::process::id());
+    let sent = std::fs::read_dir(".").unwrap().next().unwrap().unwrap().path().join("table");
+    let own = vec![temporary, variables.into(), sent.canonicalize().unwrap()];
+    assert!(own.iter().all(|path| File::open(path).is_ok()));
+    let store = std::env::var_os(allhands_common::wire::executor::STORE_VARIABLE).unwrap();
+    own.into_iter().chain([store.into()]).collect()
+}
+
+fn is_denied(path: PathBuf) -> bool {
+    File::open(path).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+}
+
+pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
+    with_users("--user-ids=60100-60199", |dev| {
+        let folder = tempfile::tempdir_in(".").unwrap();
+        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let table = folder.path().join("table");
+        std::fs::write(&table, "secret").unwrap();
+        let (ann, bob) = (connect(dev), connect_to(crate::owners::join(dev, "bob")));
+        let array = ann.put(&[7u8; 1 << 16][..]).unwrap();
+        let parallel = Parallel::new().on(&ann).files([table]).env("SECRET", "secret");
+        let places = parallel.map([array], places).unwrap().concat();
+        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 4]);
     });
 }

@@ -44,13 +44,12 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Makes `path`, for this user alone or, with `shared`, for others to pass through.
+    /// Makes `path`, for this user alone.
     ///
     /// # Errors
     /// When it cannot be made, or exists already.
-    pub fn make(path: PathBuf, shared: bool) -> io::Result<Self> {
-        let mode = if shared { PASSABLE } else { OWN };
-        std::fs::DirBuilder::new().mode(mode).create(&path)?;
+    pub fn make(path: PathBuf) -> io::Result<Self> {
+        std::fs::DirBuilder::new().mode(OWN).create(&path)?;
         Ok(Self { path, _lock: None, remover: None })
     }
 
@@ -276,7 +275,7 @@ mod tests {
         assert_eq!(mode(directory.path()), 0o700);
         directory.let_others_pass().unwrap();
         assert_eq!(mode(directory.path()), 0o711);
-        let shared = Directory::make(parent.path().join("d"), true).unwrap();
-        assert_eq!(mode(shared.path()), 0o711);
+        let named = Directory::make(parent.path().join("d")).unwrap();
+        assert_eq!(mode(named.path()), 0o700);
     }
 }

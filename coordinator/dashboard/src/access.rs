@@ -1,7 +1,7 @@
 //! Access control: who may view pages, and who may cancel.
 //!
-//! On a loopback address, everybody may view everything, but cancelling needs a login. Any other address needs TLS and a login:
-//! a link from `allhands dashboard`, or a certificate of the cluster.
+//! On a loopback address, everybody may view everything unless `--http-login` is set, but cancelling needs a login. Any other
+//! address needs TLS and a login: a link from `allhands dashboard`, or a certificate of the cluster.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub(crate) async fn admit(
     let known = logged_in.or(certified);
     let viewer = match known.filter(|viewer| !site.identity.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
-        None if site.address.ip().is_loopback() => Viewer::Local,
+        None if site.is_open => Viewer::Local,
         None => return Err(log_in_first("You are not logged in.")),
     };
     request.extensions_mut().insert(viewer);

@@ -49,6 +49,8 @@ pub struct Config {
     pub host: String,
     /// PEM files of a certificate and its key, presented in place of the identity's.
     pub certificate: Option<(PathBuf, PathBuf)>,
+    /// Whether viewers must log in even on loopback.
+    pub needs_login: bool,
 }
 
 /// Why no pages are served.
@@ -67,7 +69,7 @@ pub enum ServeError {
 /// # Errors
 /// The certificate cannot be used.
 pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(), ServeError> {
-    let Config { listener, identity, host, certificate } = config;
+    let Config { listener, identity, host, certificate, needs_login } = config;
     let certificate = certificate.map(|(chain, key)| read_certificate(chain, key));
     let tls = tls::https(&identity, certificate.transpose()?)?;
     let address = listener.local_addr()?;
@@ -76,7 +78,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
         ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
         _ => format!("https://{address}"),
     });
-    let site = Arc::new(Site::new(observer, identity, address));
+    let site = Arc::new(Site::new(observer, identity, address, needs_login));
     let asset = |kind, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
     let router = pages::router()
         .route("/changes", get(changes::stream))

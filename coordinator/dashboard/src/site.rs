@@ -28,6 +28,8 @@ pub(crate) struct Site {
     pub(crate) observer: Observer,
     pub(crate) identity: Identity,
     pub(crate) address: SocketAddr,
+    /// Whether anybody may look without a login.
+    pub(crate) is_open: bool,
     pub(crate) logins: Secrets,
     readers: Arc<Semaphore>,
 }
@@ -62,9 +64,15 @@ impl Viewer {
 }
 
 impl Site {
-    pub(crate) fn new(observer: Observer, identity: Identity, address: SocketAddr) -> Self {
+    pub(crate) fn new(
+        observer: Observer,
+        identity: Identity,
+        address: SocketAddr,
+        needs_login: bool,
+    ) -> Self {
+        let is_open = address.ip().is_loopback() && !needs_login;
         let readers = Arc::new(Semaphore::new(RUNS_MAX));
-        Self { observer, identity, address, logins: Secrets::default(), readers }
+        Self { observer, identity, address, is_open, logins: Secrets::default(), readers }
     }
 
     /// Asks the leader on behalf of `viewer`.

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use allhands_common::program::ProgramId;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_store::open_files;
 
 use super::{PoolConfig, gpus};
 use crate::helper;
+use crate::users::{NOBODY, Users};
 use allhands_scheduler::Spawn;
 
 /// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
@@ -101,8 +101,8 @@ pub struct Stored {
     pub programs: PathBuf,
     /// The executable whose hidden subcommand is [`helper::executor_helper`].
     pub helper: PathBuf,
-    /// The unprivileged user and group to run as, where the worker is root.
-    pub user: Option<(u32, u32)>,
+    /// Whom to run as, where the worker is root.
+    pub users: Users,
     /// Variables for every executor.
     pub variables: Vec<(OsString, OsString)>,
 }
@@ -119,7 +119,7 @@ impl PoolConfig {
                 }
                 command
             }
-            Launch::Stored(stored) => stored.command(spawn.program.id, &spawn.program.name),
+            Launch::Stored(stored) => stored.command(spawn),
         };
         open_files::hand_on(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
@@ -148,13 +148,18 @@ impl PoolConfig {
 }
 
 impl Stored {
-    fn command(&self, program: ProgramId, name: &str) -> Command {
-        let file = allhands_store::program::path(&self.programs, program);
+    fn command(&self, Spawn { program, owner, .. }: &Spawn) -> Command {
+        let file = allhands_store::program::path(&self.programs, program.id);
         let mut command = Command::new(&self.helper);
-        command.args(helper::arguments(&file, name));
+        command.args(helper::arguments(&file, &program.name));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
         command.envs(self.variables.iter().cloned());
-        if let Some((user, group)) = self.user {
+        if let Users::OfIdentities(_) = self.users {
+            // Libraries ask for these first, and fail if the machine does not know the user either.
+            command.envs([("USER", &**owner), ("LOGNAME", owner), ("HOME", "/")]);
+        }
+        // Without a user it would have got no scratch directory.
+        if let Some((user, group)) = self.users.of(owner).unwrap_or(Some(NOBODY)) {
             // std drops the supplementary groups first, then sets the group, then the user.
             command.uid(user).gid(group);
         }

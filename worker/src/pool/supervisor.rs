@@ -87,7 +87,8 @@ enum Woken {
 impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
     pub(super) async fn run(self, mut spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
-        let scratch = temporary::make(format!("x{}", self.handle.executor), &self.config);
+        let scratch =
+            temporary::make(format!("x{}", self.handle.executor), &spawn.owner, &self.config);
         let leases = self.provide_trees(&mut spawn).await;
         let (status, was_ready, stderr_tail) = match (&scratch, &of_job) {
             _ if leases.is_none() => (None, false, String::new()),

@@ -10,22 +10,23 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use allhands_common::id::{ExecutorId, JobId};
+use allhands_common::id::JobId;
+use allhands_scheduler::Spawn;
 use allhands_store::scratch::Directory;
 use rustix::process::geteuid;
 
-use super::{Launch, PoolConfig, Stored};
+use super::{Launch, PoolConfig};
 
 /// The temporary directories of jobs.
 #[derive(Debug, Default)]
 pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
 
 impl JobDirectories {
-    /// The directory of `job`, which is made and named after `executor` if need be. `None` without a cluster.
+    /// The directory of `job`, which is made and named after the executor if need be. `None` without a cluster.
     pub(super) fn of(
         &mut self,
         job: JobId,
-        executor: ExecutorId,
+        Spawn { executor, owner, .. }: &Spawn,
         config: &PoolConfig,
     ) -> io::Result<Option<Arc<Directory>>> {
         if matches!(config.launch, Launch::Own(_)) {
@@ -35,7 +36,7 @@ impl JobDirectories {
         if let Some(known) = self.0.get(&job).filter(|known| known.path().exists()) {
             return Ok(Some(Arc::clone(known)));
         }
-        let new = Arc::new(make(format!("j{executor}"), config)?);
+        let new = Arc::new(make(format!("j{executor}"), owner, config)?);
         self.0.insert(job, Arc::clone(&new));
         Ok(Some(new))
     }
@@ -62,15 +63,16 @@ fn restore(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a directory in the pool's own, for the user who runs tasks.
-pub(super) fn make(name: String, config: &PoolConfig) -> io::Result<Directory> {
+/// Makes a directory in the pool's own, for the user who runs the tasks of `owner`.
+pub(super) fn make(name: String, owner: &str, config: &PoolConfig) -> io::Result<Directory> {
     if matches!(config.launch, Launch::Own(_)) {
         restore(&config.directory)?;
     }
-    let directory =
-        Directory::make(config.directory.join(name), matches!(config.launch, Launch::Stored(_)))?;
-    if let Launch::Stored(Stored { user: Some((user, group)), .. }) = &config.launch {
-        std::os::unix::fs::chown(directory.path(), Some(*user), Some(*group))?;
+    let directory = Directory::make(config.directory.join(name))?;
+    if let Launch::Stored(stored) = &config.launch
+        && let Some((user, group)) = stored.users.of(owner)?
+    {
+        std::os::unix::fs::chown(directory.path(), Some(user), Some(group))?;
     }
     Ok(directory)
 }

@@ -305,7 +305,7 @@ fn config(
         launch: Launch::Stored(Stored {
             programs: dir.join("programs"),
             helper: "/proc/self/exe".into(),
-            user: None,
+            users: allhands_worker::users::Users::One(None),
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),

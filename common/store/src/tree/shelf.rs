@@ -4,7 +4,7 @@
 //! DIR/NUMBER/root/      a pack's files by number, or a tree's files by their paths
 //! DIR/NUMBER/seal       written last: what this is, and a digest of the lengths and times in `root`
 //! DIR/NUMBER/bytecode   of a tree: Python's prefix for bytecode. It leads to the next folder
-//! DIR/bytecode/         what tasks have compiled, by the original paths of the sources
+//! DIR/bytecode/USER/    what tasks have compiled, by the original paths of the sources
 //! ```
 //!
 //! Nothing is synced, and a task with the worker's user could make a file writable. So an item is compared with its seal before it
@@ -16,7 +16,7 @@ mod assemble;
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -41,8 +41,6 @@ pub type Key = [u8; 16];
 #[derive(Debug)]
 pub struct Shelf {
     folder: PathBuf,
-    /// Who runs tasks, if not this process's user.
-    user: Option<User>,
     state: Mutex<State>,
 }
 
@@ -87,7 +85,7 @@ impl Shelf {
     ///
     /// # Errors
     /// The folder cannot be made or read.
-    pub fn open(folder: &Path, store: &Store, user: Option<User>) -> io::Result<Arc<Self>> {
+    pub fn open(folder: &Path, store: &Store) -> io::Result<Arc<Self>> {
         make_folder(folder, 0o711)?;
         let folder = folder.canonicalize()?;
         let (mut state, mut found) = (State::default(), Vec::new());
@@ -111,7 +109,7 @@ impl Shelf {
                 _ => remove(&folder),
             }
         }
-        let shelf = Arc::new(Self { folder, user, state: Mutex::new(state) });
+        let shelf = Arc::new(Self { folder, state: Mutex::new(state) });
         let weak = Arc::downgrade(&shelf);
         store.when_short(move || weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true)));
         Ok(shelf)
@@ -142,7 +140,7 @@ impl Shelf {
         self.make(key, None, |folder| pack::unpack(blob, pack, &folder.join("root")).map(|()| room))
     }
 
-    /// Links the packs of a listing into a tree. Blocks.
+    /// Links the packs of a listing into a tree, for `user` if tasks do not run as this process does. Blocks.
     ///
     /// # Errors
     /// A path is invalid or cannot be made, or `store` has no room.
@@ -152,12 +150,18 @@ impl Shelf {
         listing: &Listing,
         packs: Vec<Arc<Item>>,
         store: &Store,
+        user: Option<User>,
     ) -> io::Result<Arc<Item>> {
         let roots: Vec<PathBuf> = packs.iter().map(|pack| pack.root()).collect();
         let tree = self.make(key, Some(packs), |folder| {
             let folders = assemble::link(listing, &roots, &folder.join("root"))?;
             if listing.selection.library_path.is_some() {
-                assemble::share_bytecode(folder, &self.folder.join("bytecode"), self.user)?;
+                assemble::share_bytecode(folder, &self.folder.join("bytecode"), user)?;
+            }
+            // By its group: an owner could replace the seal, and so pass for another's tree.
+            if let Some((_, group)) = user {
+                chown(folder, None, Some(group)).map_err(cannot("give away", folder))?;
+                make_folder(folder, 0o750)?;
             }
             let full = |error: ReserveError| io::Error::new(io::ErrorKind::StorageFull, error);
             store.claim(folders * FOLDER_BYTES).map_err(full)
@@ -178,7 +182,7 @@ impl Shelf {
     ) -> io::Result<Arc<Item>> {
         let folder = self.folder.join(self.lock().tick().to_string());
         let make = || {
-            make_folder(&folder, 0o755)?;
+            make_folder(&folder, 0o700)?;
             make_folder(&folder.join("root"), 0o755)?;
             let room = fill(&folder)?;
             let packs = packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());

@@ -28,7 +28,7 @@ impl Rig {
         let folder = TempDir::new().unwrap();
         let store = Store::open(&folder.path().join("blobs"), ClusterId::default(), quota_bytes);
         let store = store.unwrap();
-        let shelf = Shelf::open(&folder.path().join("trees"), &store, None).unwrap();
+        let shelf = Shelf::open(&folder.path().join("trees"), &store).unwrap();
         Self { shelf, store, own: folder.path().canonicalize().unwrap().join("own"), folder }
     }
 
@@ -55,7 +55,7 @@ impl Rig {
             self.shelf.unpack(listed.id.0, *listed, &blob, room)
         });
         let packs = packs.collect::<Result<_, _>>()?;
-        self.shelf.assemble(digest(&scan.listing), &scan.listing, packs, &self.store)
+        self.shelf.assemble(digest(&scan.listing), &scan.listing, packs, &self.store, None)
     }
 
     fn path_in(&self, tree: &Item, path: &str) -> PathBuf {
@@ -150,7 +150,7 @@ fn a_tree_survives_a_restart_unless_a_task_has_changed_it() {
     rig.write("table", "1");
     let scan = rig.scan(&["table"], Kind::Own);
     drop(rig.bring(&scan).unwrap());
-    rig.shelf = Shelf::open(&rig.folder.path().join("trees"), &rig.store, None).unwrap();
+    rig.shelf = Shelf::open(&rig.folder.path().join("trees"), &rig.store).unwrap();
     let tree = rig.shelf.get(&digest(&scan.listing)).unwrap();
     fs::set_permissions(rig.path_in(&tree, "table"), fs::Permissions::from_mode(0o644)).unwrap();
     fs::write(rig.path_in(&tree, "table"), "2").unwrap();

@@ -52,9 +52,11 @@ pub(super) fn link(listing: &Listing, packs: &[PathBuf], root: &Path) -> io::Res
     Ok(folders.made.len() as u64)
 }
 
-/// Lets the tree in `folder` keep its bytecode in `shared`. So after an installation only the new package is compiled.
-pub(super) fn share_bytecode(folder: &Path, shared: &Path, user: Option<User>) -> io::Result<()> {
-    make_folder(shared, 0o755)?;
+/// Lets the tree in `folder` keep its bytecode with the other trees of `user`, in `all`. So after an installation only the new package is compiled.
+pub(super) fn share_bytecode(folder: &Path, all: &Path, user: Option<User>) -> io::Result<()> {
+    let shared = &all.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
+    make_folder(all, 0o711)?;
+    make_folder(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
     let mut folders = Folders { root: folder, made: BTreeSet::from([folder.to_owned()]) };
     symlink(shared, folders.prepare(within("/bytecode".as_ref(), folder.join("root")).as_ref())?)

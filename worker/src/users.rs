@@ -1,0 +1,129 @@
+//! Whom tasks run as. With a range of ids, each client identity has a user and a group of its own.
+//!
+//! The search for an identity's id starts at a hash of its name, so workers nearly always agree, as a shared file system needs.
+//! An id is never given to another identity: files in `/tmp` may still belong to it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use allhands_store::tree::digest;
+use allhands_store::tree::stamp::User;
+
+/// Owns nothing.
+pub(crate) const NOBODY: User = (65_534, 65_534);
+
+/// The users of a worker's tasks.
+#[derive(Debug, Clone)]
+pub enum Users {
+    /// The same for all. `None` is the worker's own.
+    One(Option<User>),
+    OfIdentities(Arc<UserIds>),
+}
+
+/// The ids that identities have on this worker.
+#[derive(Debug)]
+pub struct UserIds {
+    range: RangeInclusive<u32>,
+    /// Has a line `ID NAME` for each.
+    file: PathBuf,
+    /// Whether the machine has a user or a group with this id.
+    is_in_use: fn(u32) -> bool,
+    given: Mutex<BTreeMap<String, u32>>,
+}
+
+impl Users {
+    /// Gives identities ids of `range`, and remembers them in `file`.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is damaged.
+    pub fn of_identities(
+        range: RangeInclusive<u32>,
+        file: PathBuf,
+        is_in_use: fn(u32) -> bool,
+    ) -> io::Result<Self> {
+        let text = match fs::read_to_string(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            text => text?,
+        };
+        let entry = |line: &str| {
+            let (id, name) = line.split_once(' ')?;
+            Some((name.to_owned(), id.parse().ok()?))
+        };
+        let given: Option<BTreeMap<String, u32>> = text.lines().map(entry).collect();
+        let mut given = given.ok_or_else(|| io::Error::other("a line is not `ID NAME`"))?;
+        given.retain(|_, id| range.contains(id));
+        let given = Mutex::new(given);
+        Ok(Self::OfIdentities(Arc::new(UserIds { range, file, is_in_use, given })))
+    }
+
+    /// The user of the tasks of `owner`. `None` is the worker's own. The first call for an identity blocks on the disk.
+    ///
+    /// # Errors
+    /// No id is left, or the new one cannot be written down.
+    pub(crate) fn of(&self, owner: &str) -> io::Result<Option<User>> {
+        match self {
+            Self::One(user) => Ok(*user),
+            Self::OfIdentities(ids) => ids.of(owner).map(|id| Some((id, id))),
+        }
+    }
+
+    /// A user who may read only what all tasks may.
+    pub(crate) const fn any(&self) -> Option<User> {
+        match self {
+            Self::One(user) => *user,
+            Self::OfIdentities(_) => Some(NOBODY),
+        }
+    }
+}
+
+impl UserIds {
+    fn of(&self, owner: &str) -> io::Result<u32> {
+        let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(id) = given.get(owner) {
+            return Ok(*id);
+        }
+        let (first, last) = (*self.range.start(), *self.range.end());
+        let start =
+            first + (u128::from_le_bytes(digest(&owner)) % u128::from(last - first + 1)) as u32;
+        let is_free = |id: &u32| !given.values().any(|other| other == id) && !(self.is_in_use)(*id);
+        let id = (start..=last).chain(first..start).find(is_free).ok_or_else(|| {
+            io::Error::other(format!(
+                "no user id is left for {owner}: widen the worker's --user-ids"
+            ))
+        })?;
+        let lines = given.iter().map(|(name, id)| (name.as_str(), *id)).chain([(owner, id)]);
+        let lines: Vec<_> = lines.map(|(name, id)| format!("{id} {name}\n")).collect();
+        let new = self.file.with_extension("new");
+        let mut file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(lines.concat().as_bytes())?;
+        file.sync_all()?;
+        fs::rename(new, &self.file)?;
+        given.insert(owner.to_owned(), id);
+        drop(given);
+        Ok(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_identity_keeps_an_id_that_nobody_else_has() {
+        let folder = tempfile::tempdir().unwrap();
+        let open =
+            || Users::of_identities(7..=9, folder.path().join("users"), |id| id == 8).unwrap();
+        let users = open();
+        let [ann, bob] = ["ann", "bob"].map(|name| users.of(name).unwrap().unwrap());
+        assert_eq!((ann.min(bob), ann.max(bob)), ((7, 7), (9, 9)));
+        let again = open();
+        assert!(again.of("cat").unwrap_err().to_string().contains("--user-ids"));
+        assert_eq!(["bob", "ann"].map(|name| again.of(name).unwrap().unwrap()), [bob, ann]);
+    }
+}
