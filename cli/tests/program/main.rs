@@ -76,6 +76,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         members::all_initial_coordinators_are_replaced_under_load,
         members::member_change_that_would_stop_the_cluster_is_refused,
         recover::cluster_recovers_from_one_coordinator,
+        recover::cluster_is_restored_from_a_backup,
         renewal::certificates_are_renewed_while_a_cluster_works,
         upgrade::consecutive_releases_run_together,
         upgrade::a_running_task_ends_before_its_worker_is_replaced,

@@ -76,3 +76,44 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     assert_eq!(results(&dev, known), squares);
     drop(others);
 }
+
+/// The steps of docs/operations/backup.md.
+pub(crate) fn cluster_is_restored_from_a_backup() {
+    let dev = cluster();
+    let (known, folder) = (kept(&dev), tempfile::tempdir().unwrap());
+    let tar = |words: &[&str]| {
+        let mut tar = std::process::Command::new("tar");
+        output(tar.arg("-C").arg(dev.dir()).arg("-f").arg(folder.path().join("backup")).args(words))
+    };
+    // The leader has all that was committed.
+    let saved = eventually("a leader", || dev.leader());
+    let (identity, data) = (name(saved), format!("data/{}", name(saved)));
+    kill_9(dev.pid(&identity));
+    tar(&["-c", "ca.key", &identity, &data]);
+    let again = dev.start_again(&identity);
+    kept(&dev);
+
+    drop(again);
+    let others: Vec<u64> = (1..=3).filter(|id| *id != saved).collect();
+    others.iter().for_each(|id| kill_9(dev.pid(&name(*id))));
+    let workers = ["worker-1", "worker-2"];
+    workers.into_iter().for_each(|worker| kill_9(dev.pid(worker)));
+    std::fs::remove_file(dev.dir().join("ca.key")).unwrap();
+    for id in 1..=3 {
+        std::fs::remove_dir_all(dev.dir().join(name(id))).unwrap();
+        std::fs::remove_dir_all(dev.dir().join("data").join(name(id))).unwrap();
+    }
+
+    tar(&["-x"]);
+    let without = format!("--without={},{}", others[0], others[1]);
+    let recover = ["recover", "--from", &data, "--identity", &identity, &without];
+    output(allhands(recover).current_dir(dev.dir()));
+    let _restored = dev.start_again(&identity);
+    let _workers = workers.map(|worker| dev.start_again(worker));
+    eventually("both workers", || (dev.workers_ready() == 2).then_some(()));
+    let squares: Vec<u64> = (0..10).map(square).collect();
+    assert_eq!(results(&dev, known), squares);
+    assert_eq!(Parallel::new().on(&connect(&dev)).map(0..10, square).unwrap(), squares);
+    let (_added, at) = Newcomers::new(&dev).start(4);
+    member(&dev, ["add", &at]);
+}
