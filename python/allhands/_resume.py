@@ -112,7 +112,7 @@ class _Whole(_Scope):
         if isinstance(definition, type):
             return [*parts, self._members(definition)]
         code, module = definition.__code__, definition.__globals__.get("__name__") or ""
-        values = {"": (definition.__defaults__, definition.__kwdefaults__)}
+        values: dict[str, Any] = {"": (definition.__defaults__, definition.__kwdefaults__)}
         for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True):
             # The cell may be empty.
             with suppress(ValueError):
