@@ -32,7 +32,7 @@ use allhands_session::Session;
 use allhands_session::data::Data;
 use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, unknown};
 
 /// How long the first contact may take: two attempts, and an election of a cluster that just starts.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(6);
@@ -163,7 +163,32 @@ impl Cluster {
         };
         let (identity, places) = data_plane.place();
         let job = JobSpec { name, purpose };
-        Ok(Self::of(start(Source::Remote { identity, places, job }, Absence::default())?))
+        let absence = if purpose == Purpose::Runs { self.0.absence } else { Absence::default() };
+        Ok(Self::of(start(Source::Remote { identity, places, job }, absence)?))
+    }
+
+    /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
+    pub(crate) fn of_runs(self) -> Result<Self> {
+        if self.data().data_plane().is_none() || self.session().purpose() != Purpose::Own {
+            return Ok(self);
+        }
+        let mut runs = self.0.runs();
+        if let Some(known) = &*runs {
+            return Ok(Self(Arc::clone(known)));
+        }
+        let (new, own) = (self.again(None, Purpose::Runs)?, Arc::clone(self.session()));
+        // Workers are asked by way of the job whether they need the program's files.
+        new.session().wait_job(self.0.absence.patience).map_err(unknown)?;
+        new.listen(move |note| own.listeners.tell(vec![note]))?;
+        *runs = Some(Arc::clone(&new.0));
+        drop(runs);
+        Ok(new)
+    }
+
+    /// The session, and that of its named runs.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {
+        let runs = self.0.runs().as_ref().map(|runs| Arc::clone(&runs.session));
+        [Arc::clone(self.session())].into_iter().chain(runs)
     }
 
     /// Wraps a started session, and registers it for [`known`](Self::known).

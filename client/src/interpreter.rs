@@ -41,8 +41,8 @@ pub use allhands_store::tree::{Kind as RootKind, Selection};
 use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;
 use crate::entered;
-use crate::error::{Error, Finished, Result, RunError};
-use crate::function::call::ParallelOptions;
+use crate::error::{Error, Finished, Result, RunError, TaskError, TaskErrorKind};
+use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, listed};
 use crate::function::judge::RetryWhen;
@@ -176,13 +176,19 @@ impl Settings {
         Self::new(policy, env.into_iter().chain([variable]).collect(), call)
     }
 
-    /// Opens a run, which is shown as `name`. The interpreter stores long arguments itself.
+    /// Opens a run. With a `name` it can be taken up again, for `keep`. The interpreter stores long arguments itself.
     ///
     /// # Errors
     /// The cluster is unavailable.
-    pub fn open(&self, name: Option<String>, ahead: ReadAhead) -> Result<UntypedRun> {
+    pub fn open(
+        &self,
+        name: Option<String>,
+        keep: Option<Duration>,
+        ahead: ReadAhead,
+    ) -> Result<UntypedRun> {
         let mut options = self.options.clone();
-        (options.name, options.max_nbytes) = (name, None);
+        (options.resume, options.name, options.max_nbytes) = (name.clone(), name, None);
+        options.keep_ms = keep.map_or(options.keep_ms, millis);
         options.pre_dispatch = (!ahead.grows).then_some(ahead.calls).filter(|calls| *calls > 0);
         Ok(UntypedRun::open(&options, ahead)?)
     }
@@ -208,6 +214,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 /// [`Job::results`], while other threads use `job` too. Only one may read its results at a time.
 pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
     job.read(|_| true)
+}
+
+/// Whether a single call was cancelled because the session's lease had expired.
+pub fn has_expired(error: &TaskError) -> bool {
+    let TaskErrorKind::Cluster(error) = error.kind() else { return false };
+    error.of_cluster().is_some_and(|error| error.is_expiry())
 }
 
 /// The batch of the task on this thread.

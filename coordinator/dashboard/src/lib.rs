@@ -55,6 +55,8 @@ pub struct Config {
     pub host: String,
     /// PEM files of a certificate and its key, presented in place of the identity's.
     pub certificate: Option<(PathBuf, PathBuf)>,
+    /// Whether viewers must log in even on loopback.
+    pub needs_login: bool,
 }
 
 /// Why no pages are served.
@@ -73,7 +75,7 @@ pub enum ServeError {
 /// # Errors
 /// The certificate cannot be used.
 pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(), ServeError> {
-    let Config { listener, identity, host, certificate } = config;
+    let Config { listener, identity, host, certificate, needs_login } = config;
     let certificate = certificate.map(|(chain, key)| read_certificate(chain, key));
     let tls = tls::https(&identity, certificate.transpose()?)?;
     let address = listener.local_addr()?;
@@ -82,7 +84,8 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
         ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
         _ => format!("https://{address}"),
     });
-    let site = Site::new(Source::Cluster(Box::new(observer), identity), address);
+    let is_open = address.ip().is_loopback() && !needs_login;
+    let site = Site::new(Source::Cluster(Box::new(observer), identity), address, is_open);
     let tls = Some(TlsAcceptor::from(Arc::new(tls)));
     match listener::serve(listener, tls, router(site).merge(open), Limits::USUAL).await {}
 }
@@ -98,7 +101,7 @@ pub async fn serve_programs(programs: Programs, announce: impl FnOnce(String)) -
     let ticket = tickets.issue(Asker::Operator(String::new()), TICKET_LIFE);
     let ticket = ticket.ok_or_else(|| io::Error::other("the system has no random bytes"))?;
     announce(format!("http://{address}/login/{ticket}"));
-    let site = Site::new(Source::Programs(programs, tickets), address);
+    let site = Site::new(Source::Programs(programs, tickets), address, false);
     match listener::serve(listener, None, router(site), Limits::USUAL).await {}
 }
 

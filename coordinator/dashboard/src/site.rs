@@ -37,6 +37,8 @@ pub(crate) enum Source {
 pub(crate) struct Site {
     source: Source,
     pub(crate) address: SocketAddr,
+    /// Whether anybody may look without a login.
+    pub(crate) is_open: bool,
     pub(crate) logins: Secrets,
     readers: Arc<Semaphore>,
 }
@@ -71,9 +73,9 @@ impl Viewer {
 }
 
 impl Site {
-    pub(crate) fn new(source: Source, address: SocketAddr) -> Self {
+    pub(crate) fn new(source: Source, address: SocketAddr, is_open: bool) -> Self {
         let readers = Arc::new(Semaphore::new(RUNS_MAX));
-        Self { source, address, logins: Secrets::default(), readers }
+        Self { source, address, is_open, logins: Secrets::default(), readers }
     }
 
     /// `None` without a cluster.

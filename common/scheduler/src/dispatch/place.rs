@@ -21,6 +21,7 @@ mod crowds;
 pub(super) mod limits;
 pub(super) mod memory;
 pub(super) mod pump;
+pub(super) mod shares;
 pub(super) mod size;
 pub(super) mod threads;
 pub(super) mod unplaceable;
