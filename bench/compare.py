@@ -256,7 +256,7 @@ def chart(times: Times) -> str:
         marks.append(text(305, top, "end", job))
         own = medians.pop("allhands")
         marks += [dot(x(seconds / own), top, peer) for peer, seconds in medians.items()]
-    caption = "time over that of allhands: left of the black line, the peer is faster"
+    caption = "time over that of allhands, clipped at both ends. Left of 1, the peer is faster"
     marks.append(text(560, bottom + 34, "middle", caption))
     size = f'width="830" height="{bottom + 48}" font-family="sans-serif" font-size="12"'
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size}>', *marks, "</svg>\n"])

@@ -2,6 +2,8 @@
 //! baseline is as many threads over the same map.
 //!
 //! Also measures the memory of executors that share the array, and many calls that carry one array in an `Arc`.
+//!
+//! What tasks take above the baseline is page faults. `MADV_POPULATE_READ` and `MAP_POPULATE` cost as much as they save.
 
 use std::fs::File;
 use std::io::Write as _;

@@ -5,6 +5,10 @@
 //! * `quinn`: over QUIC with the same settings. The receiver drops the bytes.
 //! * `tcp_tls`: the same over TLS and TCP.
 //! * `limit`: `quinn`, with each chunk hashed, compared, and written to a file.
+//!
+//! Over loopback, hashing and writing take a third of the time. For a network's packets, run it after
+//! `ip link set lo up mtu 1500` in `unshare -n`. These gained at most 3 %: 16 chunks in flight instead of 8, mapping instead of
+//! reading, AES-128 alone, and hashing in quarters.
 
 use std::time::Duration;
 
