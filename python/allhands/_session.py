@@ -200,7 +200,7 @@ def _exit() -> None:
     # A prompt keeps the exception of any earlier input.
     has_prompt = hasattr(sys, "ps1") or sys.flags.interactive
     error = None if has_prompt else getattr(sys, "last_value", None)
-    if _session is None or _session.is_embedded:
+    if _session is None or (_session.is_embedded and error is None):
         shutdown()
     elif isinstance(error, KeyboardInterrupt):
         _end(_native.shutdown_interrupted)
