@@ -282,7 +282,9 @@ def test_buffer_shared_by_concurrent_calls_is_stored_once(monkeypatch, tmp_path)
             return bytes, (pickle.PickleBuffer(data),)
 
     data, stored, put = bytes(2 << 20), [], Arrays.put
-    monkeypatch.setattr(Arrays, "put", lambda self, one: stored.append(len(one)) or put(self, one))
+    monkeypatch.setattr(
+        Arrays, "put", lambda self, one, **how: stored.append(len(one)) or put(self, one, **how)
+    )
     with allhands.Executor() as executor:
         go = tmp_path / "go"
         lengths = executor.map(lambda table: until(go.exists) and len(table), [Table()] * 3)
