@@ -16,7 +16,7 @@ def test_the_leader_is_killed_while_pages_are_open(tmp_path, page):
         # It is live once it has fetched itself.
         of_leader.wait_for_event("request", lambda request: request.resource_type == "fetch")
         page.goto(f"{cluster.url(leader % 3 + 1)}/jobs/{job}")
-        expect(page.locator("td.number").last).to_contain_text(" s")
+        expect(page.locator("td[data-unit=each]").last).to_contain_text(" s")
         cluster.kill(f"coordinator-{leader}")
         expect(page.locator(".timeline")).to_contain_text("new leader")
         cluster.command("cancel", job)
