@@ -30,8 +30,8 @@ Files: TypeAlias = dict[str, tuple[str, bytes]]
 UNIMPORTED_BYTES_MAX = 16 << 20
 UNIMPORTED_NAMES_MAX = 20_000
 
-#: Modules with these names travel only if the program has imported them.
-_SECRET = re.compile(r"(^|[._])(credentials|secrets?|local_settings)($|\.)")
+#: Modules with these names travel only if the program has imported them, or its text has the word.
+_SECRET = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
 
 #: The attribute of a module's spec that has its text, or None if the file was edited unseen.
 _TEXT = "_allhands_text"
@@ -176,6 +176,8 @@ class Sources:
         self._times: dict[str, float] = {}
         self._staying = {"allhands"}
         self._folders: set[str] = set()
+        #: The unimported modules that may hold credentials, each with its path and telling word.
+        self._secrets: dict[str, tuple[str, bytes]] = {}
         self._room, self._names = UNIMPORTED_BYTES_MAX, UNIMPORTED_NAMES_MAX
 
     def is_stale(self) -> bool:
@@ -203,6 +205,8 @@ class Sources:
                 self._add_unimported(folder, "")
         for name in names:
             self._add_imported(name)
+        if self._secrets:
+            self._add_mentioned_secrets()
         return before != self.files
 
     def _reloaded(self) -> list[str]:
@@ -251,13 +255,29 @@ class Sources:
                 if path.endswith(".so"):
                     # A package with compiled parts travels with the environment, or as files.
                     self._staying.add(name.partition(".")[0])
-                elif _SECRET.search(name):
-                    continue
-                elif name not in self.files and os.stat(path).st_size <= self._room:
-                    self.files[name] = path, Path(path).read_bytes()
-                    self._room -= len(self.files[name][1])
+                elif secret := _SECRET.search(name):
+                    self._secrets[name] = path, secret[1].encode()
+                else:
+                    self._add_file(name, path)
         for name in [name for name in self.files if name.partition(".")[0] in self._staying]:
             del self.files[name]
+
+    def _add_file(self, name: str, path: str) -> None:
+        if name not in self.files and os.stat(path).st_size <= self._room:
+            self.files[name] = path, Path(path).read_bytes()
+            self._room -= len(self.files[name][1])
+
+    def _add_mentioned_secrets(self) -> None:
+        """A task may import one. A notebook has no text to search, so all of its travel."""
+        script = None
+        with suppress(AttributeError, OSError, TypeError):
+            script = Path(sys.modules["__main__"].__file__ or "").read_bytes()
+        for name, (path, word) in self._secrets.items():
+            texts = (text for _, text in self.files.values())
+            is_mentioned = script is None or word in script or any(word in one for one in texts)
+            if is_mentioned and name.partition(".")[0] not in self._staying:
+                with suppress(OSError):
+                    self._add_file(name, path)
 
     def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
         """List the modules under `root`, packages first: other folders mostly hold data."""

@@ -129,6 +129,7 @@ def test_named_files_travel_as_they_are_at_each_call(laptop):
     laptop.write("data/table.txt", "first")
     laptop.write("other.txt", "")
     laptop.write("credentials.py", "")
+    laptop.write("local_settings.py", "")
     said = laptop.run("""
         import glob, os, pathlib, allhands
         allhands.init(files=["data"])
@@ -140,13 +141,14 @@ def test_named_files_travel_as_they_are_at_each_call(laptop):
             print(*pool.submit(open, "other.txt").exception().__notes__)
             print(pool.submit(os.path.getmtime, table).result() == table.stat().st_mtime)
             print(pool.submit(glob.glob, os.path.abspath("data/*.txt")).exception())
-            print(pool.submit(__import__, "credentials").exception())
+            print(pool.submit(__import__, "local_" + "settings").exception())
+            print(pool.submit(lambda: __import__("credentials").__name__).result())
     """).splitlines()
     assert said[:2] == ["first", "again"]
     assert "allhands.init(files=['other.txt'])" in said[2]
     assert said[3] == "True"
     assert said[4].startswith(f"cannot search {laptop.project}/data: ")
-    assert said[5] == "No module named 'credentials'"
+    assert said[5:] == ["No module named 'local_settings'", "credentials"]
 
 
 def test_editable_install_has_its_namespace_packages_and_no_other_folder(tmp_path):
