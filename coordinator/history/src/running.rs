@@ -12,6 +12,7 @@ use crate::words::duration;
 /// How long stacks may take to arrive.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// Stacks come with workers' heartbeats, and the leader tells nobody of them.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
 /// Stands for a stack that has not come.

@@ -21,6 +21,7 @@ const TRIES: usize = 4;
 /// How long it may take to find the names of the frames.
 const END_MAX: Duration = Duration::from_secs(2);
 
+/// The file is polled: a signal handler writes it, and cannot use the executor's link.
 const POLL_EVERY: Duration = Duration::from_millis(2);
 
 /// How many threads of one executor are asked. They answer one after the other.
