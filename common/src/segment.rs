@@ -148,12 +148,14 @@ impl SegmentBuilder {
 
     /// The segment; the builder is empty afterwards.
     pub fn finish(&mut self) -> Bytes {
-        self.close_run();
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.done.len());
+        let runs = self.runs + u32::from(self.open.tasks > 0);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.done.len() + self.open.bytes());
         bytes.extend_from_slice(&[VERSION, self.codec, 0, 0]);
         bytes.extend_from_slice(&self.tasks.to_le_bytes());
-        bytes.extend_from_slice(&self.runs.to_le_bytes());
+        bytes.extend_from_slice(&runs.to_le_bytes());
         bytes.append(&mut self.done);
+        // Most segments have one run, which is thus copied once.
+        self.open.move_to(&mut bytes);
         (self.tasks, self.runs) = (0, 0);
         bytes.into()
     }
@@ -182,7 +184,8 @@ impl SegmentBuilder {
         debug_assert!(arity <= ARITY_MAX);
         let run = &self.open;
         if run.tasks > 0 && (run.tag != tag || usize::from(run.arity) != arity) {
-            self.close_run();
+            self.open.move_to(&mut self.done);
+            self.runs += 1;
         }
         if self.open.tasks == 0 {
             self.open.tag = tag;
@@ -220,25 +223,29 @@ impl SegmentBuilder {
             run.ends.push(end);
         }
     }
+}
 
-    fn close_run(&mut self) {
-        let run = &mut self.open;
-        if run.tasks == 0 {
+impl Run {
+    fn column(&self) -> &[u32] {
+        self.lengths.as_ref().map_or(&self.ends, |lengths| &lengths[..usize::from(self.arity)])
+    }
+
+    /// Its length in a segment.
+    fn bytes(&self) -> usize {
+        RUN_HEADER_BYTES + size_of_val(self.column()) + self.payload.len()
+    }
+
+    /// Writes the run, if it has tasks, and empties it.
+    fn move_to(&mut self, out: &mut Vec<u8>) {
+        if self.tasks == 0 {
             return;
         }
-        let layout = if run.lengths.is_some() { Layout::Fixed } else { Layout::Ends };
-        let (tag, arity) = (run.tag, run.arity);
-        write_run_header(&mut self.done, tag, arity, layout, run.tasks, run.payload.len());
-        let column: &[u32] = match &run.lengths {
-            Some(lengths) => &lengths[..usize::from(run.arity)],
-            None => &run.ends,
-        };
-        column.iter().for_each(|number| self.done.extend_from_slice(&number.to_le_bytes()));
-        self.done.append(&mut run.payload);
-        self.runs += 1;
-        run.ends.clear();
-        run.tasks = 0;
-        run.lengths = None;
+        let layout = if self.lengths.is_some() { Layout::Fixed } else { Layout::Ends };
+        write_run_header(out, self.tag, self.arity, layout, self.tasks, self.payload.len());
+        self.column().iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+        out.append(&mut self.payload);
+        self.ends.clear();
+        (self.tasks, self.lengths) = (0, None);
     }
 }
 

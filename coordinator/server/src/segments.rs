@@ -2,8 +2,8 @@
 //!
 //! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops.
 //! The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into
-//! snapshots, and moves live segments out of mostly dead files. An embedded cluster uses a temporary directory and
-//! [`Durability::Process`].
+//! snapshots, and moves live segments out of mostly dead files. An embedded cluster's store is
+//! [temporary](Segments::temporary).
 //!
 //! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file every time: the file's tail
 //! is in RAM, and recent pages are in the kernel's cache.
@@ -20,8 +20,10 @@ mod index;
 mod maintain;
 mod scan;
 mod tail;
+mod unwritten;
 
 use std::path::{Path, PathBuf};
+use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use allhands_common::id::SegmentId;
@@ -36,6 +38,7 @@ pub use scan::OpenSegmentsError;
 
 use crate::durability::Durability;
 use cache::Cache;
+use unwritten::Unwritten;
 
 /// A file is closed at this size.
 pub const FILE_BYTES: u64 = 64 << 20;
@@ -63,6 +66,7 @@ struct Shared {
 struct State {
     index: Index,
     cache: Cache,
+    unwritten: Unwritten,
     /// Set by the first failed write or sync: the kernel may have dropped what it did not write.
     latched: bool,
 }
@@ -77,6 +81,21 @@ impl Segments {
         Self::open_on(Arc::new(RealDisk), dir, durability, cache_bytes, FILE_BYTES)
     }
 
+    /// A store that ends with its process. Most long segments are discarded at once, so they reach a file only when half of
+    /// `ram_bytes` is in use. That saves a hash and two copies of each.
+    pub fn temporary(
+        dir: &Path,
+        ram_bytes: usize,
+        file_bytes: u64,
+    ) -> Result<Self, OpenSegmentsError> {
+        let (disk, half) = (Arc::new(RealDisk), ram_bytes / 2);
+        let segments = Self::open_on(disk, dir, Durability::Process, half, file_bytes)?;
+        if let Some(mut state) = segments.lock() {
+            state.unwritten = Unwritten::new(half);
+        }
+        Ok(segments)
+    }
+
     /// [`Segments::open`] on another disk, with files of another size: for tests and simulations.
     pub fn open_on(
         disk: Arc<dyn Disk>,
@@ -88,7 +107,8 @@ impl Segments {
         std::fs::create_dir_all(dir)
             .map_err(|source| OpenSegmentsError::Io { dir: dir.to_owned(), source })?;
         let index = Index::scan(&*disk, dir)?;
-        let state = State { index, cache: Cache::new(cache_bytes), latched: false };
+        let (cache, unwritten) = (Cache::new(cache_bytes), Unwritten::new(0));
+        let state = State { index, cache, unwritten, latched: false };
         let dir = dir.to_owned();
         let state = Mutex::new(state);
         // The index stores offsets in 32 bits.
@@ -101,6 +121,15 @@ impl Segments {
         let length = bytes.len();
         if length > SEGMENT_BYTES_MAX {
             return Err(AppendError::TooLarge { id, bytes: length, max: SEGMENT_BYTES_MAX });
+        }
+        if let Some(mut state) = self.lock()
+            && state.index.get(id).is_none()
+        {
+            match state.unwritten.hold(id, bytes) {
+                Some(held) if ptr::eq(&**held, &**bytes) || held == bytes => return Ok(()),
+                Some(_) => return Err(AppendError::Conflict { id }),
+                None => {}
+            }
         }
         let head = SegmentHead::of(id, bytes);
         let mut state = self.lock().ok_or(AppendError::Latched)?;
@@ -149,7 +178,7 @@ impl Segments {
     pub fn read(&self, id: SegmentId) -> Result<Bytes, ReadError> {
         let (known, source) = {
             let mut state = self.lock().ok_or(ReadError::Unknown { id })?;
-            if let Some(bytes) = state.cache.get(id) {
+            if let Some(bytes) = state.unwritten.get(id).or_else(|| state.cache.get(id)) {
                 return Ok(bytes);
             }
             let known = state.index.get(id).ok_or(ReadError::Unknown { id })?;
@@ -174,7 +203,7 @@ impl Segments {
 
     /// Bytes of segments that are in RAM.
     pub fn cached_bytes(&self) -> usize {
-        self.lock().map_or(0, |state| state.cache.held_bytes())
+        self.lock().map_or(0, |state| state.cache.held_bytes() + state.unwritten.held_bytes())
     }
 
     /// Bytes on disk, and how many of them are live.
@@ -184,6 +213,7 @@ impl Segments {
 
     fn take_out(&self, state: &mut State, id: SegmentId) {
         state.cache.remove(id);
+        state.unwritten.remove(id);
         let Some(empty) = state.index.remove(id) else {
             return;
         };

@@ -12,13 +12,10 @@ use allhands_store::scratch::reserved_bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cache::{self, Cache};
-use crate::durability::Durability;
 use crate::entrance::ServerHandle;
 use crate::log::{CoreRequest, Leadership, ReplicatedLog};
 use crate::peers::Others;
-use crate::segments::{
-    AppendError, CACHE_BYTES, FILE_BYTES, OpenSegmentsError, RealDisk, Segments,
-};
+use crate::segments::{AppendError, CACHE_BYTES, FILE_BYTES, OpenSegmentsError, Segments};
 use crate::shell::catch_up::CatchUp;
 use crate::shell::history::Recorder;
 use crate::shell::programs::Programs;
@@ -55,9 +52,7 @@ pub fn embedded(
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
     // Long results may take all but this reserve, so that segments have a share of a small disk too.
     let room = reserved_bytes(scratch).map_err(unusable)?;
-    let file_bytes = FILE_BYTES.min(room / 4);
-    let disk = Arc::new(RealDisk);
-    let segments = Segments::open_on(disk, scratch, Durability::Process, CACHE_BYTES, file_bytes)?;
+    let segments = Segments::temporary(scratch, CACHE_BYTES, FILE_BYTES.min(room / 4))?;
     let programs = Programs::open(None, None).map_err(unusable)?;
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
     let (_, core) = mpsc::channel(1);

@@ -73,7 +73,9 @@ impl Inbox {
             return Ok(None);
         };
         let (head, bulk) = read_header(*header)?;
-        if self.buffer.len() < HEADER_BYTES + head + bulk {
+        if let missing @ 1.. = (HEADER_BYTES + head + bulk).saturating_sub(self.buffer.len()) {
+            // Growing step by step would copy a long frame several times.
+            self.buffer.reserve(missing + READ_BYTES / 2);
             return Ok(None);
         }
         let mut frame = self.buffer.split_to(HEADER_BYTES + head + bulk).freeze();

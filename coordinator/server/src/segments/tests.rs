@@ -357,3 +357,26 @@ fn disk_failure_is_permanent_and_loses_no_synced_data() {
         whole(&segments, 0..9);
     }
 }
+
+#[test]
+fn temporary_store_writes_long_segments_only_beyond_its_budget() {
+    let dir = TempDir::new().unwrap();
+    let segments = Segments::temporary(dir.path(), 500_000, FILE_BYTES).unwrap();
+    let long = |id: u8| Bytes::from(vec![id; 100_000]);
+    let append = |id: u8| segments.append(SegmentId(id.into()), &long(id)).unwrap();
+    let written = || segments.disk_bytes().1 / 100_000;
+
+    [1, 2, 1].into_iter().for_each(append);
+    assert_eq!(written(), 0);
+    assert!(matches!(segments.append(SegmentId(1), &long(2)), Err(AppendError::Conflict { .. })));
+    append(3);
+    assert_eq!(written(), 1);
+    segments.discard(SegmentId(1));
+    [3, 4].into_iter().for_each(append);
+    assert_eq!(written(), 1);
+
+    assert!(matches!(segments.read(SegmentId(1)), Err(ReadError::Unknown { .. })));
+    for id in 2..=4 {
+        assert_eq!(segments.read(SegmentId(id.into())).unwrap(), long(id));
+    }
+}

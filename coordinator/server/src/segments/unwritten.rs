@@ -1,0 +1,44 @@
+//! Long segments of a temporary store that are in RAM and in no file.
+
+use std::collections::BTreeMap;
+
+use allhands_common::id::SegmentId;
+use bytes::Bytes;
+
+/// Shorter segments go to a file: each may be a small part of a long message, which it would keep alive.
+const HELD_BYTES_MIN: usize = 64 << 10;
+
+#[derive(Debug)]
+pub(super) struct Unwritten {
+    budget_bytes: usize,
+    held_bytes: usize,
+    segments: BTreeMap<SegmentId, Bytes>,
+}
+
+impl Unwritten {
+    pub(super) const fn new(budget_bytes: usize) -> Self {
+        Self { budget_bytes, held_bytes: 0, segments: BTreeMap::new() }
+    }
+
+    /// Holds a new segment if it is long and fits the budget. Returns the bytes that are now held under `id`.
+    pub(super) fn hold(&mut self, id: SegmentId, bytes: &Bytes) -> Option<&Bytes> {
+        let lengths = HELD_BYTES_MIN..=self.budget_bytes - self.held_bytes;
+        if lengths.contains(&bytes.len()) && !self.segments.contains_key(&id) {
+            self.held_bytes += bytes.len();
+            self.segments.insert(id, bytes.clone());
+        }
+        self.segments.get(&id)
+    }
+
+    pub(super) fn get(&self, id: SegmentId) -> Option<Bytes> {
+        self.segments.get(&id).cloned()
+    }
+
+    pub(super) fn remove(&mut self, id: SegmentId) {
+        self.held_bytes -= self.segments.remove(&id).map_or(0, |bytes| bytes.len());
+    }
+
+    pub(super) const fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+}
