@@ -95,7 +95,7 @@ impl Acceptor {
 
     /// Accepts connections and their links until the endpoint is closed.
     pub(crate) async fn serve(self, endpoint: Endpoint, threads: Threads) {
-        let mut pace = Pace::new(Instant::now().into());
+        let pace = Pace::new(Instant::now().into());
         while let Some(arriving) = endpoint.accept().await {
             if self.changer.peers.may_dial_from(arriving.remote_address().port()) {
                 tokio::spawn(self.clone().greet(arriving, None));
@@ -108,8 +108,10 @@ impl Acceptor {
 
     /// Shakes hands when it is the newcomer's turn, and serves its connection until that ends.
     async fn greet(self, arriving: Arriving, turn: Option<Turn>) {
-        if let Some(turn) = &turn {
-            turn.wait().await;
+        if let Some(turn) = &turn
+            && !turn.wait().await
+        {
+            return;
         }
         let arrived = arriving.greet().await;
         drop(turn);

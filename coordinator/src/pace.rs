@@ -1,14 +1,20 @@
 //! Spaces the handshakes of workers and programs, so that a thousand that dial at once leave time for those that are connected.
+//!
+//! Each pause counts from the real start of the handshake before, so an overloaded coordinator starts fewer. On a fixed schedule
+//! it would start them all, finish each after its peer has given up, and stay overloaded by their next dials.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::net::endpoint::HANDSHAKES_MAX;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// The time between the starts of two handshakes: about twice what one costs.
+/// The least time between the starts of two handshakes: about twice what one costs.
 const INTERVAL: Duration = Duration::from_millis(1);
+
+/// A newcomer that has waited longer is refused, which costs one packet. It gives up after 1.5 s.
+const WAIT_MAX: Duration = Duration::from_millis(750);
 
 /// Newcomers that wait or shake hands. Further ones are refused and dial again. The rest of the endpoint's limit is left to other
 /// coordinators, which have three connections each.
@@ -16,37 +22,45 @@ const NEWCOMERS_MAX: usize = HANDSHAKES_MAX - 32;
 
 #[derive(Debug)]
 pub(crate) struct Pace {
-    next: Instant,
+    /// When the next handshake may start. The lock is fair, so it is the queue.
+    next: Arc<Mutex<Instant>>,
     room: Arc<Semaphore>,
 }
 
 /// A newcomer's place in the queue. Drop it once the handshake is over.
 #[derive(Debug)]
 pub(crate) struct Turn {
-    at: Instant,
+    next: Arc<Mutex<Instant>>,
+    deadline: Instant,
     _room: OwnedSemaphorePermit,
 }
 
 impl Pace {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { next: now, room: Arc::new(Semaphore::new(NEWCOMERS_MAX)) }
+        Self { next: Arc::new(Mutex::new(now)), room: Arc::new(Semaphore::new(NEWCOMERS_MAX)) }
     }
 
-    /// The next free turn; `None` if too many newcomers wait.
-    pub(crate) fn turn(&mut self, now: Instant) -> Option<Turn> {
+    /// A place for a newcomer; `None` if too many wait.
+    pub(crate) fn turn(&self, arrived: Instant) -> Option<Turn> {
         let _room = Arc::clone(&self.room).try_acquire_owned().ok()?;
-        let at = self.next.max(now);
-        self.next = at + INTERVAL;
-        Some(Turn { at, _room })
+        Some(Turn { next: Arc::clone(&self.next), deadline: arrived + WAIT_MAX, _room })
     }
 }
 
 impl Turn {
-    pub(crate) async fn wait(&self) {
+    /// Waits until the handshake may start. Returns `false` if it is too late for that.
+    pub(crate) async fn wait(&self) -> bool {
+        let mut next = self.next.lock().await;
         // Even a timer that is due takes up to a millisecond.
-        if self.at > Instant::now() {
-            sleep_until(self.at).await;
+        if *next > Instant::now() {
+            sleep_until(*next).await;
         }
+        let now = Instant::now();
+        let is_in_time = now < self.deadline;
+        if is_in_time {
+            *next = now + INTERVAL;
+        }
+        is_in_time
     }
 }
 
@@ -55,14 +69,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn simultaneous_dials_are_paced_and_a_single_one_is_not() {
-        let now = Instant::now();
-        let mut pace = Pace::new(now);
-        let turns: Vec<Turn> = (0..1000).filter_map(|_| pace.turn(now)).collect();
+    fn waiting_newcomers_are_limited() {
+        let pace = Pace::new(Instant::now());
+        let mut turns: Vec<Turn> = (0..1000).filter_map(|_| pace.turn(Instant::now())).collect();
         assert_eq!(turns.len(), NEWCOMERS_MAX);
-        assert!(turns.iter().zip(0..).all(|(turn, before)| turn.at == now + INTERVAL * before));
-        drop(turns);
-        let later = now + Duration::from_secs(1);
-        assert_eq!(pace.turn(later).unwrap().at, later);
+        turns.pop();
+        assert!(pace.turn(Instant::now()).is_some());
+    }
+
+    #[tokio::test]
+    async fn stalled_coordinator_refuses_old_dials_and_does_not_catch_up() {
+        let now = Instant::now();
+        let pace = Pace::new(now - WAIT_MAX);
+        assert!(!pace.turn(now - WAIT_MAX).unwrap().wait().await);
+        assert_eq!(*pace.next.lock().await, now - WAIT_MAX, "a refusal delays nobody");
+        for started in 1..=3 {
+            assert!(pace.turn(now + Duration::from_hours(1)).unwrap().wait().await);
+            assert!(*pace.next.lock().await >= now + INTERVAL * started);
+        }
     }
 }

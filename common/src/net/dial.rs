@@ -18,6 +18,7 @@ use super::endpoint::{ConnectError, Endpoint, Expected};
 use super::handshake::{OpenError, open_link};
 use super::link::{Link, LinkError, LinkSender};
 use super::place::Place;
+use super::random;
 use crate::bulk::Carries;
 use crate::chain::chain;
 use crate::frame::Message;
@@ -144,10 +145,15 @@ impl Dialler {
             } else {
                 tracing::debug!(coordinator = name, cause, "no connection to the coordinator");
             }
-            sleep(pause).await;
+            sleep(with_jitter(pause)).await;
             pause = (2 * pause).min(RETRY.1);
         }
     }
+}
+
+/// Between half and one and a half times `pause`, so that peers which lost their links together do not dial together.
+fn with_jitter(pause: Duration) -> Duration {
+    random::bytes().map_or(pause, |[byte]| pause / 2 + pause * u32::from(byte) / 256)
 }
 
 /// Dials all `addresses` at once, and returns the first connection to the expected peer.

@@ -22,8 +22,9 @@ use std::sync::Arc;
 use quinn::congestion::CubicConfig;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 
-/// Interval of keep-alives, so that an idle connection is known to be alive.
-const KEEP_ALIVE: Duration = Duration::from_millis(200);
+/// Interval of keep-alives, so that an idle connection is known to be alive. It is longer than that of a worker's
+/// heartbeats, which would otherwise each be followed by one.
+const KEEP_ALIVE: Duration = Duration::from_millis(crate::limit::HEARTBEAT_MS + 150);
 
 /// A connection silent for so long is dead (quinn: or 3 × PTO, if that is longer; on a LAN it is not). The
 /// leader's death is noticed by push and sooner than this.
