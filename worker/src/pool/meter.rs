@@ -26,8 +26,11 @@ const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 /// Sampling takes at most one part in this many of a core, however many processes there are.
 const COST_SHARE: u32 = 20;
 
-/// How often all processes are searched for new descendants.
+/// How often all processes are searched for new descendants, if the machine has started any.
 const SEARCH_EVERY: Duration = Duration::from_millis(200);
+
+/// The same if it seems to have started none. Some sandboxes do not tell.
+const SEARCH_AT_LEAST_EVERY: Duration = Duration::from_secs(5);
 
 /// An executor whose figures are to be filled in, and its process.
 pub(crate) type Subject = (ExecutorSample, Pid);
@@ -81,28 +84,26 @@ struct Reader {
     gauge: Gauge,
     /// Every process of the machine, with the executor that it descends from.
     ancestors: BTreeMap<i32, Option<i32>>,
-    searched: Option<std::time::Instant>,
+    /// The descendants of each executor that has any.
+    families: BTreeMap<i32, Vec<i32>>,
+    /// When the last search began, and the newest process then.
+    searched: Option<(std::time::Instant, Option<i32>)>,
     pause: Duration,
 }
 
 impl Reader {
     fn new() -> Self {
-        Self { gauge: Gauge::new(), ancestors: BTreeMap::new(), searched: None, pause: PAUSE_MIN }
+        let (ancestors, families) = Default::default();
+        Self { gauge: Gauge::new(), ancestors, families, searched: None, pause: PAUSE_MIN }
     }
 
     fn read(&mut self, subjects: Vec<Subject>) -> Sample {
         let began = thread_time();
-        if self.searched.is_none_or(|at| at.elapsed() >= SEARCH_EVERY) {
+        if !subjects.is_empty() && self.is_search_due() {
             self.search(&subjects.iter().map(|(_, id)| id.as_raw_pid()).collect::<Vec<_>>());
         }
-        let mut families = BTreeMap::<i32, Vec<i32>>::new();
-        for (process, ancestor) in &self.ancestors {
-            if let Some(ancestor) = ancestor.filter(|ancestor| ancestor != process) {
-                families.entry(ancestor).or_default().push(*process);
-            }
-        }
         let executors = subjects.into_iter().map(|(mut sample, id)| {
-            let descendants = families.remove(&id.as_raw_pid()).unwrap_or_default();
+            let descendants = self.families.get(&id.as_raw_pid()).map_or(&[][..], Vec::as_slice);
             for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
                 let own_share = (!descendants.is_empty()).then(|| share_bytes(process)).flatten();
                 sample.memory_bytes += own_share.or_else(|| private_bytes(process)).unwrap_or(0);
@@ -121,8 +122,18 @@ impl Reader {
         Sample { total_bytes, free_bytes, may_swap, executors }
     }
 
+    /// A search is most of the cost of sampling, on a machine with many processes.
+    fn is_search_due(&self) -> bool {
+        self.searched.is_none_or(|(at, newest)| match at.elapsed() {
+            age if age < SEARCH_EVERY => false,
+            age => age >= SEARCH_AT_LEAST_EVERY || newest.is_none() || newest != newest_process(),
+        })
+    }
+
     /// Finds out which of the new processes descend from `executors`. Not every kernel lists a process's children.
     fn search(&mut self, executors: &[i32]) {
+        self.searched = Some((std::time::Instant::now(), newest_process()));
+        self.families.clear();
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let before = std::mem::take(&mut self.ancestors);
         for process in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
@@ -134,9 +145,17 @@ impl Reader {
                 direct.or_else(|| *of_parent()?)
             });
             self.ancestors.insert(process, ancestor);
+            if let Some(ancestor) = ancestor.filter(|ancestor| *ancestor != process) {
+                self.families.entry(ancestor).or_default().push(process);
+            }
         }
-        self.searched = Some(std::time::Instant::now());
     }
+}
+
+/// The id of the process or thread that was started last.
+fn newest_process() -> Option<i32> {
+    let text = fs::read_to_string("/proc/loadavg").ok()?;
+    text.split_whitespace().last()?.parse().ok().filter(|id| *id > 0)
 }
 
 fn thread_time() -> Duration {
