@@ -1,7 +1,7 @@
 //! Runs the same work on several threads, since hashing and copying are CPU-bound.
 
 use std::num::NonZero;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::thread;
 
 /// Most threads for one blob. Four cores hash and copy faster than a network or disk delivers.
@@ -10,8 +10,10 @@ pub(crate) const THREADS_MAX: usize = 4;
 /// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`]. Waits for all of them,
 /// and returns the first error.
 pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
-    let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let others = cores.min(THREADS_MAX).min(parts).saturating_sub(1);
+    // Counting them reads several files.
+    static CORES: LazyLock<usize> =
+        LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get));
+    let others = CORES.min(THREADS_MAX).min(parts).saturating_sub(1);
     if others == 0 {
         return work();
     }

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rustix::process::{Resource, getrlimit};
+
 use super::FileInPlace;
 use crate::disk::DiskFile;
 use crate::scratch::{self, Directory};
@@ -16,8 +18,11 @@ use crate::{file_system, map, threads};
 /// What a thread copies at a time: whole huge pages.
 const PIECE_BYTES: usize = 8 << 20;
 
-/// Copies that a process has at once: each holds an open file, and most of those are for its program.
-const OPEN_MAX: usize = 64;
+/// Copies that a process has at once: each holds an open file, and most of those are for its program. `select()` takes
+/// only the first 1,024.
+fn open_max() -> usize {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(1024) as usize / 4
+}
 
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
@@ -50,7 +55,7 @@ impl Copies {
             self.directory.path().join(self.made.fetch_add(1, Ordering::Relaxed).to_string());
         let open = OPEN.fetch_add(1, Ordering::Relaxed);
         let removal = Removal { path: path.clone(), _directory: Arc::clone(&self.directory) };
-        if open >= OPEN_MAX || scratch::room_bytes(&path)? < bytes.len() as u64 {
+        if open >= open_max() || scratch::room_bytes(&path)? < bytes.len() as u64 {
             return Err(io::ErrorKind::StorageFull.into());
         }
         write(&File::create_new(&path)?, bytes)?;
@@ -100,7 +105,7 @@ mod tests {
         let copies = Copies::within(parent.path()).unwrap();
         let long: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();
         let kept = copies.put(&long).unwrap();
-        let mut others: Vec<_> = (1..OPEN_MAX).map(|_| copies.put(b"abc").unwrap()).collect();
+        let mut others: Vec<_> = (1..open_max()).map(|_| copies.put(b"abc").unwrap()).collect();
         assert!(copies.put(b"one too many").is_err());
         let gone = others.pop().unwrap().path().to_owned();
         assert!(!gone.exists());
