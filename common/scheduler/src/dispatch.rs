@@ -225,7 +225,14 @@ impl Dispatcher {
                 self.handle_worker(now, state, worker, message, out)
             }
             Event::WorkerGone { worker } => self.worker_gone(worker),
-            Event::Operator { name, question } => operator(state, &name, &question, out),
+            Event::Operator { name, question } => {
+                operator(state, &name, &question, out);
+                if let Question::CancelJob(job) = question
+                    && let Some(job) = state.jobs.get(&job)
+                {
+                    self.clients.note_cancelled(job.session, name);
+                }
+            }
         }
     }
 

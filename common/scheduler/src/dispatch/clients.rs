@@ -3,9 +3,10 @@
 pub(super) mod deliver;
 pub(super) mod detached;
 
+use alloc::collections::VecDeque;
 use alloc::string::{String, ToString};
-use alloc::vec;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::time::Duration;
 
 use allhands_common::execution::Awaited;
@@ -35,6 +36,8 @@ pub(super) struct Clients {
     with_notices: SortedSet<SessionId>,
     /// Clients that get another message in this step, which their notices can travel with.
     messaged: SortedSet<SessionId>,
+    /// The latest sessions whose job an operator has cancelled, with that operator's name.
+    cancelled: VecDeque<(SessionId, String)>,
 }
 
 /// A client that this leader knows of.
@@ -72,6 +75,9 @@ const NAMES_MAX: usize = 4096;
 /// From this many committed bytes on, a notice is sent at once, because the client may run out of credit.
 const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
+/// Cancelled jobs that a leader remembers for programs that are asleep. People cancel them one by one.
+const CANCELLED_MAX: usize = 1024;
+
 impl ClientEntry {
     /// A client that has not attached to this leader yet.
     fn absent(now: Instant) -> Self {
@@ -102,6 +108,7 @@ impl Clients {
             deliveries: SortedMap::new(),
             with_notices: SortedSet::new(),
             messaged: SortedSet::new(),
+            cancelled: VecDeque::new(),
         };
         for session in state.sessions.keys() {
             timers.set(now + clients.lease_of(state, session), Timer::Session(*session));
@@ -135,6 +142,22 @@ impl Clients {
     pub(super) fn close(&mut self, session: SessionId, out: &mut Vec<Action>) {
         self.tell(session, ToClient::SessionExpired, out);
         self.by_session.remove(&session);
+    }
+
+    /// Notes that an operator has cancelled the job of a session.
+    pub(super) fn note_cancelled(&mut self, session: SessionId, operator: String) {
+        self.cancelled.truncate(CANCELLED_MAX - 1);
+        self.cancelled.push_front((session, operator));
+    }
+
+    /// Answers a client whose session was closed while it was away. It submits its calls again, unless they are refused first.
+    fn tell_expired(&self, session: SessionId, out: &mut Vec<Action>) {
+        if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
+            let reason = format!("{operator} cancelled its job while this program was away");
+            let message = ToClient::Refused { batch: None, request: None, reason };
+            out.push(Action::Tell { session, message });
+        }
+        out.push(Action::Tell { session, message: ToClient::SessionExpired });
     }
 
     pub(super) fn message_budget(&mut self, session: SessionId) -> Option<&mut MessageBudget> {
@@ -320,9 +343,7 @@ impl Dispatcher {
             return self.attach(state, session, owner, client, out);
         }
         let Some(client) = self.clients.by_session.get_mut(&session) else {
-            // Its session was closed while it was away.
-            out.push(Action::Tell { session, message: ToClient::SessionExpired });
-            return;
+            return self.clients.tell_expired(session, out);
         };
         if !client.attached {
             return;
@@ -473,8 +494,7 @@ impl Dispatcher {
     ) {
         let known = state.sessions.get(&session);
         if known.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
-            out.push(Action::Tell { session, message: ToClient::SessionExpired });
-            return;
+            return self.clients.tell_expired(session, out);
         }
         if known.is_some_and(|known| known.owner != owner) {
             let reason = "this session belongs to another identity".to_string();

@@ -286,6 +286,20 @@ fn queued_batches_of_a_silent_client_expire_with_its_lease() {
 }
 
 #[test]
+fn waking_client_learns_that_an_operator_cancelled_its_job() {
+    let mut leader = Leader::with_workers(0, 0);
+    leader.submit(0, 3, single());
+    let job = *leader.state.jobs.keys().next().unwrap();
+    let question = allhands_common::wire::admin::Question::CancelJob(job);
+    leader.step(Event::Operator { name: "bob".into(), question });
+    leader.wait(15_001);
+    let attach = FromClient::Attach { session: SESSION, low: RequestId(1), batches: Vec::new() };
+    let reason = "bob cancelled its job while this program was away".into();
+    let refused = ToClient::Refused { batch: None, request: None, reason };
+    assert_eq!(told(&leader.client(attach)), [refused, ToClient::SessionExpired]);
+}
+
+#[test]
 fn client_can_choose_its_lease_duration() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
