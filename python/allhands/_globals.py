@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from allhands import _script
 from allhands._arrays import Arrays
 from allhands._installer import Key, Version, as_arrived, install, refill
-from allhands._pickling import DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
+from allhands._pickling import BY_NAME, DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
 
 #: Stands for the call among the keys.
 _CALL: Key = "", ""
@@ -320,6 +320,8 @@ class _CallPickler(ArgumentPickler):
         self.uses += held
 
     def reducer_override(self, value: Any) -> Any:
+        if id(value) in BY_NAME:
+            return NotImplemented
         kind = type(value)
         if not isinstance(value, DEFINITIONS):
             if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:

@@ -42,6 +42,11 @@ SPARE_BYTES_MAX = 1 << 20
 #: Begins the note of an error that names the global which cannot be pickled.
 IN_GLOBAL = "in the global"
 
+#: By their ids: functions and classes that most pickles name. It takes longer to find out that one
+#: is pickled by name than to pickle a small call.
+BY_NAME: dict[int, object] = {}
+_LIBRARIES = frozenset({"allhands", "builtins", "cloudpickle", "copyreg", "numpy"})
+
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
 
@@ -84,10 +89,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
             return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
         reduced = super().reducer_override(value)
-        if kind is FunctionType and reduced is not NotImplemented and value.__code__ is _DISPATCHER:
+        if reduced is NotImplemented:
+            is_definition = kind is FunctionType or issubclass(kind, type)
+            if is_definition and str(value.__module__).partition(".")[0] in _LIBRARIES:
+                BY_NAME[id(value)] = value
+            return reduced
+        if kind is FunctionType and value.__code__ is _DISPATCHER:
             default, known = value.__wrapped__, dict(value.registry)
             return functools.singledispatch, (default,), known, None, None, _register
-        if isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2:
+        if isinstance(value, type) and len(reduced) > 2:
             return self.reduce_class(value, *reduced)
         return reduced
 
@@ -215,6 +225,8 @@ class _ResultPickler(_CopyPickler):
     """Resolves a script's functions and classes to the receiver's own, by name."""
 
     def reducer_override(self, value: Any) -> Any:
+        if id(value) in BY_NAME:
+            return NotImplemented
         if not isinstance(value, DEFINITIONS) or not (place := _script.place_of(value)):
             return super().reducer_override(value)
         spare = None

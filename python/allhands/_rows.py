@@ -26,7 +26,7 @@ from allhands._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
 from allhands._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
 from allhands._context import REPEATED_BYTES_MAX
 from allhands._globals import ArgumentPickler
-from allhands._pickling import DEFINITIONS, Parcel
+from allhands._pickling import BY_NAME, DEFINITIONS, Parcel
 from allhands._text import arguments_text
 
 if TYPE_CHECKING:
@@ -342,6 +342,8 @@ class _RowPickler(ArgumentPickler):
             self.arrays.plain_bytes_min = PLAIN_BYTES_MIN
 
     def reducer_override(self, value: Any) -> Any:
+        if id(value) in BY_NAME:
+            return NotImplemented
         if not isinstance(value, DEFINITIONS):
             return super().reducer_override(value)
         for place, definition in enumerate(self._definitions):

@@ -18,6 +18,9 @@ class Wrapper:
         if not callable(function):
             raise TypeError(f"expected a function, not {function!r}: pass options as keywords")
         functools.update_wrapper(self, function, updated=())
+        if "__annotations__" in vars(self):
+            # An object that a call shares with a global makes them one pickle, at the second try.
+            self.__annotations__ = dict(self.__annotations__)
         #: The function itself, which runs where it is called.
         self.func = function
 
