@@ -273,6 +273,9 @@ def name_environment(
 ) -> str:
     """The value of the variable that names these files. `installed` begins with the interpreter."""
 
+def digest_files(paths: list[str]) -> bytes:
+    """A digest of the paths and contents of files and folders."""
+
 def name_files(paths: list[str]) -> str:
     """The value of the variable that names these files, as they are now."""
 

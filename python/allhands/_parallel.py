@@ -328,7 +328,9 @@ class Parallel:
 
         env = caller.look_around().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
-        return Digests((env, self._settings["initializer"], self._settings["initargs"]))
+        paths = _session.session().files
+        files = _native.digest_files(paths) if paths else None
+        return Digests((env, files, self._settings["initializer"], self._settings["initargs"]))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Yield an empty list once the first calls are sent, then lists of results."""

@@ -41,6 +41,7 @@ class Session:
         self, slots: int | None, env: Mapping[str, str], name: str | None, files: list[str]
     ) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
+        self.files = files
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
         script, arguments = _launcher.script(metadata), _launcher.arguments()

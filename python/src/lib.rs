@@ -53,7 +53,7 @@ mod _native {
     #[pymodule_export]
     use crate::session::{Lines, directory, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
-    use crate::trees::{name_environment, name_files};
+    use crate::trees::{digest_files, name_environment, name_files};
     #[pymodule_export]
     use crate::wait::poll_with;
 

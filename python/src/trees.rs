@@ -1,4 +1,4 @@
-//! Names the files that workers need. Each function returns the value of a variable for executors.
+//! Names the files that workers need. A name is the value of a variable for executors.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -31,4 +31,9 @@ pub(crate) fn name_environment(
 #[pyfunction]
 pub(crate) fn name_files(py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<String> {
     py.detach(|| trees::files(&paths)).map_err(|error| of_cluster(error.into()))
+}
+
+#[pyfunction]
+pub(crate) fn digest_files(py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<[u8; 16]> {
+    py.detach(|| trees::digest_files(&paths)).map_err(|error| of_cluster(error.into()))
 }

@@ -94,6 +94,21 @@ def test_any_change_runs_a_call_anew(monkeypatch, program, tmp_path):
     assert changed[-1] == first[-1]
 
 
+def test_contents_of_named_files_count(cluster, program):
+    script = """
+        import random, sys, allhands
+        from pathlib import Path
+
+        Path("input").write_text(sys.argv[2])
+        allhands.init(files=["input"])
+        read = allhands.delayed(lambda: (Path("input").read_text(), random.random()))
+        print(*allhands.Parallel(name=sys.argv[1])([read()])[0])
+    """
+    name = uuid.uuid4().hex
+    first, changed, restored = (program(script, name, text).stdout.split() for text in "aba")
+    assert (first[0], changed[0], restored) == ("a", "b", first)
+
+
 def test_equal_calls_are_separate_calls(cluster):
     parallel = Parallel(name=uuid.uuid4().hex)
     draws = [parallel(delayed(os.urandom)(8) for _ in range(5)) for _ in range(2)]

@@ -378,10 +378,10 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// A call is the same only if the build of the program, its arguments, its context and
-    /// [`env`](Self::env) are. Equal calls of one program are separate calls. With `n_jobs(1)` the
-    /// calls run on the cluster, one at a time. This option has no effect inside a task, nor on
-    /// [`reduce`](Self::reduce) and [`fold`](Self::fold).
+    /// A call is the same only if the build of the program, its arguments, its context,
+    /// [`env`](Self::env) and the contents of its [`files`](Self::files) are. Equal calls of one
+    /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
+    /// option has no effect inside a task, nor on [`reduce`](Self::reduce) and [`fold`](Self::fold).
     pub fn resume(mut self, name: impl Into<String>) -> Self {
         let name = self.options.resume.insert(name.into());
         self.options.name.get_or_insert_with(|| name.clone());

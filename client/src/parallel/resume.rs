@@ -1,7 +1,7 @@
 //! Named runs: their calls are cached under keys that only the same call of the same run has.
 //!
 //! ```text
-//! call = the cache's key of the arguments, with the run's name, its variables and context, and the build of the program
+//! call = the cache's key of the arguments, with the run's name, its variables, files and context, and the build of the program
 //! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
 //! ```
 //! The cache does the rest: it has the finished results, and lets a call wait for an equal one that runs.
@@ -11,6 +11,7 @@ use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
+use allhands_session::data_plane::trees::digest_files;
 
 use super::Options;
 use crate::error::Reason;
@@ -42,12 +43,15 @@ pub(super) struct Keys {
 
 impl Keys {
     /// `None` unless `options` name a run. `context` is that of `map_with`, in canonical form.
-    pub(super) fn of(options: &Options, context: &[u8]) -> Option<Self> {
-        let name = options.run_name()?.to_owned();
+    pub(super) fn of(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
+        let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
         let mut shared = blake3::Hasher::new();
         shared.update(format!("{:?}", options.env).as_bytes()).update(context);
+        if !options.files.is_empty() {
+            shared.update(&digest_files(&options.files)?);
+        }
         let shared = shared.finalize().to_string();
-        Some(Self { name, keep_ms: options.keep_ms, shared, last: None, turns: Vec::new() })
+        Ok(Some(Self { name, keep_ms: options.keep_ms, shared, last: None, turns: Vec::new() }))
     }
 
     /// Makes `call` a cached one, unless it is already.

@@ -141,7 +141,8 @@ impl Run {
     pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
         let Plan { options, stop_after, errors_count, shared } = plan;
         let mut policy = options.policy.clone();
-        let keys = Keys::of(options, &shared.canonical).map(Box::new);
+        let unreadable = |error| RunError::new(Reason::Cluster(error), Finished::default());
+        let keys = Keys::of(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
         // Failures stop a named run only while its program is there to hear of them.
         policy.fail_after = stop_after.filter(|_| keys.is_none());
         policy.errors_count = errors_count;
@@ -157,9 +158,7 @@ impl Run {
         if elsewhere {
             inbox.mail().slots = backend.slots();
         }
-        let own = options.variables(backend.cluster());
-        let own =
-            own.map_err(|error| RunError::new(Reason::Cluster(error), Finished::default()))?;
+        let own = options.variables(backend.cluster()).map_err(unreadable)?;
         let env = surroundings::environment(elsewhere).into_iter().chain(own).collect();
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { policy, env, name, shared });

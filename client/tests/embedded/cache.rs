@@ -704,3 +704,17 @@ fn context_is_part_of_the_calls_of_a_named_run() {
         assert_eq!(divide(by).partial::<u64>()[0], Some(by));
     }
 }
+
+#[allhands::test]
+fn named_files_are_part_of_the_calls_of_a_named_run() {
+    let place = Place::new();
+    let input = place.counts.with_extension("input");
+    let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("files").files([&input]);
+    for byte in [5, 7] {
+        std::fs::write(&input, [byte]).unwrap();
+        let calls = [1, 0].map(|by| (input.clone(), by));
+        let failed =
+            parallel.map(calls, |(input, by): (_, u8)| std::fs::read(input).unwrap()[0] / by);
+        assert_eq!(failed.unwrap_err().partial::<u8>()[0], Some(byte));
+    }
+}

@@ -4,6 +4,7 @@
 //! ([`pack`]) when a worker asks for it. The worker keeps packs unpacked on its [`shelf`], and links them into a folder
 //! in which each file has its original path. A [`stamp`] shows without any of that whether both see the same files.
 
+pub mod contents;
 mod libraries;
 pub mod pack;
 pub mod scan;

@@ -25,7 +25,7 @@ use super::DataPlane;
 use crate::holdings::{HoldError, NotPut, Offered};
 use progress::Progress;
 use sources::Source;
-pub use sources::{environment, files};
+pub use sources::{digest_files, environment, files};
 
 /// Most trees whose blobs a session keeps. An older one is packed again if a worker asks for it.
 const TREES_MAX: usize = 8;

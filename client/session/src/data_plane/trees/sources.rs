@@ -9,7 +9,7 @@ use allhands_calls::error::Error;
 use allhands_common::id::TreeId;
 use allhands_common::net::random;
 use allhands_store::tree::scan::{Scan, scan};
-use allhands_store::tree::{Kind, Selection, digest, stamp};
+use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
 /// Most trees that are remembered. Each version of the listed files is one.
 const SOURCES_MAX: usize = 256;
@@ -53,14 +53,26 @@ pub fn environment(selection: Selection) -> io::Result<String> {
 /// One of them cannot be read.
 pub fn files(paths: &[PathBuf]) -> Result<String, Error> {
     let named = || {
-        let here = std::env::current_dir().ok().map(|here| Ok((here.into(), Kind::Empty)));
-        let roots = paths.iter().map(|path| Ok((path::absolute(path)?.into(), Kind::Own)));
-        let roots = roots.chain(here).collect::<io::Result<_>>()?;
-        let selection = Selection { roots, library_path: None };
+        let selection = select(paths)?;
         let scan = scan(&selection)?;
         Ok(add(Source { id: TreeId(digest(&scan.listing)), selection, scan: Ok(scan).into() }))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
+}
+
+/// A digest of the paths and contents of files and folders. Blocks.
+///
+/// # Errors
+/// One of them cannot be read.
+pub fn digest_files(paths: &[PathBuf]) -> Result<[u8; 16], Error> {
+    let digest = select(paths).and_then(|selection| contents::digest_of(&scan(&selection)?));
+    digest.map_err(|error| Error::files(error.to_string()))
+}
+
+fn select(paths: &[PathBuf]) -> io::Result<Selection> {
+    let here = std::env::current_dir().ok().map(|here| Ok((here.into(), Kind::Empty)));
+    let roots = paths.iter().map(|path| Ok((path::absolute(path)?.into(), Kind::Own)));
+    Ok(Selection { roots: roots.chain(here).collect::<io::Result<_>>()?, library_path: None })
 }
 
 fn add(source: Source) -> String {

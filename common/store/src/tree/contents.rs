@@ -1,0 +1,24 @@
+//! A digest of what the files of a tree contain, whenever they were written.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::scan::Scan;
+use super::{cannot, digest};
+use crate::program::manifest_of;
+
+/// Reads all files of a scan. Blocks.
+///
+/// # Errors
+/// A file cannot be read.
+pub fn digest_of(scan: &Scan) -> io::Result<[u8; 16]> {
+    let mut files = Vec::new();
+    for entry in scan.packs.values().flatten() {
+        let path = Path::new(&entry.file.path);
+        let manifest = File::open(path).and_then(|file| manifest_of(&file));
+        files.push((&entry.file.path, manifest.map_err(cannot("read", path))?.id()));
+    }
+    files.sort_unstable();
+    Ok(digest(&(files, &scan.listing.links)))
+}
