@@ -196,15 +196,15 @@ fn place(config: &Config) -> &str {
 /// has never changed; after a change the flag may be older or newer than the log.
 async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let members = coordinator.members().await?;
-    let known: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();
+    let member_ids: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
-        known == given || members.since.1 > FOUNDING,
+        member_ids == given || members.since.1 > FOUNDING,
         "--members names coordinators {}, but the cluster of {} has {}: --members only creates a \
          cluster; use `allhands member` to change it",
         Ids(&given),
         config.dir.display(),
-        Ids(&known)
+        Ids(&member_ids)
     );
     Ok(())
 }

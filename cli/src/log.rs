@@ -80,10 +80,10 @@ mod tests {
             ("inof", "inof=trace,openraft=error,warn", "`inof` is read as a module name"),
             ("quinn=inof", "info", "ignoring the invalid filter `quinn=inof`"),
         ] {
-            let mut said = String::new();
-            let filter = parse(text, "info", |warning| said += &warning);
+            let mut line = String::new();
+            let filter = parse(text, "info", |warning| line += &warning);
             assert_eq!(filter.to_string(), EnvFilter::new(means).to_string(), "{text}");
-            assert!(said.starts_with(mistake) && said.is_empty() == mistake.is_empty(), "{said}");
+            assert!(line.starts_with(mistake) && line.is_empty() == mistake.is_empty(), "{line}");
         }
     }
 }

@@ -7,7 +7,7 @@ use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSel
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::place::Place;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, Question, SaidView};
+use allhands_common::wire::admin::{Answer, NotesView, Question};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::ask_directory;
 use tokio::runtime::Builder;
@@ -89,7 +89,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
     }
     if *logs {
         return with_user(query, async |source| {
-            let view = said(source, *job).await.map(|said| LogsView::new(*job, said));
+            let view = notes_of(source, *job).await.map(|notes| LogsView::new(*job, notes));
             output::print(&or_history(source, *job, view, LogsView::of_history).await?, query.json)
         });
     }
@@ -112,7 +112,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             output::print(&view, query.json)
         }
         Ok(Answer::Job(view)) => {
-            let progress = said(source, *job).await.map(|said| said.progress);
+            let progress = notes_of(source, *job).await.map(|notes| notes.progress);
             let mut view =
                 JobView::new(view, or_history(source, *job, progress, |_| Vec::new()).await?);
             view.set_progress(Progress::of(source, *job).await);
@@ -127,9 +127,9 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 }
 
 /// The log lines and progress of a job's tasks.
-async fn said(source: &Source<'_>, job: JobId) -> Result<SaidView, AskError> {
-    match source.ask(&Question::Said(job)).await? {
-        Answer::Said(said) => Ok(said),
+async fn notes_of(source: &Source<'_>, job: JobId) -> Result<NotesView, AskError> {
+    match source.ask(&Question::Notes(job)).await? {
+        Answer::Notes(notes) => Ok(notes),
         _ => Err(AskError::Unexpected),
     }
 }

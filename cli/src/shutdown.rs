@@ -12,14 +12,14 @@ use crate::{exit, service};
 pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let (said, mut asked) = watch::channel(false);
+    let (sender, mut asked) = watch::channel(false);
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
-            if said.send_replace(true) {
+            if sender.send_replace(true) {
                 at_once();
             }
             service::report_stopping();

@@ -67,8 +67,8 @@ fn memory_bytes(shown: &str, cores: u32) -> Option<u64> {
 
 fn ask(words: &[&str]) -> anyhow::Result<String> {
     let ended = Command::new("timeout").arg(DEADLINE).args(words).stdin(Stdio::null()).output()?;
-    let said = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.success(), "`{}` fails ({}): {}", words[0], ended.status, said.trim());
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.success(), "`{}` fails ({}): {}", words[0], ended.status, stderr.trim());
     Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
 }
 

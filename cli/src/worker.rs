@@ -191,12 +191,12 @@ fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
         User::Numbers(id, group) => return Ok((*id, *group)),
         User::Name(name) => name,
     };
-    let known = uzers::get_user_by_name(name).with_context(|| {
+    let account = uzers::get_user_by_name(name).with_context(|| {
         format!(
             "--user: there is no user {name} on this machine: `useradd --system {name}` makes one"
         )
     })?;
-    Ok((known.uid(), known.primary_group_id()))
+    Ok((account.uid(), account.primary_group_id()))
 }
 
 fn resources(command: &Worker) -> Resources {

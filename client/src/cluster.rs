@@ -173,8 +173,8 @@ impl Cluster {
             return Ok(self);
         }
         let mut runs = self.0.runs();
-        if let Some(known) = &*runs {
-            return Ok(Self(Arc::clone(known)));
+        if let Some(existing) = &*runs {
+            return Ok(Self(Arc::clone(existing)));
         }
         let (new, own) = (self.again(None, Purpose::Runs)?, Arc::clone(self.session()));
         // Workers are asked by way of the job whether they need the program's files.
@@ -191,14 +191,14 @@ impl Cluster {
         [Arc::clone(self.session())].into_iter().chain(runs)
     }
 
-    /// Wraps a started session, and registers it for [`known`](Self::known).
+    /// Wraps a started session, and registers it for [`by_id`](Self::by_id).
     pub(crate) fn of(running: Running) -> Self {
         Self(running.listed())
     }
 
     /// The cluster with this id, if this process has a session with it. A zero id selects the only cluster.
-    pub(crate) fn known(id: ClusterId) -> Option<Self> {
-        thread::known(id).map(Self)
+    pub(crate) fn by_id(id: ClusterId) -> Option<Self> {
+        thread::session_with(id).map(Self)
     }
 
     /// The cluster's number of slots, as last reported.
@@ -265,9 +265,9 @@ fn place(
         }
         let is_list = !value.contains('/') && value.split(',').all(|place| place.contains(':'));
         if !is_list && place::command_of(value).is_none() {
-            let known = "neither a directory nor a list of HOST:PORT: run `allhands up`, or \
+            let expected = "neither a directory nor a list of HOST:PORT: run `allhands up`, or \
                          unset the variable to run on this machine";
-            return Err(wrong(format!("{value} is {known}")));
+            return Err(wrong(format!("{value} is {expected}")));
         }
         let identity = identity.ok_or_else(|| {
             wrong("ALLHANDS_IDENTITY is not: set it to the directory of a client identity".into())

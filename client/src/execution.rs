@@ -140,10 +140,10 @@ impl Untyped {
         match self.wait_read(None)? {
             Ok((FAILED, codec, value)) => {
                 let mut error = self.error_of(outcome::own_error(codec, value.bytes()));
-                if let Some(Settled::Outcome(promise::Outcome { error: Some(said), .. })) =
+                if let Some(Settled::Outcome(promise::Outcome { error: Some(text), .. })) =
                     self.promise.settled()
                 {
-                    error.describe(said.to_string());
+                    error.describe(text.to_string());
                 }
                 Some(error)
             }

@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
-use allhands_calls::arrays::{mapping, mention};
+use allhands_calls::arrays::{handles, mapping};
 use allhands_calls::context::with_context;
 use allhands_calls::promise::named;
 use allhands_common::codec;
@@ -28,8 +28,8 @@ pub use allhands_calls::inbox::CallNumber;
 pub use allhands_common::policy::{Backoff, Policy};
 pub use allhands_common::settings::CacheStep;
 pub use allhands_common::wire::report::Exit;
+pub use allhands_executor::last_error::note_verbatim as note_error;
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
-pub use allhands_executor::said::note_verbatim as note_error;
 pub use allhands_executor::tasks::retire;
 pub use allhands_executor::{is_executor, store_pieces};
 pub use allhands_session::data_plane::trees;
@@ -199,7 +199,7 @@ impl Settings {
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode_result(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
-    named::during(0, || mention::during(|| payload::encode(Codec::Bincode, value, out)))
+    named::during(0, || handles::during(|| payload::encode(Codec::Bincode, value, out)))
         .map_err(|error| error.to_string())
 }
 
@@ -317,6 +317,6 @@ pub fn adopt(cluster: Cluster) {
 /// Call this in the child of a fork. It forgets the parent's session without ending it, so the child can start its own.
 pub fn forked() {
     std::mem::forget(cluster::shared().take());
-    thread::forget_known();
+    thread::forget_sessions();
     mapping::forget_live();
 }

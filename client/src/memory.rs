@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::function::call::{MemorySettings, Validation, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
-use crate::function::registry::{Cached, known};
+use crate::function::registry::{Cached, state_of};
 use crate::function::{Args, Function, NoCapture, Ret};
 
 /// Caches the results of any function in a cluster, as `#[task(cache)]` does for a task.
@@ -97,7 +97,7 @@ impl Memory {
         F::Ret: Ret<K, Value: 'static>,
     {
         let entry = entry::of::<F, A, K, NotATask>(&f);
-        known(entry).set_place(Location::caller());
+        state_of(entry).set_place(Location::caller());
         let cached =
             Cached::at_call(entry, self.namespace.as_deref(), self.max_age_ms).map(Arc::new);
         let (cluster, validation) = (self.cluster.clone(), self.validation.clone());

@@ -34,7 +34,7 @@ pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
 pub(crate) use options::Options;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::failure::Cause;
 use futures_util::{Stream, StreamExt};
@@ -305,7 +305,7 @@ impl<M: OnError> Parallel<M> {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
         let label = Some(std::any::type_name::<F>().to_owned());
-        let shared = MapContext { context: bytes, named: mention::take(), label, canonical };
+        let shared = MapContext { context: bytes, named: handles::take(), label, canonical };
         let calls = map::calls::<C, I, F, R, K>(items, f);
         self.gather(calls, shared)
     }

@@ -1,20 +1,20 @@
 //! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits, provides its arrays, and stores
 //! its long arguments.
 
-mod lift;
+mod offload;
 
-pub(crate) use lift::Lifting;
+pub(crate) use offload::Offloader;
 
 use std::sync::Arc;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, MENTION_BYTES, STORED_SHARE};
+use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_SHARE};
 use allhands_common::id::ClusterId;
-use allhands_common::limit::MENTIONS_MAX;
+use allhands_common::limit::DEPENDENCIES_MAX;
 
-use self::lift::Lifted;
+use self::offload::Offloaded;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Reason};
 use crate::function::call::Call;
@@ -22,8 +22,8 @@ use crate::function::call::Call;
 /// A call that can be sent.
 #[derive(Debug)]
 pub(crate) struct Prepared<'a> {
-    lifted: Lifted<'a>,
-    /// The size of its strings and of its mentions of executions.
+    offloaded: Offloaded<'a>,
+    /// The size of its strings and of its dependencies on executions.
     pub(crate) bytes: usize,
     /// The chunks that its task maps. `None` on an embedded cluster, which has all data already.
     pub(crate) maps: Option<ChunkNeeds>,
@@ -38,21 +38,21 @@ impl<'a> Prepared<'a> {
     pub(crate) fn new(
         call: &'a Call,
         cluster: Option<&Cluster>,
-        lifting: &mut Lifting,
+        offloader: &mut Offloader,
         provided: &KeepAlives,
         index: Option<usize>,
     ) -> Result<Self, Reason> {
         check_needs(call, cluster).map_err(Reason::Cluster)?;
-        let lifted = match cluster {
-            Some(cluster) => store(call, cluster, lifting, provided).map_err(Reason::Cluster)?,
-            None => Lifted::nothing_of(&call.arguments),
+        let offloaded = match cluster {
+            Some(cluster) => store(call, cluster, offloader, provided).map_err(Reason::Cluster)?,
+            None => Offloaded::nothing_of(&call.arguments),
         };
         let mappings = call.named().iter().map(|named| &named.mapping);
-        let strings: usize = lifted.strings.iter().map(|string| string.len()).sum();
-        let bytes = strings + call.needs().len() * MENTION_BYTES;
+        let strings: usize = offloaded.strings.iter().map(|string| string.len()).sum();
+        let bytes = strings + call.needs().len() * DEPENDENCY_BYTES;
         // A task's message lists the arrays.
         let listed =
-            cluster.map_or_else(|| mention::arrays(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
+            cluster.map_or_else(|| handles::arrays(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
         if bytes + listed > CALL_BYTES_MAX {
             let label = call.entry.label();
             let what = match (index, cluster) {
@@ -64,33 +64,37 @@ impl<'a> Prepared<'a> {
         }
         // A task cannot know whether its cluster is embedded.
         let is_remote = cluster.is_none_or(|cluster| cluster.data().data_plane().is_some());
-        let maps = is_remote.then(|| ChunkNeeds::of(call.named(), lifted.references()));
+        let maps = is_remote.then(|| ChunkNeeds::of(call.named(), offloaded.references()));
         let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
-        let keep_alives = arrays.chain(lifted.keep_alives.iter().cloned()).collect();
-        Ok(Self { lifted, bytes, maps, keep_alives })
+        let keep_alives = arrays.chain(offloaded.keep_alives.iter().cloned()).collect();
+        Ok(Self { offloaded, bytes, maps, keep_alives })
     }
 
     /// The row: one string for each argument, then the key if there is one.
     pub(crate) fn strings(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        self.lifted.strings.iter().map(|string| &**string)
+        self.offloaded.strings.iter().map(|string| &**string)
     }
 
     /// A bit for each argument that is a stand-in.
     pub(crate) const fn stand_ins(&self) -> u8 {
-        self.lifted.which
+        self.offloaded.which
     }
 
     /// What the newly stored arguments weigh among the bytes in flight.
     pub(crate) const fn stored_bytes(&self) -> usize {
-        self.lifted.stored_bytes / STORED_SHARE
+        self.offloaded.stored_bytes / STORED_SHARE
     }
 }
 
 /// Checks that the cluster can follow the executions that `call` names.
 fn check_needs(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
-    if call.needs().len() > MENTIONS_MAX {
+    if call.needs().len() > DEPENDENCIES_MAX {
         let (function, named) = (call.entry.label(), call.needs().len());
-        return Err(Error::new(ErrorKind::TooManyNamed { function, named, limit: MENTIONS_MAX }));
+        return Err(Error::new(ErrorKind::TooManyNamed {
+            function,
+            named,
+            limit: DEPENDENCIES_MAX,
+        }));
     }
     let Some(ours) = cluster.map(|cluster| cluster.data().cluster()) else { return Ok(()) };
     for named in call.needs() {
@@ -107,15 +111,15 @@ fn check_needs(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
 fn store<'a>(
     call: &'a Call,
     cluster: &Cluster,
-    lifting: &mut Lifting,
+    offloader: &mut Offloader,
     provided: &KeepAlives,
-) -> Result<Lifted<'a>, Error> {
+) -> Result<Offloaded<'a>, Error> {
     let mut new = call.named().iter().filter(|named| !provided.names(&named.mapping));
     new.try_for_each(|named| cluster.data().provide(&named.mapping))?;
-    let lifted = lifting.lift(cluster.data(), &call.arguments, call.entry)?;
-    let long: Vec<_> = lifted.references().collect();
-    cluster.session().entrust(call.named(), (&long, &lifted.keep_alives))?;
-    Ok(lifted)
+    let offloaded = offloader.offload(cluster.data(), &call.arguments, call.entry)?;
+    let long: Vec<_> = offloaded.references().collect();
+    cluster.session().persist(call.named(), (&long, &offloaded.keep_alives))?;
+    Ok(offloaded)
 }
 
 #[cfg(test)]
@@ -129,7 +133,7 @@ mod tests {
 
     fn refusal(call: &Call, index: Option<usize>) -> String {
         let prepared =
-            Prepared::new(call, None, &mut Lifting::new(None), &KeepAlives::default(), index);
+            Prepared::new(call, None, &mut Offloader::new(None), &KeepAlives::default(), index);
         RunError::new(prepared.unwrap_err(), Finished::default()).to_string()
     }
 
@@ -137,13 +141,16 @@ mod tests {
     fn a_call_that_is_too_long_or_names_too_many_executions_is_refused() {
         let long = delayed(|text: String| text.len())("x".repeat(CALL_BYTES_MAX));
         let tasks =
-            (0..=MENTIONS_MAX as u32).map(|index| TaskId { batch: BatchId([7; 16]), index });
+            (0..=DEPENDENCIES_MAX as u32).map(|index| TaskId { batch: BatchId([7; 16]), index });
         let many = delayed(|all: Vec<Execution<u8>>| all.len())(tasks.map(unknown).collect());
         for index in [None, Some(3)] {
-            let said = refusal(&long.call, index);
-            assert!(said.contains(&format!("the limit is {CALL_BYTES_MAX}")), "{said}");
-            let said = refusal(&many.call, index);
-            assert!(said.contains(&format!("executions, the limit is {MENTIONS_MAX}")), "{said}");
+            let message = refusal(&long.call, index);
+            assert!(message.contains(&format!("the limit is {CALL_BYTES_MAX}")), "{message}");
+            let message = refusal(&many.call, index);
+            assert!(
+                message.contains(&format!("executions, the limit is {DEPENDENCIES_MAX}")),
+                "{message}"
+            );
         }
     }
 }

@@ -75,9 +75,15 @@ fn equal_calls_have_one_key() {
     assert_eq!(key(&square::delayed(3)), key(&delayed(square)(3)));
     assert_eq!(key(&square::delayed(3)), key(&call(square, (3,))));
     assert_eq!(parts(&square::delayed(3)).args, [3u64.to_le_bytes()], "it is no argument");
-    let said = caching(&square::delayed(3));
-    assert!(said.function.ends_with("::square") && said.version.len() == 32, "{said:?}");
-    assert_eq!((said.namespace.as_str(), said.max_age_ms, said.refresh), ("", None, false));
+    let settings = caching(&square::delayed(3));
+    assert!(
+        settings.function.ends_with("::square") && settings.version.len() == 32,
+        "{settings:?}"
+    );
+    assert_eq!(
+        (settings.namespace.as_str(), settings.max_age_ms, settings.refresh),
+        ("", None, false)
+    );
     assert!(caching(&square::delayed(3).refresh()).refresh);
     assert_eq!(parts(&delayed(|x: u64| x)(3).refresh()).policy.caching, None);
 }
@@ -89,9 +95,9 @@ fn ignored_arguments_do_not_affect_the_key() {
     assert_eq!(one, key(&rate::delayed(String::from("EUR"), 7, true)));
     assert_ne!(one, key(&rate::delayed("EUR", 8, false)));
     assert_ne!(one, key(&rate::delayed("USD", 7, false)));
-    let said = caching(&rate::delayed("EUR", 7, true));
-    assert_eq!((said.version.as_str(), said.namespace.as_str()), ("2", "fx"));
-    assert_eq!(said.max_age_ms, Some(3_600_000));
+    let settings = caching(&rate::delayed("EUR", 7, true));
+    assert_eq!((settings.version.as_str(), settings.namespace.as_str()), ("2", "fx"));
+    assert_eq!(settings.max_age_ms, Some(3_600_000));
 }
 
 /// joblib's `test_memory_numpy`, `test_hash_memmap`, `test_dict_hash`.

@@ -11,19 +11,19 @@ use crate::id::{BatchId, TaskId};
 
 /// A reference from one task to another. The outcome of `on` is kept until the referring task has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Mention {
+pub struct Dependency {
     /// The referring task's index in its batch.
     pub index: u32,
     pub on: TaskId,
     pub need: Need,
 }
 
-impl Mention {
+impl Dependency {
     /// An upper bound of its encoded size.
     pub const BYTES: usize = 5 + Awaited::BYTES;
 }
 
-/// The kind of a [`Mention`].
+/// The kind of a [`Dependency`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Need {
     /// The task takes the other's value as an argument, and starts once that exists. If there is no value, the task
@@ -79,25 +79,25 @@ impl Awaited {
     /// An upper bound of its encoded size.
     pub const BYTES: usize = 16 + 5 + 1;
 
-    /// Requests the `number`-th stretch of a batch, from 0. A stretch is a run of tasks that ended together. A task
+    /// Requests the `number`-th outcome segment of a batch, from 0. A segment has the outcomes of tasks that ended together. A task
     /// that has called many others as one batch reads their outcomes this way, in order of completion, at one request
-    /// per stretch.
-    pub const fn stretch(batch: BatchId, number: u32) -> Self {
-        Self { task: TaskId { batch, index: STRETCHES + number }, follow: false }
+    /// per segment.
+    pub const fn segment(batch: BatchId, number: u32) -> Self {
+        Self { task: TaskId { batch, index: SEGMENT_IDS_START + number }, follow: false }
     }
 }
 
-/// Task indices are below this value. Indices from here on denote stretches ([`Awaited::stretch`]).
-pub const STRETCHES: u32 = 1 << 31;
+/// Task indices are below this value. Indices from here on denote outcome segments ([`Awaited::segment`]).
+pub const SEGMENT_IDS_START: u32 = 1 << 31;
 
 /// The answer to an [`Awaited`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Given {
     pub of: Awaited,
-    /// The index in the batch of the first row's task. If the requested stretch will never exist, this is beyond all
+    /// The index in the batch of the first row's task. If the requested segment will never exist, this is beyond all
     /// tasks, and the row is the error of the tasks without an outcome.
     pub first: u32,
-    /// The outcome segment of one task or one stretch. For an unknown or forgotten task, it holds an error that says so.
+    /// One task's outcome, or a whole outcome segment. For an unknown or forgotten task, it holds an error that says so.
     pub outcome: Bulk,
 }
 
@@ -133,9 +133,15 @@ const OUTCOMES: u8 = 1;
 const FILLING_HEAD_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {
-    /// The stretch number, if this id denotes a stretch and not a task.
+    /// The segment number, if this id denotes an outcome segment and not a task.
+    pub const fn segment_number(self) -> Option<u32> {
+        self.index.checked_sub(SEGMENT_IDS_START)
+    }
+
+    /// The name under which [`Self::segment_number`] was released.
+    #[doc(hidden)]
     pub const fn stretch(self) -> Option<u32> {
-        self.index.checked_sub(STRETCHES)
+        self.segment_number()
     }
 
     /// Encodes the id: the batch, then the index in little-endian.

@@ -138,7 +138,7 @@ pub const DRAIN_MOVES_MS: u64 = 30_000;
 pub const BLOB_PATIENCE_MS: u64 = 5_000;
 
 /// Most references from one segment's tasks to other tasks: 25 bytes each in a log command.
-pub const MENTIONS_MAX: usize = 1 << 16;
+pub const DEPENDENCIES_MAX: usize = 1 << 16;
 
 /// Most batches of an attached job that a client reads at a time. Each may have [`DELIVER_BYTES_MAX`] in flight.
 pub const READING_MAX: usize = 16;

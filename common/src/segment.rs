@@ -421,7 +421,7 @@ impl Segment {
 
     /// The third string of an outcome: the call in the first line, then the error that the function returned, or
     /// the stack of a task that has timed out. An outcome has one if it has no value, and other tasks may depend on it or the history records it.
-    pub fn said(&self, index: u32) -> Option<&str> {
+    pub fn description(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {
             (_, 3) => str::from_utf8(strings[2]).ok(),

@@ -150,9 +150,9 @@ impl AdmissionTask {
         others.remove(&own);
         // Once copying has begun, keep that status while there is no leader.
         let wait = |now: Admission| {
-            told.send_if_modified(|known| {
-                let waits = *known != Admission::Copies && *known != now;
-                waits.then(|| *known = now).is_some()
+            told.send_if_modified(|current| {
+                let waits = *current != Admission::Copies && *current != now;
+                waits.then(|| *current = now).is_some()
             })
         };
         while self.directory.log() != LogStatus::Whole || self.node.is_new().await? {

@@ -83,9 +83,9 @@ impl Directory {
     /// Opens `dir` if the mark in the folder `identity` names it, or if there is no mark. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
         let (path, mark) = (dir.join(INCARNATION), identity.join(MARK));
-        let known = read(&path)?.and_then(|text| parse(&text));
-        let (incarnation, log) = match known {
-            Some(known) => known,
+        let recorded = read(&path)?.and_then(|text| parse(&text));
+        let (incarnation, log) = match recorded {
+            Some(recorded) => recorded,
             None => {
                 let random = random::bytes().map_err(failed(&path))?;
                 // The first release wrote no such file.
@@ -123,7 +123,7 @@ impl Directory {
         self.log = log;
         self.save()?;
         let marked = format!("{}\n{}\n", self.incarnation, self.dir.display());
-        if fs::read_to_string(&self.mark).is_ok_and(|known| known == marked) {
+        if fs::read_to_string(&self.mark).is_ok_and(|text| text == marked) {
             return Ok(());
         }
         // The mark is not essential: admission also asks the other coordinators.

@@ -43,7 +43,7 @@ pub(crate) struct Acceptor {
 struct Refusals {
     complaint: Complaint,
     /// Refusals since the last log line.
-    unsaid: u64,
+    unlogged: u64,
 }
 
 impl Acceptor {
@@ -65,10 +65,10 @@ impl Acceptor {
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.complaint.is_due(&cause, Instant::now()) {
-            let others = std::mem::take(&mut refusals.unsaid);
+            let others = std::mem::take(&mut refusals.unlogged);
             tracing::warn!(error = chain(error), others, "refused an incoming connection");
         } else {
-            refusals.unsaid += 1;
+            refusals.unlogged += 1;
         }
     }
 

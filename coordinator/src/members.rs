@@ -99,13 +99,13 @@ fn next(
     if configs.next().is_some() {
         return Ok(Step::Vote(voters));
     }
-    let known = newcomer.and_then(|id| membership.get_node(&id));
-    if let (Some((id, at)), Some(known)) = (add, known)
-        && known.place() != *at
+    let existing = newcomer.and_then(|id| membership.get_node(&id));
+    if let (Some((id, at)), Some(existing)) = (add, existing)
+        && existing.place() != *at
     {
-        return Err(Refusal::Elsewhere { id: id.0, at: known.place() });
+        return Err(Refusal::Elsewhere { id: id.0, at: existing.place() });
     }
-    if let (Some(id), true, None) = (remove, newcomer.is_some(), known)
+    if let (Some(id), true, None) = (remove, newcomer.is_some(), existing)
         && membership.get_node(&id).is_none()
     {
         return Err(Refusal::Nobody { missing: id, all: voters });
@@ -126,7 +126,7 @@ fn next(
         return Err(Refusal::Majority { all: target, silent });
     }
     match newcomer.filter(|id| !voters.contains(id)) {
-        Some(_) if known.is_none() => return Ok(Step::AddLearner),
+        Some(_) if existing.is_none() => return Ok(Step::AddLearner),
         Some(id) if !heard.contains(&id) => return Ok(Step::Await),
         _ => {}
     }
@@ -391,11 +391,12 @@ mod tests {
 
     #[test]
     fn even_member_count_gets_a_warning() {
-        let said = |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
+        let summary_of =
+            |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(
-            said(&[1, 3]),
+            summary_of(&[1, 3]),
             "the coordinators are 1=c1:1,3=c3:1. 2 coordinators tolerate the loss of 0, the same as 1 would: add or remove another one"
         );
-        assert_eq!(said(&[1, 2, 4]), "the coordinators are 1=c1:1,2=c2:1,4=c4:1");
+        assert_eq!(summary_of(&[1, 2, 4]), "the coordinators are 1=c1:1,2=c2:1,4=c4:1");
     }
 }

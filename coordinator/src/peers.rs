@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use crate::config::BUILD;
 use crate::raft::message::{PeerReply, PeerRequest};
 use crate::raft::standing::Standing;
-use crate::raft::transport::{Lane, PeerError, PeerTransport};
+use crate::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use crate::raft::types::{Member, NodeId};
 use crate::silence::Silence;
 
@@ -154,7 +154,7 @@ pub(crate) struct QuicPeers {
     learned: Mutex<BTreeMap<NodeId, Place>>,
     /// Whether another coordinator has said that this one was removed.
     removed: watch::Sender<bool>,
-    lanes: Arc<Lanes>,
+    connections: Arc<Connections>,
     /// The protocol version of the latest link to each peer.
     protocols: Arc<Mutex<BTreeMap<NodeId, u16>>>,
     /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own warnings are filtered out.
@@ -164,11 +164,11 @@ pub(crate) struct QuicPeers {
 /// A connection attempt, pending or finished. Clones share the result.
 type Dialling = Shared<BoxFuture<'static, Result<Connection, Arc<str>>>>;
 
-type Lanes = Mutex<BTreeMap<(NodeId, Lane), LaneConnection>>;
+type Connections = Mutex<BTreeMap<(NodeId, TrafficClass), PeerConnection>>;
 
-/// The connection of one lane, and its idle links.
+/// The connection of one traffic class, and its idle links.
 #[derive(Debug)]
-struct LaneConnection {
+struct PeerConnection {
     connection: Dialling,
     idle: Vec<PeerLink>,
 }
@@ -181,7 +181,7 @@ impl QuicPeers {
             given,
             learned: Mutex::default(),
             removed: watch::Sender::new(false),
-            lanes: Arc::default(),
+            connections: Arc::default(),
             protocols: Arc::default(),
             silence: Mutex::default(),
         }
@@ -190,7 +190,7 @@ impl QuicPeers {
     /// Records the address of a coordinator that may not have been given at start.
     pub(crate) fn learn_place(&self, node: NodeId, place: &str) {
         let mut learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
-        if learned.get(&node).is_none_or(|known| known.name() != place)
+        if learned.get(&node).is_none_or(|existing| existing.name() != place)
             && let Ok(place) = Place::new(place)
         {
             learned.insert(node, place);
@@ -200,8 +200,8 @@ impl QuicPeers {
     /// Learns addresses from membership changes, until the log stops.
     pub(crate) async fn follow(&self, mut members: watch::Receiver<Members>) {
         loop {
-            let known = members.borrow_and_update().clone();
-            known.all.iter().for_each(|one| self.learn_place(one.coordinator.0, &one.place));
+            let current = members.borrow_and_update().clone();
+            current.all.iter().for_each(|one| self.learn_place(one.coordinator.0, &one.place));
             if members.changed().await.is_err() {
                 return;
             }
@@ -219,7 +219,7 @@ impl QuicPeers {
     pub(crate) fn may_dial_from(&self, port: u16) -> bool {
         let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.given.values().chain(learned.values());
-        places.any(|place| place::check(place.name()).is_ok_and(|(_, known)| known == port))
+        places.any(|place| place::check(place.name()).is_ok_and(|(_, other)| other == port))
     }
 
     /// Waits until another coordinator says that this one was removed from the cluster.
@@ -234,17 +234,17 @@ impl QuicPeers {
     }
 
     /// Logs, at a limited rate, when a peer stops or resumes answering.
-    fn note(&self, node: NodeId, lane: Lane, answered: Result<(), &PeerError>) {
+    fn note(&self, node: NodeId, class: TrafficClass, answered: Result<(), &PeerError>) {
         let mut silence = self.silence.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         match answered {
             Ok(()) => {
-                if silence.answered(node, lane, now) {
+                if silence.answered(node, class, now) {
                     tracing::info!(coordinator = node, "coordinator is reachable again");
                 }
             }
             Err(error) => {
-                if silence.failed(node, lane, now) {
+                if silence.failed(node, class, now) {
                     tracing::warn!(
                         coordinator = node,
                         cause = chain(error),
@@ -255,11 +255,11 @@ impl QuicPeers {
         }
     }
 
-    /// The connection of a lane, and an idle link on it if there is one.
-    fn lane_connection(&self, node: NodeId, lane: Lane) -> (Dialling, Option<PeerLink>) {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+    /// The connection of a traffic class, and an idle link on it if there is one.
+    fn peer_connection(&self, node: NodeId, class: TrafficClass) -> (Dialling, Option<PeerLink>) {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop failed and closed connections, so that they are dialled again.
-        lanes.retain(|_, lane_connection| match lane_connection.connection.peek() {
+        connections.retain(|_, peer_connection| match peer_connection.connection.peek() {
             Some(Ok(connection)) => {
                 let closed = connection.close_cause();
                 if closed.as_ref().is_some_and(Cause::is_revocation) {
@@ -270,12 +270,12 @@ impl QuicPeers {
             Some(Err(_)) => false,
             None => true,
         });
-        let lane_connection = lanes.entry((node, lane)).or_insert_with(|| self.dial(node));
-        (lane_connection.connection.clone(), lane_connection.idle.pop())
+        let peer_connection = connections.entry((node, class)).or_insert_with(|| self.dial(node));
+        (peer_connection.connection.clone(), peer_connection.idle.pop())
     }
 
     /// Dials in a task that outlives the call: name resolution or a distant peer may take longer than a heartbeat's timeout.
-    fn dial(&self, node: NodeId) -> LaneConnection {
+    fn dial(&self, node: NodeId) -> PeerConnection {
         let (endpoint, place, listen) = (self.endpoint.clone(), self.place(node), self.listen);
         let dialling = async move {
             let place = place.ok_or("no address is known")?;
@@ -289,7 +289,7 @@ impl QuicPeers {
         };
         let connection = dialling.boxed().shared();
         tokio::spawn(connection.clone());
-        LaneConnection { connection, idle: Vec::new() }
+        PeerConnection { connection, idle: Vec::new() }
     }
 }
 
@@ -297,7 +297,7 @@ impl Peers for QuicPeers {
     fn program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> Asked<'_, Bytes> {
         let asked = async move {
             let frame = PeerFrame::Program { program, piece };
-            match self.exchange(of.0, Lane::Snapshot, frame, PROGRAM_DEADLINE).await? {
+            match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_DEADLINE).await? {
                 PeerFrameBack::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
                 _ => Err(wrong_answer(of.0).into()),
             }
@@ -308,7 +308,7 @@ impl Peers for QuicPeers {
     fn results(&self, of: CoordinatorId, from: Bound<CacheKey>) -> Asked<'_, (LogIndex, Bytes)> {
         let asked = async move {
             let frame = PeerFrame::Results { from };
-            match self.exchange(of.0, Lane::Snapshot, frame, RESULTS_DEADLINE).await? {
+            match self.exchange(of.0, TrafficClass::Snapshot, frame, RESULTS_DEADLINE).await? {
                 PeerFrameBack::Results(results) => {
                     Ok(results.map(|(applied, page)| (applied, page.bytes)))
                 }
@@ -322,7 +322,8 @@ impl Peers for QuicPeers {
 impl QuicPeers {
     /// The log status of `node`; `None` if it does not answer.
     pub(crate) async fn standing(&self, node: NodeId) -> Option<Standing> {
-        let asking = self.exchange(node, Lane::Snapshot, PeerFrame::Standing, STANDING_DEADLINE);
+        let asking =
+            self.exchange(node, TrafficClass::Snapshot, PeerFrame::Standing, STANDING_DEADLINE);
         match asking.await {
             Ok(PeerFrameBack::Standing(standing)) => Some(standing),
             _ => None,
@@ -331,7 +332,8 @@ impl QuicPeers {
 
     /// The members, as far as `node` knows; `None` if it does not answer.
     pub(crate) async fn members(&self, node: NodeId) -> Option<Members> {
-        let asking = self.exchange(node, Lane::Snapshot, PeerFrame::Members, STANDING_DEADLINE);
+        let asking =
+            self.exchange(node, TrafficClass::Snapshot, PeerFrame::Members, STANDING_DEADLINE);
         match asking.await {
             Ok(PeerFrameBack::Members(members)) => Some(members),
             _ => None,
@@ -343,7 +345,7 @@ impl QuicPeers {
     /// # Errors
     /// It does not answer.
     pub(crate) async fn own(&self, node: NodeId) -> Result<OwnView, PeerError> {
-        let asking = self.exchange(node, Lane::Snapshot, PeerFrame::Own, STANDING_DEADLINE);
+        let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::Own, STANDING_DEADLINE);
         match asking.await? {
             PeerFrameBack::Own(own) => Ok(own),
             _ => Err(wrong_answer(node)),
@@ -356,34 +358,34 @@ impl QuicPeers {
         node: NodeId,
         frame: PeerFrame,
     ) -> Option<PeerFrameBack> {
-        self.ask(node, Lane::Snapshot, frame, QUIET_DEADLINE).await.ok()
+        self.ask(node, TrafficClass::Snapshot, frame, QUIET_DEADLINE).await.ok()
     }
 
     /// Makes a request, and notes whether the peer answered.
     async fn exchange(
         &self,
         node: NodeId,
-        lane: Lane,
+        class: TrafficClass,
         frame: PeerFrame,
         ttl: Duration,
     ) -> Result<PeerFrameBack, PeerError> {
-        let answered = self.ask(node, lane, frame, ttl).await;
-        self.note(node, lane, answered.as_ref().map(|_| ()));
+        let answered = self.ask(node, class, frame, ttl).await;
+        self.note(node, class, answered.as_ref().map(|_| ()));
         answered
     }
 
     async fn ask(
         &self,
         node: NodeId,
-        lane: Lane,
+        class: TrafficClass,
         frame: PeerFrame,
         ttl: Duration,
     ) -> Result<PeerFrameBack, PeerError> {
         let no_answer = move |cause: String| PeerError::NoAnswer { node, cause };
         let unreachable =
             move |cause: &str| PeerError::Unreachable { node, cause: cause.to_owned() };
-        let (dialling, idle) = self.lane_connection(node, lane);
-        let (lanes, protocols) = (Arc::clone(&self.lanes), Arc::clone(&self.protocols));
+        let (dialling, idle) = self.peer_connection(node, class);
+        let (connections, protocols) = (Arc::clone(&self.connections), Arc::clone(&self.protocols));
         let exchange = async move {
             let connection = dialling.await.map_err(|cause| unreachable(&cause))?;
             let link = match idle {
@@ -397,16 +399,17 @@ impl QuicPeers {
                 }
             };
             let (mut sender, mut receiver) = link.split();
-            let said = async {
+            let call = async {
                 sender.say(frame).await?;
                 sender.flush().await?;
                 receiver.hear().await
             };
-            match said.await {
+            match call.await {
                 Ok(Some(reply)) => {
-                    let mut lanes = lanes.lock().unwrap_or_else(PoisonError::into_inner);
-                    if let Some(lane_connection) = lanes.get_mut(&(node, lane)) {
-                        lane_connection.idle.push(Link::join(sender, receiver));
+                    let mut connections =
+                        connections.lock().unwrap_or_else(PoisonError::into_inner);
+                    if let Some(peer_connection) = connections.get_mut(&(node, class)) {
+                        peer_connection.idle.push(Link::join(sender, receiver));
                     }
                     Ok(reply)
                 }
@@ -438,13 +441,13 @@ impl PeerTransport for QuicPeers {
     async fn call(
         &self,
         node: NodeId,
-        lane: Lane,
+        class: TrafficClass,
         request: PeerRequest,
         bulk: Bytes,
         ttl: Duration,
     ) -> Result<PeerReply, PeerError> {
         let frame = PeerFrame::Log { request, bulk: bulk.into() };
-        match self.exchange(node, lane, frame, ttl).await? {
+        match self.exchange(node, class, frame, ttl).await? {
             PeerFrameBack::Log(reply) => Ok(reply),
             _ => Err(wrong_answer(node)),
         }

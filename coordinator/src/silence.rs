@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::net::complaint::Complaint;
 
-use crate::raft::transport::Lane;
+use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;
 
 /// A coordinator is silent after this long without an answer: longer than an election, but before anybody looks.
@@ -20,17 +20,17 @@ const CALM: Duration = Duration::from_secs(2);
 /// Tracks which coordinators do not answer.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
-    /// The first of the current run of failed calls, for each lane.
-    since: BTreeMap<(NodeId, Lane), Instant>,
-    /// Coordinators reported as silent, with the time of their last failed call. One report covers all lanes, although their
+    /// The first of the current run of failed calls, for each traffic class.
+    since: BTreeMap<(NodeId, TrafficClass), Instant>,
+    /// Coordinators reported as silent, with the time of their last failed call. One report covers all traffic classes, although their
     /// errors differ.
     told: BTreeMap<NodeId, (Complaint, Instant)>,
 }
 
 impl Silence {
     /// Notes an answered call. Returns `true` if the end of a silence should be logged.
-    pub(crate) fn answered(&mut self, node: NodeId, lane: Lane, now: Instant) -> bool {
-        self.since.remove(&(node, lane));
+    pub(crate) fn answered(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
+        self.since.remove(&(node, class));
         match self.told.get(&node) {
             Some((_, failed)) if now - *failed > CALM => self.told.remove(&node).is_some(),
             _ => false,
@@ -38,8 +38,8 @@ impl Silence {
     }
 
     /// Notes an unanswered call. Returns `true` if the silence should be logged.
-    pub(crate) fn failed(&mut self, node: NodeId, lane: Lane, now: Instant) -> bool {
-        let since = *self.since.entry((node, lane)).or_insert(now);
+    pub(crate) fn failed(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
+        let since = *self.since.entry((node, class)).or_insert(now);
         if let Some((_, failed)) = self.told.get_mut(&node) {
             *failed = now;
         }
@@ -65,9 +65,17 @@ mod tests {
         let (start, mut silence) = (Instant::now(), Silence::default());
         for second in 0..100 {
             for ms in [0, 100, 900] {
-                assert!(!silence.failed(1, Lane::Heartbeat, after(start, second * 1000 + ms)));
+                assert!(!silence.failed(
+                    1,
+                    TrafficClass::Heartbeat,
+                    after(start, second * 1000 + ms)
+                ));
             }
-            assert!(!silence.answered(1, Lane::Heartbeat, after(start, second * 1000 + 950)));
+            assert!(!silence.answered(
+                1,
+                TrafficClass::Heartbeat,
+                after(start, second * 1000 + 950)
+            ));
         }
     }
 
@@ -76,29 +84,34 @@ mod tests {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let every = |silence: &mut Silence, from: u64, to: u64| -> Vec<u64> {
             let calls = (from..to).step_by(100);
-            calls.filter(|ms| silence.failed(1, Lane::Heartbeat, after(start, *ms))).collect()
+            calls
+                .filter(|ms| silence.failed(1, TrafficClass::Heartbeat, after(start, *ms)))
+                .collect()
         };
         assert_eq!(every(&mut silence, 0, 40_000), [1000, 31_000]);
         assert!(
-            !silence.answered(1, Lane::Heartbeat, after(start, 40_000)),
+            !silence.answered(1, TrafficClass::Heartbeat, after(start, 40_000)),
             "the next may fail again"
         );
-        assert!(silence.answered(1, Lane::Heartbeat, after(start, 42_000)));
-        assert!(!silence.answered(1, Lane::Heartbeat, after(start, 42_100)), "that is known");
+        assert!(silence.answered(1, TrafficClass::Heartbeat, after(start, 42_000)));
+        assert!(
+            !silence.answered(1, TrafficClass::Heartbeat, after(start, 42_100)),
+            "that is known"
+        );
         assert_eq!(every(&mut silence, 43_000, 45_000), [44_000], "it is new again");
     }
 
     #[test]
     fn silence_is_tracked_per_message_stream() {
         let (start, mut silence) = (Instant::now(), Silence::default());
-        let mut said = Vec::new();
+        let mut reports = Vec::new();
         for ms in (0..3000).step_by(100) {
-            assert!(!silence.answered(1, Lane::Heartbeat, after(start, ms)));
-            if silence.failed(1, Lane::Append, after(start, ms)) {
-                said.push(ms);
+            assert!(!silence.answered(1, TrafficClass::Heartbeat, after(start, ms)));
+            if silence.failed(1, TrafficClass::Append, after(start, ms)) {
+                reports.push(ms);
             }
         }
-        assert_eq!(said, [1000]);
-        assert!(!silence.failed(2, Lane::Append, after(start, 3000)), "each for himself");
+        assert_eq!(reports, [1000]);
+        assert!(!silence.failed(2, TrafficClass::Append, after(start, 3000)), "each for himself");
     }
 }

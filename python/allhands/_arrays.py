@@ -131,8 +131,8 @@ class Arrays:
         array = in_flight.get(key)
         if self._copied is None:
             self._copied = weakref.WeakKeyDictionary()
-        known = self._copied.get(array) if array else None
-        is_same = known is not None and address_of(known) == address_of(view)
+        copied = self._copied.get(array) if array else None
+        is_same = copied is not None and address_of(copied) == address_of(view)
         if array is None or not (is_same or array.equals(view)):
             # A pickle is made again to find changes, and only a hash says that there are none.
             array = in_flight[key] = self.put(view, needs_hash=isinstance(content, bytes))

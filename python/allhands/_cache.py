@@ -47,7 +47,7 @@ class Caching:
         if module == "__main__":
             self.name = f"{_launcher.name().removesuffix('.py')}.{self.name}"
         self._ignored, self._by_code = ignored, version is None
-        said = (
+        declared = (
             str(version)
             if version is not None
             else ""
@@ -55,9 +55,9 @@ class Caching:
             else source_of(function)
         )
         # The line of a lambda may have several.
-        self._described = _code(function) if said and "<lambda>" not in self.name else None
+        self._described = _code(function) if declared and "<lambda>" not in self.name else None
         # A result may hold bytecode.
-        digest = hashlib.sha256(ascii((_launcher.PYTHON, FORMAT, form, said)).encode()).digest()
+        digest = hashlib.sha256(ascii((_launcher.PYTHON, FORMAT, form, declared)).encode()).digest()
         max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
         self._version = int.from_bytes(digest[:16]), max_age_ms
 

@@ -109,7 +109,7 @@ class Caller:
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
         self.group: str | None = options.get("group")
         self.is_idempotent: bool = options.get("idempotent", True)
-        self._said, self._may_share, self.retry_when = options, may_share, retry_when
+        self._given, self._may_share, self.retry_when = options, may_share, retry_when
         self._initializer = self._inherited[1:] if self._inherited else []
         self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
         self._setup: Setup | None = None
@@ -149,7 +149,7 @@ class Caller:
             if self._at_start is None or not self._has_own_processes:
                 self._at_start = now.at_start
             env = self._at_start | now.env | self._env
-            options = _native.Options(env, **self._said)
+            options = _native.Options(env, **self._given)
             if self._is_like_fork and self._code != now.env[CODE]:
                 settings = _settings.of_program()
                 self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
@@ -202,7 +202,7 @@ class Caller:
     def run_options(self) -> _native.Options:
         """The options for a `_native.Run`. Its parts set their own environment variables."""
         self.look_around()
-        return _native.Options({}, **self._said)
+        return _native.Options({}, **self._given)
 
     def text(self, call: Call) -> str:
         """Format the arguments of a single call for the job history."""
@@ -223,7 +223,7 @@ class Caller:
             options, is_link = call.setup.options, False
             if self._inherited and _nesting.is_deep() and not self._may_share:
                 chain, is_link = _nesting.chain()
-                options = _native.Options(self._env | chain, **self._said)
+                options = _native.Options(self._env | chain, **self._given)
             parcels = [call.parcel, *call.setup.parcels]
             execution = function.submit(options, parcels, text, awaited, key, job)
             if is_link:
@@ -356,7 +356,7 @@ def read_piece(piece: Any) -> list[Any] | BaseException:
 
 def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) -> Outcome:
     try:
-        value, said = unpack(parcel, buffers)
+        value, captured = unpack(parcel, buffers)
     except ClusterError as error:
         raise ResultLostError(f"cannot fetch the result of a task: {error}") from None
     except (Exception, SystemExit) as error:
@@ -364,8 +364,8 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
         refusal.__cause__ = error
         return Outcome(error=refusal)
     try:
-        if said:
-            said.repeat()
+        if captured:
+            captured.repeat()
     except Warning as error:
         if has_returned:
             return Outcome(error=error)

@@ -260,16 +260,16 @@ class _Packer:
 
     def _may_remember(self, key: Key) -> bool:
         """Whether a global is an empty placeholder that tasks fill and the program never resets."""
-        value, known = _value(key), self.sender.may_be_reset
+        value, resettable = _value(key), self.sender.may_be_reset
         if value is not None and (type(value) is not dict or value):
             return False
         if self.sender.round and any(
             _script.may_fill_from_arguments(code, key[1], value is not None) for code in self.codes
         ):
             return False
-        if self.sender.round and key not in known:
-            known[key] = _script.may_be_reset(*key, {name for own in self.parts for _, name in own})
-        return not known.get(key)
+        if self.sender.round and key not in resettable:
+            resettable[key] = _script.may_be_reset(*key, {name for own in self.parts for _, name in own})
+        return not resettable.get(key)
 
     def _reached(self, todo: list[_Part], keys: tuple[Key, ...]) -> list[Key]:
         reached: dict[Key, None] = {}

@@ -46,11 +46,11 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
             own._is_own = True
             raise FallbackToBackend(own)
         options = self.backend_kwargs | options
-        known = ("max_nbytes", "mmap_mode", "initializer", "initargs")
-        self._settings = {name: options[name] for name in known if name in options}
+        supported = ("max_nbytes", "mmap_mode", "initializer", "initargs")
+        self._settings = {name: options[name] for name in supported if name in options}
         self._settings["folder"] = Folder.of_joblib(options.get("temp_folder"))
-        said = {name: options[name] for name in _policy.Policy.__annotations__ if name in options}
-        self._policy = _policy.read("allhands.joblib", said)
+        given = {name: options[name] for name in _policy.Policy.__annotations__ if name in options}
+        self._policy = _policy.read("allhands.joblib", given)
         env = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
         self._policy["env"] = env | dict(self._policy.get("env", {}))
         self._running_max = None if n_jobs == -1 else effective

@@ -260,7 +260,7 @@ def shared_parcels() -> list[_Parcel]:
 def stay_ready(function: Callable[..., Any]) -> None:
     """Let the next plain calls of the running task's batch go straight to `function`."""
 
-def note_said() -> None:
+def note_output() -> None:
     """The running task has logged or warned."""
 
 def directory() -> str: ...

@@ -57,6 +57,7 @@ class Record(NamedTuple):
     handled: list[str]
 
 
+# Cached results hold pickles of this class, so its name cannot change.
 class Said:
     """A task's log records and warnings. Results cached by 0.1.0 lack most attributes."""
 
@@ -81,11 +82,11 @@ class Said:
 
     def repeat(self) -> None:
         for record in self.held if self.run == run else ():
-            if thread.said is None:
+            if thread.captured is None:
                 _handle(record)
-            elif len(thread.said.held) < HELD_RECORDS_MAX:
-                thread.said.held.append(record)
-                _native.note_said()
+            elif len(thread.captured.held) < HELD_RECORDS_MAX:
+                thread.captured.held.append(record)
+                _native.note_output()
         for text, category, file, row in self.warned:
             message = Warning.__new__(_of_text(category), text)
             warnings.warn_explicit(
@@ -95,7 +96,7 @@ class Said:
 
 class _Thread(threading.local):
     #: Of the task that runs on this thread.
-    said: Said | None = None
+    captured: Said | None = None
 
 
 thread = _Thread()
@@ -109,14 +110,14 @@ _registries: dict[str, dict[Any, Any]] = {}
 def begin(is_alone: bool) -> Said:
     """Start collecting records and warnings for a task on this thread."""
     global _only
-    said = thread.said = Said()
-    _only = said if is_alone else None
-    return said
+    captured = thread.captured = Said()
+    _only = captured if is_alone else None
+    return captured
 
 
 def end() -> None:
     global _only
-    thread.said = _only = None
+    thread.captured = _only = None
 
 
 def levels() -> dict[str, int]:
@@ -137,8 +138,8 @@ class _ToProgram(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text, said = self.format(record), thread.said or _only
-            if said is None:
+            text, captured = self.format(record), thread.captured or _only
+            if captured is None:
                 if not _handlers(record.name):
                     print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
                 return
@@ -153,14 +154,14 @@ class _ToProgram(logging.Handler):
             own = Record(
                 (self._process, number), text, origin, pickled, len(record.message), handled
             )
-            is_full = len(said.held) >= HELD_RECORDS_MAX
-            _native.note_said()
+            is_full = len(captured.held) >= HELD_RECORDS_MAX
+            _native.note_output()
             # Only the task's own thread can send.
-            if thread.said and (self._may_send() or is_full) and _send(own, extra):
-                said.sent = said.sent or deque(maxlen=SENT_RECORDS_MAX)
-                said.sent.append(own)
+            if thread.captured and (self._may_send() or is_full) and _send(own, extra):
+                captured.sent = captured.sent or deque(maxlen=SENT_RECORDS_MAX)
+                captured.sent.append(own)
             elif not is_full:
-                said.held.append(own)
+                captured.held.append(own)
         except Exception:
             self.handleError(record)
 
@@ -256,13 +257,13 @@ def capture(is_importing: Callable[[], bool]) -> None:
     def note(
         message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
-        said = thread.said or _only
-        if said is None:
+        captured = thread.captured or _only
+        if captured is None:
             if not issubclass(category, (DeprecationWarning, ResourceWarning)):
                 show(message, category, filename, lineno, file, line)
-        elif len(said.warned) < WARNINGS_MAX:
-            said.warned[str(message), category, filename, lineno] = None
-            _native.note_said()
+        elif len(captured.warned) < WARNINGS_MAX:
+            captured.warned[str(message), category, filename, lineno] = None
+            _native.note_output()
 
     warnings.showwarning = note
     # The program's filters decide.

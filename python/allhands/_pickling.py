@@ -85,8 +85,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
         reduced = super().reducer_override(value)
         if kind is FunctionType and reduced is not NotImplemented and value.__code__ is _DISPATCHER:
-            default, known = value.__wrapped__, dict(value.registry)
-            return functools.singledispatch, (default,), known, None, None, _register
+            default, registry = value.__wrapped__, dict(value.registry)
+            return functools.singledispatch, (default,), registry, None, None, _register
         if isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2:
             return self.reduce_class(value, *reduced)
         return reduced
@@ -150,8 +150,8 @@ def _fill_enum(fill: Callable[[type, Any], object], cls: Any, state: Any) -> Non
 _DISPATCHER = functools.singledispatch(int).__code__  # type: ignore[attr-defined]
 
 
-def _register(dispatcher: Any, known: dict[type, Any]) -> None:
-    for kind, function in known.items():
+def _register(dispatcher: Any, registry: dict[type, Any]) -> None:
+    for kind, function in registry.items():
         dispatcher.register(kind, function)
 
 

@@ -63,9 +63,9 @@ class Policy(SharedPolicy, total=False):
     timeout: float | timedelta | None
 
 
-def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[str, Any]:
+def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[str, Any]:
     """Validate the policy in `options`, and convert it to arguments for `Caller`."""
-    names = known.__annotations__
+    names = schema.__annotations__
     for name in options.keys() - names:
         raise TypeError(f"{owner} has no option {name!r}: valid options are {list(names)}")
     for name, value in options.items():

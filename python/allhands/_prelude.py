@@ -109,16 +109,16 @@ class Loaded:
                 _definitions.reset(token)
             return self._unchanged() if function is None else function, args, kwargs
         number, index = PLACE.unpack(place)
-        known, calls = self._bundle
-        if known != (number, _installer.assignments) or calls[index] is None:
+        version, calls = self._bundle
+        if version != (number, _installer.assignments) or calls[index] is None:
             calls = self._load(parcel)
         elif self._is_alone and self._is_due():
             begun = perf_counter()
             calls = self._load(parcel)
             self._spend(begun)
         call, calls[index] = calls[index], None
-        known = number, _installer.assignments
-        self._bundle = (known, calls) if index + 1 < len(calls) else (None, [])
+        version = number, _installer.assignments
+        self._bundle = (version, calls) if index + 1 < len(calls) else (None, [])
         return call
 
 

@@ -75,7 +75,7 @@ class _Part:
     #: Of its prelude. None if the program cannot change that.
     digest: object
     #: In a named run: the digest of the function, and the definitions as the prelude has them.
-    known: "tuple[str, Moment] | None"
+    identity: "tuple[str, Moment] | None"
 
 
 class Rows:
@@ -125,7 +125,7 @@ class Rows:
         try:
             while self._may_queue or (run.room() and time.monotonic() < until):
                 last = self._part
-                part = None if last is None or last.known or self._is_due(last) else last.native
+                part = None if last is None or last.identity or self._is_due(last) else last.native
                 has_more, call = run.extend(part, calls, self._may_queue)
                 if not has_more:
                     return False
@@ -221,12 +221,12 @@ class Rows:
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
         is_constant = not definitions and (function is None or imported_as(function))
         digest = None if is_constant else _digest(parcel)
-        known, moment = None, dict[int, Any]()
+        identity, moment = None, dict[int, Any]()
         if self._digests:
-            known = self._digests.of(function, moment), moment
+            identity = self._digests.of(function, moment), moment
             self._digests.of(definitions, moment)
         cells = _cells(function)
-        part = _Part(native, label, setup, function, cells, definitions, held, digest, known)
+        part = _Part(native, label, setup, function, cells, definitions, held, digest, identity)
         self._part = self._parts[label] = part
         return part
 
@@ -239,14 +239,14 @@ class Rows:
 
     def _key(self, part: _Part, is_own: bool, call: Call) -> bytes | None:
         """In a named run, the digest of a call that takes its definitions from the prelude."""
-        if not (self._digests and part.known):
+        if not (self._digests and part.identity):
             return None
-        function, moment = part.known
+        function, moment = part.identity
         function = function if is_own else self._digests.of(call[0], moment)
         return self._digests.of_call(function, call[1], call[2], moment)
 
     def _append_plain(self, part: _Part, call: Call) -> bool:
-        key = partial(self._key, part, True, call) if part.known else None
+        key = partial(self._key, part, True, call) if part.identity else None
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
@@ -364,15 +364,15 @@ def _weight(parcel: Parcel) -> int:
 
 def _is_same(function: Any, part: _Part) -> bool:
     """Whether `function` equals the part's, though a bound method or lambda is a new object."""
-    known: Any = part.function
-    if type(function) is MethodType and type(known) is MethodType:
-        return function.__self__ is known.__self__ and function.__func__ is known.__func__
-    if type(function) is not FunctionType or type(known) is not FunctionType:
-        return function is known
-    is_alike = function is known or (
-        function.__code__ is known.__code__
-        and function.__globals__ is known.__globals__
-        and not (function.__defaults__ or function.__kwdefaults__ or vars(function) or vars(known))
+    previous: Any = part.function
+    if type(function) is MethodType and type(previous) is MethodType:
+        return function.__self__ is previous.__self__ and function.__func__ is previous.__func__
+    if type(function) is not FunctionType or type(previous) is not FunctionType:
+        return function is previous
+    is_alike = function is previous or (
+        function.__code__ is previous.__code__
+        and function.__globals__ is previous.__globals__
+        and not (function.__defaults__ or function.__kwdefaults__ or vars(function) or vars(previous))
     )
     return is_alike and list(map(id, _cells(function))) == list(map(id, part.cells))
 

@@ -122,7 +122,7 @@ class _Runner:
     def run_single(self, parcels: list[Parcel]) -> Ended:
         if self._is_intruder():
             return _raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
-        said, self._ready = _output.begin(self._is_alone), None
+        captured, self._ready = _output.begin(self._is_alone), None
         retry_when, is_loaded = None, False
         try:
             self._enter(parcels[1:])
@@ -130,9 +130,9 @@ class _Runner:
             self._begin(ancestry)
             is_loaded, begun = True, time.perf_counter()
             value = _coroutines.result(function(*args, **kwargs))
-            return _returned(value, said, time.perf_counter() - begun), None
+            return _returned(value, captured, time.perf_counter() - begun), None
         except BaseException as error:
-            return _raised(error, said, retry_when, not is_loaded)
+            return _raised(error, captured, retry_when, not is_loaded)
         finally:
             _leave()
 
@@ -141,7 +141,7 @@ class _Runner:
         if self._is_intruder():
             return _row_raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         args, kwargs, parcel, place = row
-        said, self._ready = _output.begin(self._is_alone), None
+        captured, self._ready = _output.begin(self._is_alone), None
         try:
             with self._loading:
                 loaded = self._enter_batch(batch)
@@ -152,7 +152,7 @@ class _Runner:
                 self._begin(loaded.prelude.ancestry)
         except BaseException as error:
             _leave()
-            return _row_raised(error, said, None, True)
+            return _row_raised(error, captured, None, True)
         if self._is_alone:
             self._ready = loaded
             if parcel is None and self._tasks_left < 0:
@@ -161,7 +161,7 @@ class _Runner:
             value = function(*args, **kwargs or {})
         except BaseException as error:
             return self._finish(loaded, error, False)
-        if self._is_alone and type(value) in MAY_BE_PLAIN and said.is_empty():
+        if self._is_alone and type(value) in MAY_BE_PLAIN and captured.is_empty():
             return (value,)
         return self._finish(loaded, value, True)
 
@@ -178,13 +178,13 @@ class _Runner:
             _leave()
 
     def _finish(self, loaded: Loaded, result: Any, has_returned: bool) -> EndedRow:
-        said = _output.thread.said or _output.Said()
+        captured = _output.thread.captured or _output.Said()
         try:
             if has_returned:
-                return _row_returned(_coroutines.result(result), said)
-            return _row_raised(result, said, loaded.prelude.retry_when, False)
+                return _row_returned(_coroutines.result(result), captured)
+            return _row_raised(result, captured, loaded.prelude.retry_when, False)
         except BaseException as error:
-            return _row_raised(error, said, loaded.prelude.retry_when, False)
+            return _row_raised(error, captured, loaded.prelude.retry_when, False)
         finally:
             if self._is_alone:
                 _output.begin(True)
@@ -288,34 +288,34 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
         _session.thread.is_loading, _nesting.thread.depth = False, depth
 
 
-def _returned(value: object, said: _output.Said, seconds: float) -> Parcel:
-    if type(value) in PLAIN and said.is_empty():
+def _returned(value: object, captured: _output.Said, seconds: float) -> Parcel:
+    if type(value) in PLAIN and captured.is_empty():
         return pickle.dumps((value, None)) + SECONDS.pack(seconds), [], []
     try:
-        data, arrays, executions = pack((value, said.take()), Arrays(writable=True))
+        data, arrays, executions = pack((value, captured.take()), Arrays(writable=True))
     except Exception as error:
         raise unpicklable("the result of the task", error)  # noqa: B904
     return data + SECONDS.pack(seconds), arrays, executions
 
 
-def _row_returned(value: object, said: _output.Said) -> EndedRow:
+def _row_returned(value: object, captured: _output.Said) -> EndedRow:
     arrays = Attached()
     try:
-        return pack((value, said.take()), arrays, math.inf), arrays.buffers, None
+        return pack((value, captured.take()), arrays, math.inf), arrays.buffers, None
     except Exception as error:
         raise unpicklable("the result of the task", error)  # noqa: B904
 
 
 def _row_raised(
-    error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool
+    error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
 ) -> EndedRow:
-    parcel, raised = _raised(error, said, retry_when, breaks_pool)
+    parcel, raised = _raised(error, captured, retry_when, breaks_pool)
     return parcel, [], raised
 
 
-def _raised(error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool) -> Ended:
+def _raised(error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool) -> Ended:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
     parts, trace = _exceptions.dump(error)
-    return pack(((parts, trace, breaks_pool), said.take()), Arrays()), (error_text(error), retry)
+    return pack(((parts, trace, breaks_pool), captured.take()), Arrays()), (error_text(error), retry)

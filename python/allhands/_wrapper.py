@@ -44,16 +44,16 @@ def parameters(function: Callable[..., Any]) -> inspect.Signature:
         return inspect.signature(lambda *args, **kwargs: None)
 
 
-def names_of(function: Callable[..., Any], option: str, said: str | Iterable[str]) -> list[str]:
+def names_of(function: Callable[..., Any], option: str, given: str | Iterable[str]) -> list[str]:
     """The parameters that an option names. joblib calls the variadic ones "*" and "**"."""
-    known = parameters(function).parameters
-    stars = {str(one).partition(name)[0]: name for name, one in known.items()}
-    names = said.replace(",", " ").split() if isinstance(said, str) else said
+    declared = parameters(function).parameters
+    stars = {str(one).partition(name)[0]: name for name, one in declared.items()}
+    names = given.replace(",", " ").split() if isinstance(given, str) else given
     names = [stars.get(name, name) for name in names]
     for name in names:
-        if name not in known:
+        if name not in declared:
             raise ValueError(
-                f"unknown parameter {name!r} in {option}: the function has {list(known)}"
+                f"unknown parameter {name!r} in {option}: the function has {list(declared)}"
             )
     return names
 

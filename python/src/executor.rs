@@ -17,7 +17,7 @@ use crate::{outcome, plain};
 static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 
 /// Whether the running task has logged or warned. That has to go with its result.
-static HAS_SAID: AtomicBool = AtomicBool::new(false);
+static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 /// After so many calls of a batch, half lines are flushed every few milliseconds: a flush takes as long as a short call.
 const FLUSHED_CALLS: u64 = 1000;
@@ -52,8 +52,8 @@ pub(crate) fn retire() {
 }
 
 #[pyfunction]
-pub(crate) fn note_said() {
-    HAS_SAID.store(true, Ordering::Relaxed);
+pub(crate) fn note_output() {
+    HAS_OUTPUT.store(true, Ordering::Relaxed);
 }
 
 /// The parcels that all calls of the running task's batch share.
@@ -66,7 +66,7 @@ pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<Taken<'_>> {
 /// Lets the next plain calls of the running task's batch go straight to `function`.
 #[pyfunction]
 pub(crate) fn stay_ready(function: Py<PyAny>) {
-    HAS_SAID.store(false, Ordering::Relaxed);
+    HAS_OUTPUT.store(false, Ordering::Relaxed);
     READY.set(Some(Ready {
         batch: interpreter::batch(),
         function,
@@ -175,7 +175,7 @@ fn run_plain(
         flush(py);
     }
     let ended = ended.map_err(|error| error.into_value(py).into_bound(py).into_any());
-    finish(ended, !HAS_SAID.load(Ordering::Relaxed), out)
+    finish(ended, !HAS_OUTPUT.load(Ordering::Relaxed), out)
 }
 
 /// Writes the value or exception of a call, after which the runner is still set up for its batch.
@@ -191,7 +191,7 @@ fn finish<'py>(
         return Ok(CallStatus::Done);
     }
     out.clear();
-    HAS_SAID.store(false, Ordering::Relaxed);
+    HAS_OUTPUT.store(false, Ordering::Relaxed);
     let ended = runner(py).call_method1(intern!(py, "finish"), (object, ended.is_ok()))?;
     outcome::write(ended.extract()?, out)
 }

@@ -75,7 +75,7 @@ def is_data(value):
 
 def memo(function, ignore=()):
     """Only data is remembered. With other arguments, a cache must not change the result."""
-    known = {}
+    results = {}
 
     @functools.wraps(function)
     def cached(*args, **kwargs):
@@ -84,9 +84,9 @@ def memo(function, ignore=()):
         counted = [value for name, value in bound.arguments.items() if name not in ignore]
         if not is_data(counted):
             return function(*args, **kwargs)
-        if (key := repr(counted)) not in known:
-            known[key] = copy.deepcopy(function(*args, **kwargs))
-        return copy.deepcopy(known[key])
+        if (key := repr(counted)) not in results:
+            results[key] = copy.deepcopy(function(*args, **kwargs))
+        return copy.deepcopy(results[key])
 
     return cached
 

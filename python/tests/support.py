@@ -19,12 +19,12 @@ class DevCluster:
     def __init__(self, folder, coordinators, *flags, command=(COMMAND,)):
         self.folder = folder / "cluster"
         size = [f"--coordinators={coordinators}", "--workers=2", "--slots=1"]
-        with open(folder / "said", "w") as said:
+        with open(folder / "log", "w") as log:
             command = [*command, "dev", "--dir", self.folder, *size, *flags]
-            self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=said)
+            self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
         is_ready = self._process.stdout.readline()
-        self._said = (folder / "said").read_text()
-        assert is_ready, self._said
+        self._log = (folder / "log").read_text()
+        assert is_ready, self._log
 
     def __enter__(self):
         return self
@@ -34,7 +34,7 @@ class DevCluster:
         self._process.communicate()
 
     def pid(self, member):
-        return int(re.search(rf"{member}\b.*?pid (\d+)", self._said)[1])
+        return int(re.search(rf"{member}\b.*?pid (\d+)", self._log)[1])
 
     def kill(self, member):
         os.kill(self.pid(member), signal.SIGKILL)

@@ -81,7 +81,7 @@ def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
     laptop.write("repository/edited/__init__.py", "")
     laptop.write("repository/edited/word.txt", "editable")
     laptop.write("repository/edited/.env", "TOKEN=1")
-    said = laptop.run("""
+    printed = laptop.run("""
         import importlib.resources, os, pathlib, subprocess, sys, allhands
         allhands._environment.WATCHING_SHARE = float("inf")
         @allhands.task
@@ -97,7 +97,7 @@ def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
         pathlib.Path("repository/edited/word.txt").write_text("edited")
         print(word("edited"))
     """)
-    assert said == "installed False False 0 editable\nedited\n"
+    assert printed == "installed False False 0 editable\nedited\n"
 
 
 def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
@@ -130,7 +130,7 @@ def test_named_files_travel_as_they_are_at_each_call(laptop):
     laptop.write("other.txt", "")
     laptop.write("credentials.py", "")
     laptop.write("local_settings.py", "")
-    said = laptop.run("""
+    printed = laptop.run("""
         import glob, os, pathlib, allhands
         allhands.init(files=["data"])
         table = pathlib.Path("data/table.txt")
@@ -144,11 +144,11 @@ def test_named_files_travel_as_they_are_at_each_call(laptop):
             print(pool.submit(__import__, "local_" + "settings").exception())
             print(pool.submit(lambda: __import__("credentials").__name__).result())
     """).splitlines()
-    assert said[:2] == ["first", "again"]
-    assert "allhands.init(files=['other.txt'])" in said[2]
-    assert said[3] == "True"
-    assert said[4].startswith(f"cannot search {laptop.project}/data: ")
-    assert said[5:] == ["No module named 'local_settings'", "credentials"]
+    assert printed[:2] == ["first", "again"]
+    assert "allhands.init(files=['other.txt'])" in printed[2]
+    assert printed[3] == "True"
+    assert printed[4].startswith(f"cannot search {laptop.project}/data: ")
+    assert printed[5:] == ["No module named 'local_settings'", "credentials"]
 
 
 def test_editable_install_has_its_namespace_packages_and_no_other_folder(tmp_path):
@@ -172,33 +172,33 @@ def test_a_detached_job_keeps_its_environment_and_files(laptop):
         print(job.id)
     """)
     (laptop.packages / "kept.py").unlink()
-    said = laptop.run(f"import allhands; print(*next(allhands.job({job}).results()).result())")
-    assert said == "package file\n"
+    printed = laptop.run(f"import allhands; print(*next(allhands.job({job}).results()).result())")
+    assert printed == "package file\n"
 
 
 def test_a_library_for_a_newer_glibc_is_named(laptop):
     library = Path(shutil.which("true") or "").read_bytes()
     (laptop.packages / "new.so").write_bytes(library.replace(b"GLIBC_2.", b"GLIBC_9."))
-    said = laptop.run(f"""
+    printed = laptop.run(f"""
             import allhands{SHOW_ERROR}""")
-    assert "site-packages/new.so needs glibc 9." in said
-    assert "PEP 723" in said
+    assert "site-packages/new.so needs glibc 9." in printed
+    assert "PEP 723" in printed
 
 
 def test_an_environment_that_exceeds_the_store_is_refused(laptop):
     with open(laptop.packages / "weights", "wb") as file:
         file.truncate(shutil.disk_usage(laptop.cluster).total)
-    said = laptop.run(f"""
+    printed = laptop.run(f"""
             import allhands{SHOW_ERROR}""")
-    assert "cannot bring the Python environment of program.py to worker" in said
-    assert "--store-bytes" in said
+    assert "cannot bring the Python environment of program.py to worker" in printed
+    assert "--store-bytes" in printed
 
 
 def test_the_environment_stays_if_the_program_says_so(laptop):
     text = f"""
             import allhands{SHOW_ERROR}"""
-    said = laptop.run(text, ALLHANDS_SEND_ENVIRONMENT="0")
-    assert "install" in said
+    printed = laptop.run(text, ALLHANDS_SEND_ENVIRONMENT="0")
+    assert "install" in printed
 
 
 def test_a_worker_that_has_the_files_gets_nothing(program, dev, tmp_path):

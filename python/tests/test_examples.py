@@ -81,10 +81,10 @@ def test_tasks_in_airflow(tmp_path):
         shutil.copy(path, tmp_path / "dags")
     env = os.environ | {"AIRFLOW_HOME": str(tmp_path), "AIRFLOW__CORE__LOAD_EXAMPLES": "False"}
     subprocess.check_call([programs / "airflow", "db", "migrate"], env=env)
-    said = subprocess.check_output(
+    printed = subprocess.check_output(
         [programs / "python", tmp_path / "dags/airflow_dag.py"], env=env, text=True
     )
-    assert [line for line in OF_THE_DAG if line in said] == OF_THE_DAG, said
+    assert [line for line in OF_THE_DAG if line in printed] == OF_THE_DAG, printed
 
 
 def test_manual_examples_print_their_stated_output(program):

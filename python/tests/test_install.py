@@ -80,7 +80,7 @@ def test_worker_with_user_flag_finds_python_next_to_its_executable(program, tmp_
         command += ["--identity", dev.folder / "other", "--dir", Path(folder, "data")]
         with subprocess.Popen(command) as worker:
             try:
-                said = program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout
+                printed = program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout
             finally:
                 worker.terminate()
-    assert f"{python} runs as 65534" in said
+    assert f"{python} runs as 65534" in printed

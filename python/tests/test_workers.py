@@ -82,35 +82,35 @@ def test_a_byte_order_mark_does_not_hide_the_dependencies(remote):
 
 
 def test_unavailable_dependency_fails_the_call(remote, uv):
-    said = remote(f"""
+    printed = remote(f"""
         # /// script
         # dependencies = ["greeting>1"]
         # ///
         import allhands
         allhands.init(env={uv}){TRY}""")
-    assert "uv could not install" in said
-    assert "greeting" in said
+    assert "uv could not install" in printed
+    assert "greeting" in printed
 
 
 @pytest.mark.parametrize(("name", "what"), [("PYTHON", "Python"), ("VERSION", "allhands")])
 def test_other_versions_are_refused(remote, name, what):
-    said = remote(f"""
+    printed = remote(f"""
         import allhands
         allhands._launcher.{name} = "3.1"{TRY}""")
-    assert f"the program has {what} 3.1, and {sys.executable} on this worker has {what}" in said
-    assert "init()" not in said
+    assert f"the program has {what} 3.1, and {sys.executable} on this worker has {what}" in printed
+    assert "init()" not in printed
 
 
 def test_worker_runs_without_the_programs_interpreter_and_files(remote, tmp_path):
     (tmp_path / "near.py").write_text("def f(): return 1")
-    said = remote("""
+    printed = remote("""
         import os, sys, allhands, near
         sys.executable = "/nowhere/python"
         allhands.init()
         os.remove("near.py")
         print(allhands.task(near.f)())
     """)
-    assert said == "1\n"
+    assert printed == "1\n"
 
 
 def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, tmp_path):

@@ -128,7 +128,7 @@ pub fn segments(bytes: &[u8]) {
     for task in (0..tasks).take(100).chain(tasks.checked_sub(1)) {
         let mut strings = [&[][..]; ARITY_MAX];
         // Columns are looked at when they are needed, because headers alone are cheap to check.
-        _ = (segment.value(task), segment.names(task), segment.said(task));
+        _ = (segment.value(task), segment.names(task), segment.description(task));
         if segment.row(task, &mut strings).is_some() {
             let one = segment.slice(TaskRange::new(task, task + 1));
             assert_eq!(one.and_then(Segment::parse).map(|one| one.tasks()), Ok(1));

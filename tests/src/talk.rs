@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 /// A message and its bulk bytes.
 #[derive(Debug)]
-pub enum Said {
+pub enum Sent {
     ByClient(Box<FromClient>, Bytes),
     ByWorker(Box<FromWorker>, Bytes),
 }
@@ -41,23 +41,23 @@ impl Talk {
     }
 
     /// Decodes a conversation, up to the first invalid message.
-    pub fn read(mut bytes: &[u8]) -> impl Iterator<Item = Said> + '_ {
+    pub fn read(mut bytes: &[u8]) -> impl Iterator<Item = Sent> + '_ {
         std::iter::from_fn(move || {
             let ([who, low, high], rest) = bytes.split_first_chunk()?;
             let (head, mut rest) =
                 rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?;
-            let said = match who % 2 {
+            let sent = match who % 2 {
                 0 => {
                     let (message, bulk) = take(head, &mut rest)?;
-                    Said::ByClient(message, bulk)
+                    Sent::ByClient(message, bulk)
                 }
                 _ => {
                     let (message, bulk) = take(head, &mut rest)?;
-                    Said::ByWorker(message, bulk)
+                    Sent::ByWorker(message, bulk)
                 }
             };
             bytes = rest;
-            Some(said)
+            Some(sent)
         })
     }
 }

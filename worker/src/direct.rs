@@ -62,7 +62,7 @@ impl ClientLinks {
                     ClientEvent::Up
                 }
                 _ if !is_current => continue,
-                Event::Said(message) => ClientEvent::Said(message),
+                Event::Received(message) => ClientEvent::Received(message),
                 Event::Down(down) => {
                     tracing::debug!(job = %client.job, cause = chain(&down), "a direct link ended");
                     self.current.remove(&client);

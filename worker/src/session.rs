@@ -89,7 +89,7 @@ pub(crate) enum SessionEvent {
     /// There is a leader to register with, or not any more.
     Leader(LeaderChange),
     /// A message from the leader.
-    Said(ToWorker),
+    Received(ToWorker),
     /// All coordinators refuse this worker for good, for these reasons.
     Refused(Vec<String>),
 }
@@ -206,11 +206,11 @@ impl Session {
                 }
                 self.tracker.down(peer)
             }
-            Event::Said(ToWorker::Leader { term, leader }) => self.tracker.leader(term, leader),
-            Event::Said(ToWorker::Members(members)) => self.learn(&members),
-            Event::Said(message) => {
+            Event::Received(ToWorker::Leader { term, leader }) => self.tracker.leader(term, leader),
+            Event::Received(ToWorker::Members(members)) => self.learn(&members),
+            Event::Received(message) => {
                 return (self.tracker.current() == Some(peer))
-                    .then_some(SessionEvent::Said(message));
+                    .then_some(SessionEvent::Received(message));
             }
         };
         change.map(SessionEvent::Leader)

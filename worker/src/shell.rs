@@ -433,9 +433,9 @@ impl Shell {
         lost.into_iter().for_each(|lost| self.session.send(lost));
     }
 
-    fn hear_of_tree(&self, job: JobId, said: FromProgram) {
+    fn hear_of_tree(&self, job: JobId, message: FromProgram) {
         if let Some(trees) = &self.trees {
-            trees.hear(job, said);
+            trees.hear(job, message);
         }
     }
 
@@ -457,47 +457,47 @@ impl Shell {
                 self.refusals = causes;
                 None
             }
-            SessionEvent::Said(ToWorker::ProgramPiece { program, piece, bytes }) => {
+            SessionEvent::Received(ToWorker::ProgramPiece { program, piece, bytes }) => {
                 self.programs.hear(program, Heard::Piece(piece, bytes.bytes));
                 None
             }
-            SessionEvent::Said(ToWorker::ProgramHolders { program, worker, relay }) => {
+            SessionEvent::Received(ToWorker::ProgramHolders { program, worker, relay }) => {
                 self.programs.hear(program, Heard::Holders(Holders { worker, relay }));
                 None
             }
-            SessionEvent::Said(ToWorker::ProgramUnknown { program }) => {
+            SessionEvent::Received(ToWorker::ProgramUnknown { program }) => {
                 self.programs.hear(program, Heard::Unknown);
                 None
             }
-            SessionEvent::Said(ToWorker::Tree(job, said)) => {
-                self.hear_of_tree(job, said);
+            SessionEvent::Received(ToWorker::Tree(job, received)) => {
+                self.hear_of_tree(job, received);
                 None
             }
-            SessionEvent::Said(ToWorker::Holders { blob, holders }) => {
+            SessionEvent::Received(ToWorker::Holders { blob, holders }) => {
                 if let Some(plane) = &self.plane {
                     plane.answered(blob, holders);
                 }
                 None
             }
-            SessionEvent::Said(ToWorker::SourceChanged { blob, path }) => {
+            SessionEvent::Received(ToWorker::SourceChanged { blob, path }) => {
                 if let Some(plane) = &self.plane {
                     plane.source_changed(blob, path);
                 }
                 None
             }
-            SessionEvent::Said(ToWorker::Revoked(names)) => {
+            SessionEvent::Received(ToWorker::Revoked(names)) => {
                 if let Some(plane) = &self.plane {
                     plane.distrust(names);
                 }
                 None
             }
-            SessionEvent::Said(ToWorker::Wanted { by }) => {
+            SessionEvent::Received(ToWorker::Wanted { by }) => {
                 if let Some(plane) = &self.plane {
                     plane.dial(by);
                 }
                 None
             }
-            SessionEvent::Said(message) => {
+            SessionEvent::Received(message) => {
                 match &message {
                     ToWorker::Registered { .. } => {
                         if !std::mem::replace(&mut self.joined, true) {

@@ -213,12 +213,12 @@ fn children_of(process: u32) -> anyhow::Result<Vec<u32>> {
 }
 
 /// Turns the error of reading `/proc` for an ended process or thread into an empty string.
-fn unless_ended(said: std::io::Result<String>) -> std::io::Result<String> {
+fn unless_ended(line: std::io::Result<String>) -> std::io::Result<String> {
     let ended = |error: &std::io::Error| {
         error.kind() == std::io::ErrorKind::NotFound
             || error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error())
     };
-    said.or_else(|error| if ended(&error) { Ok(String::new()) } else { Err(error) })
+    line.or_else(|error| if ended(&error) { Ok(String::new()) } else { Err(error) })
 }
 
 /// The sum of proportional set sizes, which split a shared page among the processes that map it.

@@ -88,8 +88,9 @@ pub(crate) fn be_reader(words: &[String]) -> ExitCode {
 
 fn map_elsewhere(directory: &Path) -> anyhow::Result<Vec<Duration>> {
     let mut other = Command::new(std::env::current_exe()?);
-    let said = other.arg(AS_READER).arg(directory).output()?.stdout;
-    let times: Vec<u64> = serde_json::from_slice(&said).context("the other program has failed")?;
+    let printed = other.arg(AS_READER).arg(directory).output()?.stdout;
+    let times: Vec<u64> =
+        serde_json::from_slice(&printed).context("the other program has failed")?;
     Ok(times.into_iter().map(Duration::from_nanos).collect())
 }
 

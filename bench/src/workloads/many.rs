@@ -45,8 +45,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         for rep in 0..arguments.repeats {
             let mut other = Command::new(std::env::current_exe()?);
             other.arg(AS_SEEKER).arg(results.path()).arg(entries.to_string());
-            let said = other.output()?.stdout;
-            let found: Found = serde_json::from_slice(&said).context("the seeker has failed")?;
+            let printed = other.output()?.stdout;
+            let found: Found = serde_json::from_slice(&printed).context("the seeker has failed")?;
             let times: Vec<Duration> =
                 found.nanoseconds.into_iter().map(Duration::from_nanos).collect();
             let line = Line::new("allhands", "cached-many", entries, rep, times.iter().sum());

@@ -147,7 +147,7 @@ impl Core {
             segment: Bytes::new().into(),
             sealed: false,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         self.step(say(open));
         let mut first = 0;
@@ -159,7 +159,7 @@ impl Core {
                 first,
                 tasks: count,
                 segment,
-                mentions: Vec::new(),
+                dependencies: Vec::new(),
             }));
             first += count;
         }
@@ -177,7 +177,7 @@ impl Core {
                 let how = RangeEnd::Ran {
                     segment,
                     run_us: (tasks * TASK_NS).div_ceil(1000),
-                    mentions: Vec::new(),
+                    dependencies: Vec::new(),
                 };
                 let Run { attempt, batch, range, .. } = run;
                 let ended = vec![Ended { attempt, batch, range, how }];

@@ -70,7 +70,7 @@ fn nodes(record: &Record) -> Nodes<'_> {
         let [start, end] = ends(span);
         let inner = borders.range(start..=end);
         for (start, end) in inner.clone().zip(inner.skip(1)) {
-            let tries = nodes.get(start).map_or(0, |known| known.tries);
+            let tries = nodes.get(start).map_or(0, |node| node.tries);
             let tries = tries + u32::from(span.stretch.attempt.is_some());
             nodes.insert(*start, Node { span, tasks: end.index - start.index, tries });
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::{AttemptId, JobId, TaskId};
-use allhands_common::wire::admin::SaidView;
+use allhands_common::wire::admin::NotesView;
 use allhands_common::wire::note::{Line, PRINTED, TaskMessage};
 use allhands_common::wire::record::Moment;
 use allhands_history::Run;
@@ -33,13 +33,13 @@ struct LineView {
 }
 
 impl LogsView {
-    pub(crate) fn new(job: JobId, said: SaidView) -> Self {
-        let lines = said.lines.iter().filter_map(|(at, note)| match &note.said {
+    pub(crate) fn new(job: JobId, notes: NotesView) -> Self {
+        let lines = notes.lines.iter().filter_map(|(at, note)| match &note.said {
             TaskMessage::Line(line) => Some(LineView::new((*at, note.task, note.attempt, line))),
             // Dropped lines are counted in `forgotten`.
             TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => None,
         });
-        Self { job: job.0, now_us: said.now.0, lines: lines.collect(), forgotten: said.forgotten }
+        Self { job: job.0, now_us: notes.now.0, lines: lines.collect(), forgotten: notes.forgotten }
     }
 
     pub(crate) fn of_history(run: Run) -> Self {
@@ -91,10 +91,10 @@ mod tests {
     fn log_entry_is_escaped_to_a_single_line() {
         let task = TaskId { batch: BatchId([0xab; 16]), index: 3 };
         let attempt = AttemptId { term: Term(1), number: 2 };
-        let said = TaskMessage::Line(Line::new(Level::Warn, "read\n\u{1b}[1m", &[("rows", &7)]));
-        let lines = vec![(Moment(12_345_678), Note { task, attempt, said })];
-        let said = SaidView { lines, forgotten: 4, ..SaidView::default() };
-        let view = LogsView::new(JobId(1), said);
+        let notes = TaskMessage::Line(Line::new(Level::Warn, "read\n\u{1b}[1m", &[("rows", &7)]));
+        let lines = vec![(Moment(12_345_678), Note { task, attempt, notes })];
+        let notes = NotesView { lines, forgotten: 4, ..NotesView::default() };
+        let view = LogsView::new(JobId(1), notes);
         let expected = format!(
             "4 lines are not shown\n      12.346 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"
         );

@@ -54,7 +54,7 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
         let question = Question::ChangeMembers(change);
         let (mut last, mut awaited, mut since) = (String::new(), false, Instant::now());
-        let mut said: Option<Instant> = None;
+        let mut last_printed: Option<Instant> = None;
         loop {
             let (now, awaits) = match operator.ask(&question).await? {
                 Answer::Done(done) => return output::print(&DoneView { done }, query.json),
@@ -68,9 +68,9 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
             }
             let patience = if awaits { query.patience } else { STALLED };
             ensure!(since.elapsed() < patience, "{now}. Repeat the command to continue");
-            if now != last && said.is_none_or(|at| at.elapsed() > PROGRESS_EVERY) {
+            if now != last && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_EVERY) {
                 say(&now);
-                said = Some(Instant::now());
+                last_printed = Some(Instant::now());
             }
             (last, awaited) = (now, awaits);
             sleep(PAUSE).await;

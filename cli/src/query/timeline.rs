@@ -136,7 +136,7 @@ impl Scale {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use allhands_common::execution::{Mention, Need};
+    use allhands_common::execution::{Dependency, Need};
     use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
     use allhands_common::range::TaskRange;
     use allhands_common::wire::history::Details;
@@ -178,7 +178,7 @@ pub(super) mod tests {
             failed: 2,
             ..stretch(0xbb, TaskRange::new(0, 8), 1000)
         };
-        let named = Mention { index: 0, on, need: Need::Value };
+        let named = Dependency { index: 0, on, need: Need::Value };
         let waits = Stretch { edges: vec![named], ..stretch(0xcc, one, 4000) };
         let recorded = |batch, function: &str, parent| Recorded {
             batch: BatchId([batch; 16]),

@@ -27,9 +27,9 @@ fn blobs(dev: &Dev) -> Value {
 
 fn holders(dev: &Dev, blob: &str) -> Option<Vec<(String, bool)>> {
     let all = blobs(dev);
-    let known = all["blobs"].as_array().unwrap().iter().find(|known| known["blob"] == blob)?;
+    let view = all["blobs"].as_array().unwrap().iter().find(|view| view["blob"] == blob)?;
     let holder = |one: &Value| (one["name"].as_str().unwrap().into(), one["whole"] == true);
-    Some(known["workers"].as_array().unwrap().iter().map(holder).collect())
+    Some(view["workers"].as_array().unwrap().iter().map(holder).collect())
 }
 
 /// Puts a blob into the store of a worker that does not run.

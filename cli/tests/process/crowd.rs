@@ -51,14 +51,14 @@ fn thousand_simultaneous_dials_are_admitted_without_failover() {
         while admitted.contains(&false) {
             match events.recv().await.unwrap() {
                 (_, Event::Up { out, .. }) => queues.push(out),
-                (number, Event::Said(ToWorker::Leader { leader, .. })) => {
+                (number, Event::Received(ToWorker::Leader { leader, .. })) => {
                     assert_eq!(leader.0, before[0]);
                     admitted[number] = true;
                 }
-                (_, Event::Said(_) | Event::Down(_)) => {}
+                (_, Event::Received(_) | Event::Down(_)) => {}
             }
         }
     };
     local::run(async move { tokio::time::timeout(DEADLINE, crowd).await }).unwrap().unwrap();
-    assert_eq!(leadership(), before, "{}", dev.said());
+    assert_eq!(leadership(), before, "{}", dev.logged());
 }

@@ -49,7 +49,7 @@ impl Coordinators {
         self.dir.join(format!("log-{id}"))
     }
 
-    fn said(&self, id: usize) -> String {
+    fn logged(&self, id: usize) -> String {
         std::fs::read_to_string(self.log(id)).unwrap()
     }
 
@@ -58,14 +58,14 @@ impl Coordinators {
     fn until_founded(&self) {
         for id in 1..=self.addresses.len() {
             eventually(&format!("coordinator {id} says who leads"), || {
-                let says = |what| self.said(id).contains(&format!("coordinator {id} {what}"));
+                let says = |what| self.logged(id).contains(&format!("coordinator {id} {what}"));
                 (says("leads\n") || says("follows coordinator ")).then_some(())
             });
         }
     }
 }
 
-fn until_said(log: &Path, what: &str) {
+fn until_logged(log: &Path, what: &str) {
     eventually(what, || std::fs::read_to_string(log).unwrap().contains(what).then_some(()));
 }
 
@@ -78,10 +78,10 @@ fn coordinator_logs_missing_peers_and_its_leader() {
     std::fs::set_permissions(three.dir.join("data-1"), PermissionsExt::from_mode(0o755)).unwrap();
 
     let first = three.start(1);
-    until_said(&three.log(1), &format!("coordinator 1 is ready at {}", three.addresses[0]));
+    until_logged(&three.log(1), &format!("coordinator 1 is ready at {}", three.addresses[0]));
     let waits =
         "coordinator 1 has an empty directory and is waiting for all coordinators: 1 of 3 answer";
-    until_said(&three.log(1), waits);
+    until_logged(&three.log(1), waits);
     let others = [2, 3].map(|id| three.start(id));
     three.until_founded();
     for inner in ["data-1/raft", "data-1/segments", "data-1/programs", "data-2"] {
@@ -109,15 +109,15 @@ fn unresponsive_coordinator_is_logged_periodically() {
     // Whoever leads now asks it many times a second.
     drop(third);
     let silent = "does not answer coordinator=3";
-    let says = |what: &str| (1..=2).any(|id| three.said(id).contains(what)).then_some(());
+    let says = |what: &str| (1..=2).any(|id| three.logged(id).contains(what)).then_some(());
     eventually(silent, || says(silent));
     let _third = three.start(3);
     eventually("it answers again", || says("reachable again coordinator=3"));
     for id in 1..=2 {
-        let said = three.said(id);
+        let logged = three.logged(id);
         // Once in 30 s, and the machine may be slow.
-        assert!(said.matches(silent).count() <= 3, "{said}");
-        assert!(!said.contains("openraft"), "{said}");
+        assert!(logged.matches(silent).count() <= 3, "{logged}");
+        assert!(!logged.contains("openraft"), "{logged}");
     }
 }
 
@@ -188,7 +188,7 @@ fn cluster_is_bootstrapped_only_once() {
     let command = || alone.command(1);
     let leads = |command: &mut Command| {
         let running = Again::start(command, &alone.log(1));
-        until_said(&alone.log(1), "coordinator 1 leads\n");
+        until_logged(&alone.log(1), "coordinator 1 leads\n");
         running
     };
     drop(leads(&mut command()));
@@ -231,8 +231,8 @@ fn worker_logs_unreachable_coordinators_once() {
     let log = dir.join("log");
     let _worker = Again::start(&mut worker, &log);
     let lines = |level: &str| -> Vec<String> {
-        let said = std::fs::read_to_string(&log).unwrap();
-        let about = said.lines().filter(|line| {
+        let logged = std::fs::read_to_string(&log).unwrap();
+        let about = logged.lines().filter(|line| {
             line.contains("no connection to the coordinator") && line.contains(level)
         });
         about.map(str::to_owned).collect()

@@ -48,7 +48,7 @@ fn dev_cluster_survives_leader_loss_and_stops_on_ctrl_c() {
     eventually("another leader", || dev.leader().filter(|leader| *leader != first));
     eventually("both workers with the new leader", || (dev.workers_ready() == 2).then_some(()));
     let gone = format!("{name} (pid ");
-    eventually("its end is said", || dev.said().contains(&gone).then_some(()));
+    eventually("its end is said", || dev.logged().contains(&gone).then_some(()));
     let state = |number: u64| {
         let status = dev.status()?;
         let all = status["coordinators"].as_array()?;

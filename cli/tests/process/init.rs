@@ -28,9 +28,9 @@ fn init_creates_an_authority_and_a_folder_per_process() {
 #[test]
 fn init_prints_copy_and_start_instructions() {
     let temporary = tempfile::tempdir().unwrap();
-    let said = output(allhands(["init"]).arg(temporary.path()).args(["--coordinators", "1"]));
+    let printed = output(allhands(["init"]).arg(temporary.path()).args(["--coordinators", "1"]));
     for part in ["coordinator-1", "allhands worker --coordinators", "ca.key", "ALLHANDS_CLUSTER"] {
-        assert!(said.contains(part), "{part}: {said}");
+        assert!(printed.contains(part), "{part}: {printed}");
     }
 }
 

@@ -45,12 +45,12 @@ fn worker_joins_and_restarts_with_one_command_and_is_revoked() {
 
     let mut running = Again::start(&mut worker, &log);
     eventually("the worker is there", || (dev.workers_ready() == 1).then_some(()));
-    let said = output(&mut dev.ask(["identity", "revoke", "rack-7"]));
-    assert!(said.starts_with("rack-7 is revoked"), "{said}");
+    let printed = output(&mut dev.ask(["identity", "revoke", "rack-7"]));
+    assert!(printed.starts_with("rack-7 is revoked"), "{printed}");
     let ended = eventually("the worker ends", || running.0.try_wait().unwrap());
-    let said = std::fs::read_to_string(&log).unwrap();
-    assert_eq!(ended.code(), Some(1), "{said}");
-    assert!(said.contains("was revoked; ask for a new identity"), "{said}");
+    let printed = std::fs::read_to_string(&log).unwrap();
+    assert_eq!(ended.code(), Some(1), "{printed}");
+    assert!(printed.contains("was revoked; ask for a new identity"), "{printed}");
     assert_eq!(names(&dev, "revoked"), ["rack-7"]);
 
     // With another token it may come back.
@@ -105,8 +105,8 @@ fn refused_revoke_or_token_request_gives_the_reason() {
         assert_eq!((ended, out.as_str()), (Some(code), ""), "{words:?}: {error}");
         assert!(error.contains(says), "{words:?}: {error}");
     }
-    let said = output(&mut dev.ask(["identity", "revoke", "nobody"]));
-    assert!(said.contains("no identity of that name is connected"), "{said}");
+    let printed = output(&mut dev.ask(["identity", "revoke", "nobody"]));
+    assert!(printed.contains("no identity of that name is connected"), "{printed}");
 }
 
 #[test]
@@ -120,8 +120,11 @@ fn an_old_cluster_gets_an_issuer() {
         std::fs::remove_file(folder.join("issuer.key")).unwrap();
     }
     let mut add = allhands(["init", "--add", "issuer"]);
-    let said = output(add.arg(&dir));
-    assert!(said.contains("copy both into the folder of each coordinator's identity"), "{said}");
+    let printed = output(add.arg(&dir));
+    assert!(
+        printed.contains("copy both into the folder of each coordinator's identity"),
+        "{printed}"
+    );
     assert!(
         dir.join("coordinator-1/issuer.key").exists() && !dir.join("client/issuer.key").exists()
     );

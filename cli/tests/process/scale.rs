@@ -12,9 +12,9 @@ fn wrong_flags_of_a_pool_are_refused() {
         ("--max 1 --idle-timeout 0s -- true", "from 1s on"),
         ("--max 1 --spot aws -- true", "--cloud"),
     ] {
-        let (code, _, said) =
+        let (code, _, stderr) =
             run(allhands(["scale", "--cluster", "127.0.0.1:1"]).args(words.split(' ')));
-        assert!(code == Some(2) && said.contains(cause), "{words}: {said}");
+        assert!(code == Some(2) && stderr.contains(cause), "{words}: {stderr}");
     }
 }
 
@@ -32,7 +32,7 @@ fn a_worker_leaves_when_it_is_idle_or_its_wall_time_is_over() {
     });
     for (mut worker, log, why) in workers {
         let status = eventually("the worker's end", || worker.0.try_wait().unwrap());
-        let said = std::fs::read_to_string(log).unwrap();
-        assert!(status.success() && said.contains(why), "{said}");
+        let logged = std::fs::read_to_string(log).unwrap();
+        assert!(status.success() && logged.contains(why), "{logged}");
     }
 }

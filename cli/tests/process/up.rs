@@ -80,8 +80,8 @@ impl Drop for Laptop {
 #[test]
 fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
     let laptop = Laptop::new();
-    let (code, out, said) = laptop.up("unknown a=127.0.0.1 locked --idle-timeout 5min");
-    assert_eq!(code, Some(6), "{said}");
+    let (code, out, stderr) = laptop.up("unknown a=127.0.0.1 locked --idle-timeout 5min");
+    assert_eq!(code, Some(6), "{stderr}");
     assert!(
         out.starts_with("export ALLHANDS_CLUSTER=") && out.ends_with("/.allhands-up\n"),
         "{out}"
@@ -91,26 +91,26 @@ fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
         "cannot start locked: me@locked: Permission denied (publickey); let your key in with `ssh-copy-id locked`",
         "a: a coordinator and a worker",
     ] {
-        assert!(said.contains(sentence), "{said}");
+        assert!(stderr.contains(sentence), "{stderr}");
     }
 
     let keeper = fs::read_to_string(laptop.hosts()[0].join("pid")).unwrap();
     kill_9(Pid::from_raw(keeper.parse().unwrap()).unwrap());
     eventually("its daemons' end", || processes_of(laptop.0.path()).is_empty().then_some(()));
-    let (code, _, said) = laptop.up("b=127.0.0.1 -- --slots 7");
-    assert!(code == Some(0) && said.contains("b: a worker with 7 slots"), "{said}");
+    let (code, _, stderr) = laptop.up("b=127.0.0.1 -- --slots 7");
+    assert!(code == Some(0) && stderr.contains("b: a worker with 7 slots"), "{stderr}");
     eventually("both workers", || (laptop.ready() == ["a", "b"]).then_some(()));
 
-    let (code, _, said) = laptop.up("a=127.0.0.2");
-    assert!(code == Some(1) && said.contains("cannot move the coordinator on a"), "{said}");
+    let (code, _, stderr) = laptop.up("a=127.0.0.2");
+    assert!(code == Some(1) && stderr.contains("cannot move the coordinator on a"), "{stderr}");
 
     // A reboot sends SIGTERM.
     let cluster = fs::read(laptop.path(".allhands-up/admin/ca.pem")).unwrap();
     for host in laptop.hosts() {
         output(allhands(["host", "end"]).arg(host));
     }
-    let (code, _, said) = laptop.up("a=127.0.0.1");
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = laptop.up("a=127.0.0.1");
+    assert_eq!(code, Some(0), "{stderr}");
     assert_eq!(fs::read(laptop.path(".allhands-up/admin/ca.pem")).unwrap(), cluster);
 
     output(&mut laptop.command("down"));
@@ -128,8 +128,8 @@ fn a_cluster_that_cannot_start_leaves_nothing() {
         ("a -- --slots 0", "cannot pass the flags after `--` to workers"),
         ("--coordinators 3 a=127.0.0.1", "cannot start 3 coordinators"),
     ] {
-        let (code, out, said) = laptop.up(words);
-        assert!(code == Some(1) && out == "false\n" && said.contains(cause), "{words}: {said}");
+        let (code, out, stderr) = laptop.up(words);
+        assert!(code == Some(1) && out == "false\n" && stderr.contains(cause), "{words}: {stderr}");
         assert!(!laptop.path(".allhands-up").exists(), "{words}");
         laptop.await_clean_hosts();
     }
@@ -140,7 +140,7 @@ fn a_cluster_that_cannot_start_leaves_nothing() {
 fn a_forgotten_cluster_ends_by_itself() {
     let laptop = Laptop::new();
     // On a busy machine it may end before `up` has seen it.
-    let (_, _, said) = laptop.up("--dedicated --idle-timeout 2s a=127.0.0.1");
-    assert!(laptop.path(".allhands-up/cluster").exists(), "{said}");
+    let (_, _, stderr) = laptop.up("--dedicated --idle-timeout 2s a=127.0.0.1");
+    assert!(laptop.path(".allhands-up/cluster").exists(), "{stderr}");
     laptop.await_clean_hosts();
 }

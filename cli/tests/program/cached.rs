@@ -50,9 +50,9 @@ fn callers(dev: &Dev, tally: &Path) -> Vec<Child> {
 
 fn all_are_answered(callers: Vec<Child>) {
     for caller in callers {
-        let said = caller.wait_with_output().unwrap();
-        assert!(said.status.success());
-        assert_eq!(String::from_utf8(said.stdout).unwrap().trim(), CALLERS.to_string());
+        let output = caller.wait_with_output().unwrap();
+        assert!(output.status.success());
+        assert_eq!(String::from_utf8(output.stdout).unwrap().trim(), CALLERS.to_string());
     }
 }
 
@@ -237,8 +237,8 @@ pub(crate) fn local_cache_can_be_listed_and_cleared() {
         assert_eq!(Parallel::new().on(cluster).run(calls).unwrap().len(), 3);
     };
     let listed = || {
-        let (code, said, _) = run(allhands(["cache", "ls", "--json", "--dir"]).arg(&directory));
-        let listed: serde_json::Value = serde_json::from_str(&said).ok()?;
+        let (code, printed, _) = run(allhands(["cache", "ls", "--json", "--dir"]).arg(&directory));
+        let listed: serde_json::Value = serde_json::from_str(&printed).ok()?;
         (code == Some(0)).then_some(listed["functions"][0]["results"].as_u64()?)
     };
     let first = embedded();
@@ -288,8 +288,8 @@ pub(crate) fn returning_coordinator_catches_up_on_cached_results() {
     let name = |id: u64| format!("coordinator-{id}");
     let has_all = |log: &Path| {
         eventually("it has all results", || {
-            let said = std::fs::read_to_string(log).unwrap();
-            said.contains("has caught up with the other coordinators").then_some(())
+            let logged = std::fs::read_to_string(log).unwrap();
+            logged.contains("has caught up with the other coordinators").then_some(())
         });
     };
     has_all(&dev.dir().join(format!("logs/{}.log", name(away))));

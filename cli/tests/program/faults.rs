@@ -34,10 +34,10 @@ pub(crate) fn stopped_leader_hands_over() {
     let came = all_results_come(&dev, || {
         kill_process(dev.pid(&leader), Signal::TERM).unwrap();
         let ended = format!("{leader} (pid ");
-        eventually("it has ended", || dev.said().contains(&ended).then_some(()));
+        eventually("it has ended", || dev.logged().contains(&ended).then_some(()));
     });
     println!("the leader is stopped: {came}");
-    assert!(dev.said().contains("exit status: 0"), "{}", dev.said());
+    assert!(dev.logged().contains("exit status: 0"), "{}", dev.logged());
     assert!(came.gap < STALLED, "{came}");
 }
 
@@ -94,8 +94,8 @@ pub(crate) fn job_survives_killing_all_coordinators() {
     let came = all_results_come(&dev, || {
         names.iter().for_each(|name| kill_9(dev.pid(name)));
         eventually("all are gone", || {
-            let said = dev.said();
-            names.iter().all(|name| said.contains(&format!("{name} (pid "))).then_some(())
+            let logged = dev.logged();
+            names.iter().all(|name| logged.contains(&format!("{name} (pid "))).then_some(())
         });
         again.extend(names.map(|name| dev.start_again(name)));
     });
@@ -139,8 +139,10 @@ pub(crate) fn drained_worker_returns_unstarted_tasks_and_exits() {
     let dev = cluster();
     let came = all_results_come(&dev, || {
         kill_process(dev.pid("worker-1"), Signal::TERM).unwrap();
-        eventually("the worker has ended", || dev.said().contains("worker-1 (pid ").then_some(()));
-        assert!(dev.said().contains("exit status: 0"), "{}", dev.said());
+        eventually("the worker has ended", || {
+            dev.logged().contains("worker-1 (pid ").then_some(())
+        });
+        assert!(dev.logged().contains("exit status: 0"), "{}", dev.logged());
     });
     println!("a worker is drained: {came}");
     eventually("the other one is there", || (dev.workers_ready() == 1).then_some(()));
@@ -168,8 +170,8 @@ pub(crate) fn worker_drains_without_a_leader() {
     kill_9(dev.pid("coordinator-1"));
     kill_process(Pid::from_child(&worker.0), Signal::TERM).unwrap();
     let status = eventually("it ends", || worker.0.try_wait().unwrap());
-    let said = std::fs::read_to_string(log).unwrap();
-    assert!(status.success() && said.contains("unfinished tasks: 1"), "{status}: {said}");
+    let logged = std::fs::read_to_string(log).unwrap();
+    assert!(status.success() && logged.contains("unfinished tasks: 1"), "{status}: {logged}");
 }
 
 /// First word of this program when it is a client that is to be killed.

@@ -49,15 +49,15 @@ fn a_coordinator_ends(bytes: u32, names: &str) {
         Parallel::new().on(&cluster).run((0..1).map(|n| delayed(weigh)(n, vec![]))).unwrap();
     assert_eq!(warm, [0]);
     kill_9(dev.pid("coordinator-1"));
-    eventually("it is gone", || dev.said().contains("coordinator-1 (pid ").then_some(()));
+    eventually("it is gone", || dev.logged().contains("coordinator-1 (pid ").then_some(()));
 
     let (mut full, log) = dev.start_again_as("coordinator-1", |command| limited(&command, bytes));
     let call = std::thread::spawn(move || heavy_call(&cluster).unwrap());
     let status: ExitStatus = eventually("it ends", || full.0.try_wait().unwrap());
     assert!(!status.success(), "{status}");
-    let said = std::fs::read_to_string(log).unwrap();
+    let logged = std::fs::read_to_string(log).unwrap();
     for part in [names, "File too large", "free space"] {
-        assert!(said.contains(part), "no `{part}` in: {said}");
+        assert!(logged.contains(part), "no `{part}` in: {logged}");
     }
 
     let _again = dev.start_again("coordinator-1");
@@ -100,8 +100,8 @@ pub(crate) fn worker_reports_a_full_disk() {
         let (_, text) = get(&dev, 1, "/metrics");
         text.contains("\nallhands_workers_refusing 1\n").then_some(())
     });
-    let said = std::fs::read_to_string(log).unwrap();
-    assert!(said.contains("WARN") && said.contains("File too large"), "{said}");
+    let logged = std::fs::read_to_string(log).unwrap();
+    assert!(logged.contains("WARN") && logged.contains("File too large"), "{logged}");
     drop(naps);
 }
 
@@ -115,10 +115,10 @@ pub(crate) fn embedded_cluster_reports_a_full_disk_at_once() {
     command.stdin(Stdio::null()).stdout(errors.try_clone().unwrap()).stderr(errors);
     let mut child = command.spawn().unwrap();
     let status = eventually("it ends", || child.try_wait().unwrap());
-    let said = std::fs::read_to_string(out.path()).unwrap();
-    assert!(status.success(), "{status}: {said}");
+    let printed = std::fs::read_to_string(out.path()).unwrap();
+    assert!(status.success(), "{status}: {printed}");
     for part in ["segments/", "File too large", "free space"] {
-        assert!(said.contains(part), "no `{part}` in: {said}");
+        assert!(printed.contains(part), "no `{part}` in: {printed}");
     }
 }
 

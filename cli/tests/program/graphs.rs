@@ -150,7 +150,7 @@ pub(crate) fn graph_survives_leader_changes() {
             if again.remove(&leader).is_none() {
                 kill_9(dev.pid(&leader));
                 let gone = format!("{leader} (pid ");
-                eventually("it is gone", || dev.said().contains(&gone).then_some(()));
+                eventually("it is gone", || dev.logged().contains(&gone).then_some(()));
             }
             again.insert(leader.clone(), dev.start_again(&leader));
         }
@@ -214,8 +214,8 @@ pub(crate) fn blocked_parents_of_a_killed_worker_reuse_their_children() {
     });
     let workers = [0, 1].map(|parent: usize| {
         eventually("it waits, and that is explained", || {
-            let said = output(&mut dev.ask(["explain", &parents[parent].id().to_string()]));
-            let (begun, _) = said.split_once(" and waits, without a slot")?;
+            let printed = output(&mut dev.ask(["explain", &parents[parent].id().to_string()]));
+            let (begun, _) = printed.split_once(" and waits, without a slot")?;
             begun.rsplit(' ').next().map(str::to_owned)
         })
     });

@@ -17,9 +17,9 @@ pub(crate) fn get(dev: &Dev, id: u64, path: &str) -> (u16, String) {
     let address = addresses.trim().split(',').nth(id as usize - 1).unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
-    let mut said = String::new();
-    stream.read_to_string(&mut said).unwrap();
-    let (head, body) = said.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn coordinators_expose_health_and_metrics_over_http() {
         let leader = dev.leader()?;
         let (status, text) = get(&dev, leader, "/metrics");
         assert_eq!(status, 200, "{text}");
-        let has = |line: &String| text.lines().any(|known| known == line);
+        let has = |line: &String| text.lines().any(|other| other == line);
         // What was looked up is counted by who led then.
         let all = expected.iter().all(has) && (leader != first || counted.iter().all(has));
         all.then_some(())

@@ -18,9 +18,9 @@ pub(crate) fn program_runs_with_a_token_until_revoked() {
     assert!(command.starts_with("allhands join 127.0.0.1:"), "{command}");
     let joined = dev.dir().join("joined");
     let mut join = allhands(command.split(' ').skip(1).take(4));
-    let said = output(join.arg("--dir").arg(&joined));
+    let printed = output(join.arg("--dir").arg(&joined));
     assert_eq!(
-        said,
+        printed,
         format!("export ALLHANDS_CLUSTER={}\n", joined.canonicalize().unwrap().display())
     );
 

@@ -45,9 +45,9 @@ pub(crate) fn results_larger_than_memory_wait_for_a_slow_reader() {
     };
     let unread: Vec<_> = (0..BATCHES).map(start).collect();
     let made = || tally.as_file().metadata().unwrap().len();
-    let mut known = 0;
-    while known < BATCHES * RESULTS {
-        known = eventually("more results", || Some(made()).filter(|made| *made > known));
+    let mut checked = 0;
+    while checked < BATCHES * RESULTS {
+        checked = eventually("more results", || Some(made()).filter(|made| *made > checked));
     }
     let short = Parallel::new().on(&connect(&dev)).run((0..1_000).map(delayed(i64::abs))).unwrap();
     assert_eq!(short.len(), 1_000);

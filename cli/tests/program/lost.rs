@@ -46,8 +46,8 @@ pub(crate) fn coordinator_that_lost_its_data_does_not_vote() {
     let _away = dev.start_again(&name(away));
     let (mut refused, log) = dev.start_again_as(&name(forgetful), |command| command);
     assert_eq!(refused.0.wait().unwrap().code(), Some(1));
-    let said = std::fs::read_to_string(&log).unwrap();
-    assert!(said.contains("is empty") && said.contains("--data-lost"), "{said}");
+    let logged = std::fs::read_to_string(&log).unwrap();
+    assert!(logged.contains("is empty") && logged.contains("--data-lost"), "{logged}");
 
     let (_forgetful, log) = dev.start_again_as(&name(forgetful), |mut command| {
         command.arg("--data-lost");

@@ -49,10 +49,10 @@ impl Load {
 
     /// It has results of calls that it has made since.
     pub(crate) fn goes_on(&self) {
-        let known = self.checked.load(Ordering::Relaxed);
+        let before = self.checked.load(Ordering::Relaxed);
         eventually("new results", || {
             assert!(!self.program.is_finished(), "the program has failed");
-            (self.checked.load(Ordering::Relaxed) > known + 100).then_some(())
+            (self.checked.load(Ordering::Relaxed) > before + 100).then_some(())
         });
     }
 
@@ -154,15 +154,15 @@ pub(crate) fn all_initial_coordinators_are_replaced_under_load() {
     member(&dev, ["remove", &second.to_string()]);
     let ended = eventually("who was removed ends", || {
         let name = format!("{} (pid ", Newcomers::name(second));
-        dev.said().lines().find(|line| line.starts_with(&name)).map(str::to_owned)
+        dev.logged().lines().find(|line| line.starts_with(&name)).map(str::to_owned)
     });
     assert!(ended.contains("exit status: 0"), "{ended}");
     load.goes_on();
 
     let (six, at) = newcomers.start(6);
     kill_9(dev.pid(&Newcomers::name(third)));
-    let said = member(&dev, ["replace", &third.to_string(), &at]);
-    assert!(said.starts_with("the coordinators are 4=") && said.contains(",6="), "{said}");
+    let printed = member(&dev, ["replace", &third.to_string(), &at]);
+    assert!(printed.starts_with("the coordinators are 4=") && printed.contains(",6="), "{printed}");
     load.goes_on();
 
     // Its number is not used again, whatever it has forgotten.

@@ -67,9 +67,9 @@ pub(crate) fn only_the_task_that_exceeds_its_control_group_fails() {
     let mut command = Command::new("sh");
     command.args(["-c", "echo $$ > \"$0/cgroup.procs\" && exec \"$@\""]).arg(&group.0);
     command.arg(std::env::current_exe().unwrap()).args([AS_HEAVY, "8", "12", "120", "1000"]);
-    let said = output(&mut command);
-    let lines: Vec<&str> = said.lines().collect();
-    assert!(lines[0].starts_with("11 right") && lines[1].contains(" MiB"), "{said}");
+    let printed = output(&mut command);
+    let lines: Vec<&str> = printed.lines().collect();
+    assert!(lines[0].starts_with("11 right") && lines[1].contains(" MiB"), "{printed}");
 }
 
 /// `words` are the slots, the number of calls, the MiB of each, and those of the fifth.

@@ -44,8 +44,8 @@ pub(crate) fn worker_is_addressed_by_its_name() {
         let shown = json(&dev, &["job", &job]);
         let batches = shown["batches"].as_array()?;
         let id = batches.iter().find(|batch| batch["running"] == 1)?["batch"].as_str()?;
-        let said = output(&mut dev.ask(["explain", &format!("{id}:0")]));
-        said.contains(" on worker worker-").then_some(())
+        let printed = output(&mut dev.ask(["explain", &format!("{id}:0")]));
+        printed.contains(" on worker worker-").then_some(())
     });
     std::fs::write(gate, "").unwrap();
     batch.wait().unwrap();
@@ -81,8 +81,8 @@ pub(crate) fn operator_lists_and_cancels_jobs() {
     assert_eq!((code, out.as_str()), (Some(3), ""));
     assert!(beyond.contains("not submitted"), "{beyond}");
 
-    let said = output(&mut dev.ask(["cancel", id]));
-    assert!(said.contains(id), "{said}");
+    let printed = output(&mut dev.ask(["cancel", id]));
+    assert!(printed.contains(id), "{printed}");
     let error = batch.wait().unwrap_err().to_string();
     assert!(error.contains("cancelled"), "{error}");
     eventually("nothing runs", || (json(&dev, &["status"])["running"] == 0).then_some(()));
@@ -90,12 +90,12 @@ pub(crate) fn operator_lists_and_cancels_jobs() {
     // It is over; to cancel it again changes nothing, which is said, and is no error. Its client may be quicker, and have
     // let go of it. Of its job more might have come: that is cancelled once.
     let cancel = |what: &str| {
-        let (code, said, error) = run(&mut dev.ask(["cancel", what]));
+        let (code, printed, error) = run(&mut dev.ask(["cancel", what]));
         assert!(matches!(code, Some(0 | 3)), "{error}");
-        if code == Some(0) { said } else { error }
+        if code == Some(0) { printed } else { error }
     };
-    let said = cancel(id);
-    assert!(said.contains("over"), "{said}");
+    let printed = cancel(id);
+    assert!(printed.contains("over"), "{printed}");
     eventually("the job is over", || Some(cancel(&job)).filter(|s| s.contains("over")));
 }
 
@@ -115,6 +115,6 @@ pub(crate) fn operator_sees_why_a_call_failed_after_its_program_ended() {
     eventually("its job is over", || {
         (!output(&mut dev.ask(["jobs"])).contains("load")).then_some(())
     });
-    let said = output(&mut dev.ask(["explain", &id]));
-    assert!(said.contains("load(disk = 7)") && said.contains("disk 7 is gone"), "{said}");
+    let printed = output(&mut dev.ask(["explain", &id]));
+    assert!(printed.contains("load(disk = 7)") && printed.contains("disk 7 is gone"), "{printed}");
 }

@@ -62,7 +62,7 @@ fn kill_the_leader(dev: &Dev) -> crate::support::Again {
     let leader = format!("coordinator-{}", eventually("a leader", || dev.leader()));
     kill_9(dev.pid(&leader));
     let gone = format!("{leader} (pid ");
-    eventually("it is gone", || dev.said().contains(&gone).then_some(()));
+    eventually("it is gone", || dev.logged().contains(&gone).then_some(()));
     dev.start_again(&leader)
 }
 
@@ -127,10 +127,10 @@ pub(crate) fn an_operator_cancels_a_group() {
 
     let (code, _, error) = run(&mut dev.ask(["cancel", id, "--group", "late"]));
     assert!(code != Some(0) && error.contains("--group needs a job"), "{error}");
-    let said = output(&mut dev.ask(["cancel", &job, "--group", "none"]));
-    assert!(said.contains("nothing of group none is left"), "{said}");
-    let said = output(&mut dev.ask(["cancel", &job, "--group", "late"]));
-    assert!(said.contains("group late"), "{said}");
+    let printed = output(&mut dev.ask(["cancel", &job, "--group", "none"]));
+    assert!(printed.contains("nothing of group none is left"), "{printed}");
+    let printed = output(&mut dev.ask(["cancel", &job, "--group", "late"]));
+    assert!(printed.contains("group late"), "{printed}");
     for call in &late {
         let error = call.result().unwrap_err().to_string();
         assert!(error.contains("cancelled"), "{error}");
@@ -138,11 +138,11 @@ pub(crate) fn an_operator_cancels_a_group() {
     assert!(!other.done());
     // One of two that share a batch.
     let next = call(4, "other");
-    let said = output(&mut dev.ask(["cancel", &other.id().to_string()]));
-    assert!(said.contains("is being cancelled"), "{said}");
+    let printed = output(&mut dev.ask(["cancel", &other.id().to_string()]));
+    assert!(printed.contains("is being cancelled"), "{printed}");
     assert!(other.result().unwrap_err().to_string().contains("cancelled"));
-    let said = output(&mut dev.ask(["cancel", &other.id().to_string()]));
-    assert!(said.contains("has ended: nothing is left to cancel"), "{said}");
+    let printed = output(&mut dev.ask(["cancel", &other.id().to_string()]));
+    assert!(printed.contains("has ended: nothing is left to cancel"), "{printed}");
     assert!(!next.done());
     cluster.cancel_group("other");
     assert!(next.result().is_err());

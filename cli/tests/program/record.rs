@@ -148,8 +148,8 @@ fn json(dev: &Dev, words: &[&str]) -> Value {
 
 /// The same of something that may be gone.
 fn json_of_one(dev: &Dev, words: &[&str]) -> Option<Value> {
-    let (code, said, _) = run(dev.ask(words).arg("--json"));
-    (code == Some(0)).then(|| serde_json::from_str(&said).unwrap())
+    let (code, printed, _) = run(dev.ask(words).arg("--json"));
+    (code == Some(0)).then(|| serde_json::from_str(&printed).unwrap())
 }
 
 fn text(value: &Value) -> &str {
@@ -292,9 +292,9 @@ pub(crate) fn operator_sees_the_job_timeline() {
     let leader = format!("coordinator-{}", eventually("a leader", || dev.leader()));
     kill_9(dev.pid(&leader));
     let adopted = eventually("another leads, and knows", || {
-        let said = json_of_one(&dev, &["job", &job, "--timeline"])?;
-        let held = of(&said, "long").iter().map(|row| tasks(row)).sum::<u64>();
-        (held >= 2 && of(&said, "survey").is_empty()).then_some(said)
+        let timeline = json_of_one(&dev, &["job", &job, "--timeline"])?;
+        let held = of(&timeline, "long").iter().map(|row| tasks(row)).sum::<u64>();
+        (held >= 2 && of(&timeline, "survey").is_empty()).then_some(timeline)
     });
     for row in of(&adopted, "long") {
         let held = adopted["now_us"].as_u64().unwrap() - row["assigned_us"].as_u64().unwrap();

@@ -26,7 +26,7 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
         assert_eq!(run.unwrap(), squares);
     };
     goes_on();
-    let known = kept(&dev);
+    let kept_before = kept(&dev);
     let recover = || {
         let mut command = allhands(["recover", "--from"]);
         command.arg(dev.dir().join("data").join(name(3)));
@@ -45,12 +45,12 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     refused(&[], "--without 1,2");
     refused(&["--without", "1"], "--without 1,2");
 
-    let said = output(recover().args(["--without", "1,2"]));
-    assert!(said.contains("are missing"), "{said}");
+    let printed = output(recover().args(["--without", "1,2"]));
+    assert!(printed.contains("are missing"), "{printed}");
     let survivor = dev.start_again(&name(3));
     eventually("both workers", || (dev.workers_ready() == 2).then_some(()));
     goes_on();
-    assert_eq!(results(&dev, known), squares);
+    assert_eq!(results(&dev, kept_before), squares);
     let error = connect(&dev).job(missed).unwrap_err().to_string();
     assert!(error.contains("does not exist"), "{error}");
     refused(&["--without", "1,2"], "is running");
@@ -59,8 +59,8 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     let mut back = [1, 2].map(|id| dev.start_again_as(&name(id), |command| command));
     for (process, log) in &mut back {
         assert_eq!(process.0.wait().unwrap().code(), Some(0));
-        let said = std::fs::read_to_string(log).unwrap();
-        assert!(said.contains("was recovered from another coordinator"), "{said}");
+        let printed = std::fs::read_to_string(log).unwrap();
+        assert!(printed.contains("was recovered from another coordinator"), "{printed}");
     }
     goes_on();
 
@@ -73,14 +73,14 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     drop(survivor);
     eventually("another leader", || dev.leader().filter(|leader| *leader > 3));
     goes_on();
-    assert_eq!(results(&dev, known), squares);
+    assert_eq!(results(&dev, kept_before), squares);
     drop(others);
 }
 
 /// The steps of docs/operations/backup.md.
 pub(crate) fn cluster_is_restored_from_a_backup() {
     let dev = cluster();
-    let (known, folder) = (kept(&dev), tempfile::tempdir().unwrap());
+    let (kept_before, folder) = (kept(&dev), tempfile::tempdir().unwrap());
     let tar = |words: &[&str]| {
         let mut tar = std::process::Command::new("tar");
         output(tar.arg("-C").arg(dev.dir()).arg("-f").arg(folder.path().join("backup")).args(words))
@@ -112,7 +112,7 @@ pub(crate) fn cluster_is_restored_from_a_backup() {
     let _workers = workers.map(|worker| dev.start_again(worker));
     eventually("both workers", || (dev.workers_ready() == 2).then_some(()));
     let squares: Vec<u64> = (0..10).map(square).collect();
-    assert_eq!(results(&dev, known), squares);
+    assert_eq!(results(&dev, kept_before), squares);
     assert_eq!(Parallel::new().on(&connect(&dev)).map(0..10, square).unwrap(), squares);
     let (_added, at) = Newcomers::new(&dev).start(4);
     member(&dev, ["add", &at]);

@@ -117,10 +117,10 @@ pub(crate) fn program_without_a_cluster_is_seen_while_it_runs_and_afterwards() {
     });
     let (address, login) = link.split_at(link.find('/').unwrap());
     let get = |path: &str, cookie: &str| {
-        let (mut stream, mut said) = (TcpStream::connect(address).unwrap(), String::new());
+        let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
         let head = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
         write!(stream, "GET {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
-        stream.read_to_string(&mut said).map(|_| said).unwrap()
+        stream.read_to_string(&mut response).map(|_| response).unwrap()
     };
     assert!(get("/", "a=b").starts_with("HTTP/1.1 401"));
     let welcome = get(login, "a=b");

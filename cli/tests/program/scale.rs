@@ -36,12 +36,12 @@ impl Pool {
         Self { process: Again::start(scale.current_dir(dev.dir()), &log), log }
     }
 
-    fn said(&self) -> String {
+    fn logged(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
     fn await_line(&self, words: &str) {
-        eventually(words, || self.said().contains(words).then_some(()));
+        eventually(words, || self.logged().contains(words).then_some(()));
     }
 
     fn stop(mut self) {
@@ -93,7 +93,7 @@ pub(crate) fn a_restart_counts_the_starts_under_way() {
     job.arg(&queued()[0]).env("TMPDIR", dev.dir()).env_remove("SLURM_JOB_ID");
     let mut job = Again::start(&mut job, &dev.dir().join("job.log"));
     assert!(calls.iter().map(|call| call.result().unwrap()).eq(0..6));
-    assert_eq!(queued().len(), 2, "{}", pool.said());
+    assert_eq!(queued().len(), 2, "{}", pool.logged());
     drop((calls, cluster));
     assert!(eventually("the job's end", || job.0.try_wait().unwrap()).success());
 }
@@ -113,5 +113,5 @@ pub(crate) fn a_start_that_fails_is_reported() {
     }
     let mut pool = Pool::start(&dev, "--max 1", &["no-such-command"]);
     assert_eq!(eventually("its end", || pool.process.0.try_wait().unwrap()).code(), Some(1));
-    assert!(pool.said().contains("cannot run `no-such-command`"), "{}", pool.said());
+    assert!(pool.logged().contains("cannot run `no-such-command`"), "{}", pool.logged());
 }

@@ -23,7 +23,7 @@ fn upgrade(dev: &Dev, name: &str) -> Again {
     kill_process(dev.pid(name), Signal::TERM).unwrap();
     let ended = format!("{name} (pid ");
     eventually("it has ended", || {
-        dev.said().lines().any(|line| line.starts_with(&ended)).then_some(())
+        dev.logged().lines().any(|line| line.starts_with(&ended)).then_some(())
     });
     let claim = |mut command: std::process::Command| {
         command.env("ALLHANDS_TEST_PROTOCOL", NEXT.to_string());

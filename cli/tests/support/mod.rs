@@ -121,10 +121,10 @@ impl Dev {
         let mut process = command.spawn().unwrap();
         let out = BufReader::new(process.stdout.take().unwrap());
         let dev = Self { process, dir: dir.to_owned(), temporary: None };
-        let (said, line) = mpsc::channel();
-        std::thread::spawn(move || said.send(out.lines().next()));
+        let (sender, line) = mpsc::channel();
+        std::thread::spawn(move || sender.send(out.lines().next()));
         let line = line.recv_timeout(BOUND).expect("dev says nothing");
-        let line = line.unwrap_or_else(|| panic!("dev has ended: {}", dev.said())).unwrap();
+        let line = line.unwrap_or_else(|| panic!("dev has ended: {}", dev.logged())).unwrap();
         let shown = dir.canonicalize().unwrap();
         assert_eq!(line, format!("export ALLHANDS_CLUSTER={}", shown.display()));
         dev
@@ -141,15 +141,15 @@ impl Dev {
         let files = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten();
         for path in files.flatten().map(|entry| entry.path()) {
             if path.extension().is_some_and(|extension| extension == "log") {
-                let said = std::fs::read(&path).unwrap_or_default();
-                let said = String::from_utf8_lossy(&said[said.len().saturating_sub(8_192)..]);
-                eprintln!("-- the end of {}:\n{said}", path.display());
+                let logged = std::fs::read(&path).unwrap_or_default();
+                let logged = String::from_utf8_lossy(&logged[logged.len().saturating_sub(8_192)..]);
+                eprintln!("-- the end of {}:\n{logged}", path.display());
             }
         }
     }
 
     /// What it has said besides.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn logged(&self) -> String {
         std::fs::read_to_string(self.dir.with_extension("stderr")).unwrap()
     }
 

@@ -87,7 +87,7 @@ pub enum Kind {
     /// The process left a detached job before all its calls were committed.
     Uncommitted { job: JobId, calls: usize },
     /// The calls of a detached job name too many arrays and long arguments.
-    TooManyEntrusted,
+    TooManyPersisted,
     /// The process left a detached job before workers had the blobs that its calls name.
     Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
     /// A call was submitted to a job of another process.
@@ -208,7 +208,7 @@ impl Error {
             | Kind::TooManyNamed { .. }
             | Kind::InTask(_)
             | Kind::EmbeddedJob
-            | Kind::TooManyEntrusted
+            | Kind::TooManyPersisted
             | Kind::OthersJob { .. }
             | Kind::NoTask
             | Kind::Closed => false,

@@ -8,22 +8,22 @@ use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, Needs, PARTS_MAX, RUNS_MAX, Run};
 
-use crate::arrays::mention::NamedArray;
+use crate::arrays::handles::NamedArray;
 
 /// The chunks that a task maps, by blob, largest range first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
-    /// The chunks of the arrays `named`, and of the blob arguments `lifted`.
-    pub fn of(named: &[NamedArray], lifted: impl IntoIterator<Item = BlobRef>) -> Self {
+    /// The chunks of the arrays `named`, and of the blob arguments `offloaded`.
+    pub fn of(named: &[NamedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
         for NamedArray { mapping, bytes } in named {
             if let Some(blob) = mapping.known_blob() {
                 parts.add_bytes(blob, mapping.content().bytes(), bytes.clone());
             }
         }
-        for BlobRef { id, bytes } in lifted {
+        for BlobRef { id, bytes } in offloaded {
             parts.add_bytes(id, bytes, 0..bytes);
         }
         parts.cut();
@@ -47,9 +47,9 @@ impl ChunkNeeds {
 
     /// Extends the blob's range to cover `chunks`.
     fn add(&mut self, blob: BlobId, chunks: ChunkRange) {
-        match self.0.iter_mut().find(|(known, _)| *known == blob) {
-            Some((_, known)) => {
-                *known = ChunkRange::new(known.start.min(chunks.start), known.end.max(chunks.end));
+        match self.0.iter_mut().find(|(other, _)| *other == blob) {
+            Some((_, other)) => {
+                *other = ChunkRange::new(other.start.min(chunks.start), other.end.max(chunks.end));
             }
             None => self.0.push((blob, chunks)),
         }
@@ -105,8 +105,8 @@ impl Gathering {
         let mut needs = Needs::default();
         for (tasks, ChunkNeeds(parts)) in rest.runs {
             let parts = parts.into_iter().filter_map(|(blob, chunks)| {
-                let known = needs.blobs.iter().position(|known| *known == blob);
-                let place = known.unwrap_or_else(|| {
+                let other = needs.blobs.iter().position(|other| *other == blob);
+                let place = other.unwrap_or_else(|| {
                     needs.blobs.push(blob);
                     needs.blobs.len() - 1
                 });

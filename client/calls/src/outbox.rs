@@ -18,8 +18,8 @@ use bytes::Bytes;
 use super::inbox::{Inbox, PendingSegment};
 use super::needs::ChunkNeeds;
 use super::writer::{Cut, Writer};
+use crate::arrays::handles;
 use crate::arrays::mapping::Mapping;
-use crate::arrays::mention;
 use crate::keep_alive::{KeepAlive, KeepAlives};
 use crate::promise::named::NamedExecution;
 
@@ -229,7 +229,7 @@ impl Outbox {
         let values =
             places.flat_map(|place| feed.keep_alives.of(place)).chain(&feed.all_keep_alives);
         let mappings = values.filter_map(|value| Arc::clone(value).downcast::<Mapping>().ok());
-        mention::arrays(&mappings.collect::<Vec<_>>())
+        handles::arrays(&mappings.collect::<Vec<_>>())
     }
 
     /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task, the calls are handed over.

@@ -127,8 +127,8 @@ pub struct Outcome {
 }
 
 /// The text of the error that the function of the task in `row` returned, or its stack if it has timed out.
-pub fn error_said(segment: &Segment, row: u32) -> Option<Box<str>> {
-    let (_, error) = segment.said(row)?.split_once('\n')?;
+pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
+    let (_, error) = segment.description(row)?.split_once('\n')?;
     Some(error.into())
 }
 
@@ -357,6 +357,6 @@ pub fn outcome_of(segment: &Bytes) -> Option<Outcome> {
     let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1)?;
     let (tag, string) = segment.value(0)?;
     let bytes = segment.bytes().slice_ref(string);
-    let (codec, error) = (segment.codec(), error_said(&segment, 0));
+    let (codec, error) = (segment.codec(), error_text_of(&segment, 0));
     Some(Outcome { tag, codec, bytes, arguments: None, arrays: Arc::default(), error })
 }

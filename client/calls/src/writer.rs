@@ -1,10 +1,10 @@
 //! Writes the arguments of outgoing calls into one open segment, and collects their dependencies and chunk needs. Every way
 //! of calling uses this writer, and decides itself when to cut a segment.
 
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::id::BatchId;
 use allhands_common::limit::{
-    MENTIONS_MAX, SEGMENT_BYTES_MAX, SEGMENT_BYTES_TARGET, SEGMENT_TASKS_MAX,
+    DEPENDENCIES_MAX, SEGMENT_BYTES_MAX, SEGMENT_BYTES_TARGET, SEGMENT_TASKS_MAX,
 };
 use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::needs::Needs;
@@ -14,8 +14,8 @@ use bytes::Bytes;
 use super::needs::{ChunkNeeds, Gathering};
 use crate::promise::named::NamedExecution;
 
-/// Most bytes of one mention in a command of the log.
-pub const MENTION_BYTES: usize = 26;
+/// Most bytes of one dependency in a command of the log.
+pub const DEPENDENCY_BYTES: usize = 26;
 
 /// Most bytes in such a command for one array that a task's call refers to.
 pub const ARRAY_BYTES: usize = 48;
@@ -26,14 +26,14 @@ const ROOM_BYTES: usize = 64 << 10;
 /// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of stored arguments or results.
 pub const STORED_SHARE: usize = 64;
 
-/// Most bytes of one call's arguments and mentions.
+/// Most bytes of one call's arguments and dependencies.
 pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - ROOM_BYTES;
 
 /// The calls of one batch, as they are written.
 #[derive(Debug)]
 pub struct Writer {
     open: SegmentBuilder,
-    mentions: Vec<Mention>,
+    dependencies: Vec<Dependency>,
     maps: Gathering,
     /// The chunks that every call maps.
     all_map: ChunkNeeds,
@@ -49,7 +49,7 @@ pub struct Cut {
     pub tasks: u32,
     pub segment: Bytes,
     /// The executions that the calls depend on.
-    pub mentions: Vec<Mention>,
+    pub dependencies: Vec<Dependency>,
     /// The chunks that the calls map.
     pub needs: Option<Box<Needs>>,
     /// The extra weight of their stored arguments, in bytes.
@@ -60,7 +60,7 @@ impl Default for Writer {
     fn default() -> Self {
         Self {
             open: SegmentBuilder::new(0),
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             maps: Gathering::default(),
             all_map: ChunkNeeds::default(),
             stored: 0,
@@ -87,18 +87,18 @@ impl Writer {
         self.all_map = parts;
     }
 
-    /// Whether a call of `bytes` bytes, mentions included, fits into the open segment.
+    /// Whether a call of `bytes` bytes, dependencies included, fits into the open segment.
     #[inline]
-    pub fn fits(&self, codec: u8, bytes: usize, mentions: usize) -> bool {
+    pub fn fits(&self, codec: u8, bytes: usize, dependencies: usize) -> bool {
         self.open.tasks() == 0
             || (self.open.codec() == codec
                 && self.open_bytes() + bytes <= CALL_BYTES_MAX
-                && self.mentions.len() + mentions <= MENTIONS_MAX)
+                && self.dependencies.len() + dependencies <= DEPENDENCIES_MAX)
     }
 
     #[inline]
     fn open_bytes(&self) -> usize {
-        self.open.bytes() + self.mentions.len() * MENTION_BYTES
+        self.open.bytes() + self.dependencies.len() * DEPENDENCY_BYTES
     }
 
     /// Sets the chunks that the next call maps.
@@ -121,7 +121,7 @@ impl Writer {
         }
         self.open.push(tag, strings);
         if !named.is_empty() {
-            self.mentions.extend(named.iter().map(|named| named.mention(self.tasks)));
+            self.dependencies.extend(named.iter().map(|named| named.dependency(self.tasks)));
         }
         self.stored += stored;
         self.tasks += 1;
@@ -144,7 +144,7 @@ impl Writer {
         Cut {
             tasks,
             segment: self.open.finish(),
-            mentions: std::mem::take(&mut self.mentions),
+            dependencies: std::mem::take(&mut self.dependencies),
             needs: self.maps.take(tasks, &self.all_map),
             stored: std::mem::take(&mut self.stored),
         }
@@ -154,8 +154,8 @@ impl Writer {
 impl Cut {
     /// The event that appends it to `batch`.
     pub fn append_to(self, batch: BatchId) -> Event {
-        let Self { tasks, segment, mentions, needs, .. } = self;
-        Event::Append { batch, tasks, segment, mentions, needs }
+        let Self { tasks, segment, dependencies, needs, .. } = self;
+        Event::Append { batch, tasks, segment, dependencies, needs }
     }
 
     /// A segment of one call that depends on `named`.

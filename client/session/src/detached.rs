@@ -1,7 +1,7 @@
 //! The callers' side of detached jobs, which outlive their program: the job that this session has opened or attached to, and
 //! the outcomes read from its batches.
 
-mod entrusting;
+mod persistence;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::promise::{Outcome, Settled, error_said};
+use allhands_calls::promise::{Outcome, Settled, error_text_of};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
@@ -19,8 +19,8 @@ use allhands_scheduler::client::{AttachedJob, End, Event};
 use super::Session;
 use super::submits::string_of;
 use super::thread::PATIENCE;
-use entrusting::Entrusting;
-pub use entrusting::Unplaced;
+use persistence::Persistence;
+pub use persistence::Unplaced;
 
 /// The first pause between checks whether the whole job has ended.
 const LOOK_FIRST: Duration = Duration::from_millis(2);
@@ -42,7 +42,7 @@ struct Table {
     /// How many coordinators have its program.
     held_by: usize,
     /// The blobs that workers must keep for the job's calls.
-    entrusting: Entrusting,
+    persistence: Persistence,
     /// The job's progress, once the latest request is answered.
     seen: Option<JobSummary>,
     /// Events that the loop has not seen, in order.
@@ -244,7 +244,7 @@ fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled
                 bytes,
                 arguments: None,
                 arrays: Arc::clone(arrays),
-                error: error_said(segment, row),
+                error: error_text_of(segment, row),
             })
         }
         None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),

@@ -38,7 +38,7 @@ pub(super) enum DirectEvent {
         round_trip: Duration,
         is_relayed: bool,
     },
-    Said(WorkerToClient),
+    Received(WorkerToClient),
     /// The link has ended, or could not be opened.
     Down,
     /// The worker cannot be dialled.
@@ -113,7 +113,7 @@ async fn serve(
         let round_trip = connection.round_trip();
         let event = match event {
             Event::Up { out, .. } => DirectEvent::Up { out, round_trip, is_relayed },
-            Event::Said(message) => DirectEvent::Said(message),
+            Event::Received(message) => DirectEvent::Received(message),
             Event::Down(_) => DirectEvent::Down,
         };
         session.note_direct(id, event);

@@ -8,7 +8,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::BatchId;
 
 use super::Session;
-use super::thread::known;
+use super::thread::session_with;
 
 impl Home for Session {
     fn ask(&self, promise: &Arc<Promise>) {
@@ -39,7 +39,7 @@ impl Home for Session {
 
 /// Fetches the long result of `promise` through the session with its cluster.
 pub fn fetch(promise: &Arc<Promise>, reference: BlobRef) {
-    match known(promise.cluster()) {
+    match session_with(promise.cluster()) {
         Some(running) => running.session.fetch_long(&running.data, promise, reference),
         None => promise.put_long(Err("the session with its cluster has ended".into())),
     }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::Called;
 use allhands_common::caching::Caching;
-use allhands_common::execution::{Mention, Need, StandIn};
+use allhands_common::execution::{Dependency, Need, StandIn};
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
@@ -93,7 +93,7 @@ impl Lineage {
     }
 
     /// The executions whose values are among its arguments.
-    pub(super) fn mentions(&self) -> Vec<Mention> {
+    pub(super) fn dependencies(&self) -> Vec<Dependency> {
         let Ok(segment) = Segment::parse(self.arguments.clone()) else { return Vec::new() };
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(0, &mut strings).unwrap_or_default();
@@ -104,8 +104,8 @@ impl Lineage {
             Some(StandIn::Blob(_)) | None => Vec::new(),
         };
         // The task has already run, so it accepted each dependency as a value, even an `Err`.
-        let mention = |on| Mention { index: 0, on, need: Need::Returned };
-        (0..arity).filter(stands_in).flat_map(outcomes).map(mention).collect()
+        let dependency = |on| Dependency { index: 0, on, need: Need::Returned };
+        (0..arity).filter(stands_in).flat_map(outcomes).map(dependency).collect()
     }
 }
 

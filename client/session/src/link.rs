@@ -37,7 +37,7 @@ pub enum LinkEvent {
         out: UnboundedSender<FromClient>,
     },
     /// A message has come.
-    Said { peer: Peer, message: ToClient },
+    Received { peer: Peer, message: ToClient },
     /// A link failed to connect, or was lost.
     Down { peer: Peer, why: NoLink },
     /// The embedded cluster has ended.
@@ -103,11 +103,11 @@ impl Links {
                     stands.set(false);
                     None
                 }
-                Event::Said(ToClient::Members(members)) => {
+                Event::Received(ToClient::Members(members)) => {
                     self.learn(members);
                     None
                 }
-                Event::Said(_) => None,
+                Event::Received(_) => None,
             };
             let goes_on = double != Some(peer.0) && tell(&self.events, peer, event);
             double.into_iter().for_each(|double| self.end_one(double));
@@ -168,7 +168,7 @@ fn tell(
         Event::Up { coordinator, version, out } => {
             LinkEvent::Up { peer, coordinator, version, out }
         }
-        Event::Said(message) => LinkEvent::Said { peer, message },
+        Event::Received(message) => LinkEvent::Received { peer, message },
         Event::Down(down) => {
             let (cause, retry_can_help) = (chain(&down), down.retry_can_help());
             let last_words = down.last_words().map(ToOwned::to_owned);

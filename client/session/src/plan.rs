@@ -60,8 +60,8 @@ pub fn exit_with(exit: Option<Exit>) {
 
 /// How the program ends, if it is known to. A panic drops sessions before anybody can say so.
 pub(super) fn exit() -> Option<Exit> {
-    let said = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    said.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
+    let exit = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
 }
 
 impl Session {

@@ -328,17 +328,19 @@ impl Shell {
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
-            LinkEvent::Said { peer, message: ToClient::Tree(worker, said) } => {
-                if let Some(answer) = self.data.data_plane().and_then(|it| it.hear(worker, said)) {
+            LinkEvent::Received { peer, message: ToClient::Tree(worker, received) } => {
+                if let Some(answer) =
+                    self.data.data_plane().and_then(|it| it.hear(worker, received))
+                {
                     self.send(peer, FromClient::Tree(Some(worker), answer));
                 }
             }
-            LinkEvent::Said { peer, message } => {
+            LinkEvent::Received { peer, message } => {
                 if let ToClient::Attached { .. } = message {
                     let us = (self.now().0 - self.attach_sent.0).min(ROUND_TRIP_US_MAX);
                     self.session.round_trip_us.store(us as u32, Ordering::Relaxed);
                 }
-                self.events.push(Event::Said { peer, message });
+                self.events.push(Event::Received { peer, message });
             }
             LinkEvent::Down { peer, why } => {
                 self.out.remove(&peer);
@@ -357,8 +359,9 @@ impl Shell {
         }
         let place = &mut state.causes[peer.0];
         // Keep a coordinator's fatal error: it says more than the failed connections that follow.
-        let said = place.take().and_then(|before| before.last_words);
-        *place = cause.map(|cause| NoLink { last_words: cause.last_words.or(said), ..cause });
+        let last_messages = place.take().and_then(|before| before.last_words);
+        *place =
+            cause.map(|cause| NoLink { last_words: cause.last_words.or(last_messages), ..cause });
         drop(state);
         self.session.attached.notify_all();
     }
@@ -400,7 +403,7 @@ impl Shell {
                         self.session.attached.notify_all();
                     }
                 }
-                Action::Said(notes) => self.session.listeners.tell(notes),
+                Action::Notes(notes) => self.session.listeners.tell(notes),
                 Action::Workers(names) => self.session.workers().learn(names),
                 Action::Wanted { by: node, .. } => {
                     self.session.order_dial(DialOrder { node, link: None })
@@ -438,7 +441,7 @@ impl Shell {
                 Action::Renamed(session) => {
                     self.session.submits_renamed(session);
                     self.session.plan_anew();
-                    self.events.extend(self.session.entrust_again());
+                    self.events.extend(self.session.persist_again());
                     self.submit_again();
                 }
                 Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),

@@ -25,7 +25,7 @@ use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::Called;
 use allhands_calls::promise::named::NamedExecution;
 use allhands_calls::promise::{Promise, Settled};
-use allhands_calls::writer::MENTION_BYTES;
+use allhands_calls::writer::DEPENDENCY_BYTES;
 use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
@@ -90,7 +90,7 @@ struct Table {
     /// The number of threads that wait on `Submits::room`.
     waiting: usize,
     /// Whether the user was told that a call waits for batches to end.
-    has_said: bool,
+    has_warned: bool,
     /// The number of threads that wait on `Submits::ended`.
     waiting_for_all: usize,
     waiting_for_hits: usize,
@@ -114,10 +114,10 @@ pub struct Submission<'a> {
 }
 
 impl Submission<'_> {
-    /// The length of its arguments and mentions.
+    /// The length of its arguments and dependencies.
     fn bytes(&self) -> usize {
         let strings: usize = self.strings.iter().map(|string| string.len()).sum();
-        strings + self.needs.len() * MENTION_BYTES
+        strings + self.needs.len() * DEPENDENCY_BYTES
     }
 }
 
@@ -140,7 +140,8 @@ impl Submits {
     fn with_room(&self, bytes: usize) -> MutexGuard<'_, Table> {
         let mut table = self.table();
         while table.ended.is_none() && !table.has_room(bytes) {
-            if table.unfinished >= KEPT_BATCHES_MAX && !std::mem::replace(&mut table.has_said, true)
+            if table.unfinished >= KEPT_BATCHES_MAX
+                && !std::mem::replace(&mut table.has_warned, true)
             {
                 notice(format_args!(
                     "{KEPT_BATCHES_MAX} submitted calls that cannot be batched are unfinished, \

@@ -89,29 +89,29 @@ pub struct Running {
 }
 
 /// The sessions of this process.
-static KNOWN: Mutex<Vec<Weak<Running>>> = Mutex::new(Vec::new());
+static SESSIONS: Mutex<Vec<Weak<Running>>> = Mutex::new(Vec::new());
 
-fn all_known() -> MutexGuard<'static, Vec<Weak<Running>>> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+fn all_sessions() -> MutexGuard<'static, Vec<Weak<Running>>> {
+    SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Clears the list in the child of a fork, because the sessions belong to the parent.
-pub fn forget_known() {
-    all_known().clear();
+pub fn forget_sessions() {
+    all_sessions().clear();
 }
 
 /// Whether this process has a session with any cluster.
-pub fn any_known() -> bool {
-    all_known().iter().any(|running| running.strong_count() > 0)
+pub fn has_sessions() -> bool {
+    all_sessions().iter().any(|running| running.strong_count() > 0)
 }
 
 /// This process's session with the cluster `id`. A zero id matches if all sessions are with one cluster.
-pub fn known(id: ClusterId) -> Option<Arc<Running>> {
+pub fn session_with(id: ClusterId) -> Option<Arc<Running>> {
     // Collected first: this may drop the last handle of a session, which must not happen under the lock.
-    let all: Vec<Arc<Running>> = all_known().iter().filter_map(Weak::upgrade).collect();
+    let all: Vec<Arc<Running>> = all_sessions().iter().filter_map(Weak::upgrade).collect();
     if id == ClusterId::default() {
         // A task does not know its cluster's id. If there is only one cluster, it must be that one.
-        let mut clusters = all.iter().map(|known| known.data.cluster());
+        let mut clusters = all.iter().map(|connected| connected.data.cluster());
         let first = clusters.next();
         return all.first().filter(|_| clusters.all(|other| Some(other) == first)).cloned();
     }
@@ -156,13 +156,13 @@ impl Running {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers the session, so that [`known`] finds it.
+    /// Registers the session, so that [`session_with`] finds it.
     pub fn listed(self) -> Arc<Self> {
         let running = Arc::new(self);
-        let mut known = all_known();
-        known.retain(|other| other.strong_count() > 0);
-        known.push(Arc::downgrade(&running));
-        drop(known);
+        let mut sessions = all_sessions();
+        sessions.retain(|other| other.strong_count() > 0);
+        sessions.push(Arc::downgrade(&running));
+        drop(sessions);
         running
     }
 

@@ -20,7 +20,7 @@ use super::{Execution, Untyped, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
 use crate::function::into_arg::IntoArg;
-use crate::function::registry::known;
+use crate::function::registry::state_of;
 use crate::payload::{ArgWriter, Codec, EncodeError, needs_names};
 use crate::task_ref::Slice;
 
@@ -115,13 +115,13 @@ conversions! {
 /// Whether a conversion's input or output needs a codec with field names. Computed once per conversion.
 fn needs_cbor<C: Conversion>() -> bool {
     let entry = Converts::<C>::ENTRY;
-    let known = known(entry);
-    let codec = known.codec().unwrap_or_else(|| {
+    let state = state_of(entry);
+    let codec = state.codec().unwrap_or_else(|| {
         let codec = match needs_names::<C::Reads>() || needs_names::<C::Writes>() {
             true => Codec::Cbor,
             false => Codec::Bincode,
         };
-        known.set_codec(codec);
+        state.set_codec(codec);
         codec
     });
     codec == Codec::Cbor

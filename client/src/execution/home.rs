@@ -14,7 +14,7 @@ use allhands_common::id::{BatchId, ClusterId};
 use allhands_executor as executor;
 use allhands_executor::calls;
 use allhands_executor::tasks::{self, Awaiting, TaskCallError};
-use allhands_session::thread::any_known;
+use allhands_session::thread::has_sessions;
 
 use crate::cluster::Cluster;
 use crate::entered;
@@ -26,7 +26,7 @@ struct Nowhere;
 
 impl Home for Nowhere {
     fn ask(&self, promise: &Arc<Promise>) {
-        match Cluster::known(promise.cluster()) {
+        match Cluster::by_id(promise.cluster()) {
             Some(cluster) => cluster.session().await_outcome(promise),
             None => promise.settle(Settled::Homeless),
         }
@@ -41,7 +41,7 @@ impl Home for Nowhere {
     fn let_go(&self, _: BatchId) {}
 
     fn cancel(&self, promise: &Promise) -> bool {
-        Cluster::known(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
+        Cluster::by_id(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
     }
 
     fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
@@ -80,8 +80,8 @@ pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
     if executor::is_executor() {
         return (calls::home(), ClusterRef::none());
     }
-    match Cluster::known(cluster) {
-        Some(known) => (Arc::clone(known.session()) as _, ClusterRef::to(known)),
+    match Cluster::by_id(cluster) {
+        Some(running) => (Arc::clone(running.session()) as _, ClusterRef::to(running)),
         None => (nowhere(), ClusterRef::none()),
     }
 }
@@ -147,6 +147,6 @@ pub(super) fn glance(promise: &Arc<Promise>) {
 pub(super) fn homeless(cluster: ClusterId) -> Error {
     match entered::check() {
         Err(error) => error,
-        Ok(_) => Error::new(ErrorKind::Homeless { cluster, others: any_known() }),
+        Ok(_) => Error::new(ErrorKind::Homeless { cluster, others: has_sessions() }),
     }
 }

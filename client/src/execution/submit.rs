@@ -4,7 +4,7 @@ use std::any::Any;
 use std::ptr;
 use std::sync::{Arc, OnceLock};
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::keep_alive::KeepAlives;
 use allhands_calls::promise::{Beginning, Promise};
 use allhands_calls::writer::Cut;
@@ -28,10 +28,10 @@ use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_o
 use crate::function::call::{Call, Patch};
 use crate::function::delayed::Delayed;
 use crate::function::entry::Entry;
-use crate::prepare::{Lifting, Prepared};
+use crate::prepare::{Offloader, Prepared};
 
 /// A longer argument is stored once, as for a `Parallel`.
-const LIFTED_BYTES_MIN: usize = 1 << 20;
+const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 
 /// Submitted calls share a batch if they have the same function and options.
 #[derive(Debug, Clone)]
@@ -49,9 +49,9 @@ impl Key for BatchKey {
     }
 
     fn group(&self) -> Option<&str> {
-        let said = self.patch.as_ref().and_then(|patch| patch.group.as_deref());
+        let requested = self.patch.as_ref().and_then(|patch| patch.group.as_deref());
         let of_parallel = || self.patch.as_ref()?.base.as_ref()?.policy.group.as_deref();
-        said.or_else(|| self.entry.task()?.policy.group).or_else(of_parallel)
+        requested.or_else(|| self.entry.task()?.policy.group).or_else(of_parallel)
     }
 
     fn call(&self) -> Option<&OnceLock<u32>> {
@@ -178,8 +178,8 @@ fn prepare<'a>(call: &'a Call, cluster: Option<&Cluster>) -> Result<(FunctionNam
     call.patch().map_or(Ok(()), Patch::check).map_err(|wrong| fail(Reason::Option(wrong)))?;
     let name =
         call.function_name().map_err(|source| fail(Reason::Function { index: 0, source }))?;
-    let lifting = &mut Lifting::new(Some(LIFTED_BYTES_MIN));
-    let prepared = Prepared::new(call, cluster, lifting, &KeepAlives::default(), None);
+    let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
+    let prepared = Prepared::new(call, cluster, offloader, &KeepAlives::default(), None);
     Ok((name, prepared.map_err(fail)?))
 }
 
@@ -188,7 +188,7 @@ fn send_from_task(call: &Call) -> Result<Arc<Promise>> {
     let (name, prepared) = prepare(call, None)?;
     let tag = argument_tag(0, prepared.stand_ins());
     let cut = Cut::of_one((call.codec().byte(), tag), prepared.strings(), call.needs());
-    let arrays = mention::arrays(call.named().iter().map(|named| &named.mapping));
+    let arrays = handles::arrays(call.named().iter().map(|named| &named.mapping));
     let (spec, context) = (call.spec(name, Vec::new()), Bytes::new());
     let shared = call.patch().and_then(Patch::call);
     let number = shared.and_then(OnceLock::get).copied();
@@ -234,7 +234,7 @@ impl Cluster {
             })
         };
         let base = call.patch().and_then(|patch| patch.base.as_deref());
-        let kept = data.data_plane().zip(base).map(|(plane, base)| plane.entrust_trees(&base.env));
+        let kept = data.data_plane().zip(base).map(|(plane, base)| plane.persist_trees(&base.env));
         let kept = kept.transpose()?.unwrap_or_default();
         let spec = || {
             let around = surroundings::environment(data.data_plane().is_some());

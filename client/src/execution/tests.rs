@@ -68,7 +68,7 @@ fn chain_is_submitted_in_order_without_waiting() {
     assert_eq!(last.result().unwrap(), 400);
     let told = told.lock().unwrap();
     assert!(told.opened.len() < 20, "{} batches", told.opened.len());
-    assert_eq!(told.mentions.len(), 400);
+    assert_eq!(told.dependencies.len(), 400);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn nested_execution_resolves_in_every_supported_way() {
     let error = bad.result().unwrap_err();
     assert_eq!(error.downcast::<String>().as_deref(), Some("nowhere"), "{error}");
     let told = told.lock().unwrap();
-    assert!(told.mentions.iter().any(|mention| mention.need == Need::Handle));
+    assert!(told.dependencies.iter().any(|dependency| dependency.need == Need::Handle));
     assert!(told.awaited.iter().any(|awaited| awaited.follow));
 }
 
@@ -247,7 +247,7 @@ fn parallel_accepts_executions_as_arguments() {
     let calls = (0..1000).map(|n| call(add, (&base, n)));
     let sums = Parallel::new().on(&cluster).run(calls).unwrap();
     assert_eq!(sums, (3..1003).collect::<Vec<u64>>());
-    assert_eq!(told.lock().unwrap().mentions.len(), 1000);
+    assert_eq!(told.lock().unwrap().dependencies.len(), 1000);
     let inline = Parallel::new().on(&cluster).n_jobs(1);
     assert_eq!(inline.run([call(add, (&base, &base))]).unwrap(), [6]);
     let bad = cluster.submit(delayed(checked)(30)).unwrap();

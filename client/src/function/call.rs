@@ -13,7 +13,7 @@ pub(crate) use validation::{Validated, Validation};
 
 use std::sync::Arc;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::Need;
@@ -24,7 +24,7 @@ use self::first::Put;
 use crate::cluster::Cluster;
 use crate::error::NotInExecutable;
 use crate::function::entry::Entry;
-use crate::function::registry::{Cached, described, known};
+use crate::function::registry::{Cached, described, state_of};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
 /// A call that has not been made.
@@ -50,7 +50,7 @@ struct Extra {
     patch: Patch,
     error: Option<ArgumentError>,
     /// Arrays that the arguments refer to.
-    named: Vec<mention::NamedArray>,
+    named: Vec<handles::NamedArray>,
     /// Executions that the arguments depend on or contain.
     needs: Vec<NamedExecution>,
     /// Bytes of the arrays that the caller has stored for this call.
@@ -74,7 +74,7 @@ impl Call {
     /// A call whose arguments are still to be written.
     #[inline(always)]
     pub(crate) fn new(entry: &'static Entry) -> Self {
-        Self::of(entry, Arguments::new(known(entry).plain_codec().unwrap_or(Codec::Bincode)))
+        Self::of(entry, Arguments::new(state_of(entry).plain_codec().unwrap_or(Codec::Bincode)))
     }
 
     /// A call with arguments that refer to no array and no execution.
@@ -97,7 +97,7 @@ impl Call {
     /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were stored for this call.
     pub(crate) fn put_handles(&mut self, put: Put<'_>, stored_bytes: usize) {
         let (written, needs) = named::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
-        self.refer_to(mention::take(), needs);
+        self.refer_to(handles::take(), needs);
         self.extra.get_or_insert_default().stored_bytes = stored_bytes;
         written.unwrap_or_else(|error| self.refuse(&error));
     }
@@ -114,13 +114,13 @@ impl Call {
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
         is_given: bool,
     ) {
-        let is_plain = known(self.entry).plain_codec().is_some();
+        let is_plain = state_of(self.entry).plain_codec().is_some();
         let ((), needs) = named::gather(|| {
             if !is_plain || put(&mut ArgWriter::new(&mut self.arguments)).is_err() {
                 first::write(self, &put, is_given);
             }
         });
-        let named = mention::take();
+        let named = handles::take();
         if !needs.is_empty() || !named.is_empty() {
             self.refer_to(named, needs);
         }
@@ -128,7 +128,7 @@ impl Call {
 
     /// Records what the arguments refer to.
     #[cold]
-    fn refer_to(&mut self, named: Vec<mention::NamedArray>, needs: Vec<NamedExecution>) {
+    fn refer_to(&mut self, named: Vec<handles::NamedArray>, needs: Vec<NamedExecution>) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
         let extra = self.extra.get_or_insert_default();
         (extra.named, extra.needs) = (named, waiting(needs, waits));
@@ -174,7 +174,7 @@ impl Call {
     /// The cache settings, if the result is cached.
     pub(crate) fn caching(&self) -> Option<&Caching> {
         let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
-        at_call.or_else(|| known(self.entry).cached()).map(|cached| &cached.caching)
+        at_call.or_else(|| state_of(self.entry).cached()).map(|cached| &cached.caching)
     }
 
     /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
@@ -198,7 +198,7 @@ impl Call {
 
     /// Arrays that the arguments refer to. They must be kept until the call has ended.
     #[inline]
-    pub(crate) fn named(&self) -> &[mention::NamedArray] {
+    pub(crate) fn named(&self) -> &[handles::NamedArray] {
         self.extra.as_ref().map_or(&[], |extra| &extra.named)
     }
 
@@ -230,11 +230,11 @@ impl Call {
 
     /// Applies the `#[task]` options, then the call's options, to the batch's `policy`.
     pub(crate) fn apply_policy(&self, policy: &mut Policy) {
-        let known = known(self.entry);
-        if let Some(task) = known.task() {
+        let state = state_of(self.entry);
+        if let Some(task) = state.task() {
             task.policy.apply(policy);
         }
-        policy.caching = known.cached().map(|cached| cached.caching.clone());
+        policy.caching = state.cached().map(|cached| cached.caching.clone());
         if let Some(patch) = self.patch() {
             patch.apply(policy);
         }

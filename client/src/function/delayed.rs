@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use crate::function::call::{Call, MemorySettings, Patch, Source};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
-use crate::function::registry::known;
+use crate::function::registry::state_of;
 use crate::function::{Args, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 
@@ -48,7 +48,7 @@ where
     A: Args,
     F::Ret: Ret<K>,
 {
-    known(entry::of::<F, A, K, NotATask>(&f)).set_place(Location::caller());
+    state_of(entry::of::<F, A, K, NotATask>(&f)).set_place(Location::caller());
     f.into_call::<K>()
 }
 
@@ -74,7 +74,7 @@ where
     X: IntoArgs<A>,
 {
     let entry = entry::of::<F, A, K, NotATask>(&f);
-    known(entry).set_place(Location::caller());
+    state_of(entry).set_place(Location::caller());
     Delayed::given(entry, args, IntoArgs::put_all, IntoArgs::give_all)
 }
 

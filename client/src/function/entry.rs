@@ -22,7 +22,7 @@ use std::mem::{align_of, offset_of, size_of};
 use std::ptr::NonNull;
 use std::sync::{Arc, LazyLock};
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::promise;
 use allhands_calls::promise::named;
 use allhands_common::function::FunctionName;
@@ -33,7 +33,7 @@ use thiserror::Error;
 
 use crate::error::NotInExecutable;
 use crate::function::judge::{self, Judge, RetryWhen};
-use crate::function::registry::{Task, known};
+use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, Function, NoCapture, Ret};
 use crate::payload::{
     ArgWriter, Codec, DecodeError, Encode, check_round_trip, encoder, error_text, kind_status,
@@ -41,8 +41,8 @@ use crate::payload::{
 };
 use crate::source::Digest;
 
+use allhands_executor::last_error;
 pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
-use allhands_executor::said;
 
 pub(crate) use own::{of_recurrence, of_return};
 
@@ -199,12 +199,12 @@ impl Entry {
 impl Entry {
     /// The function's display name: the task's name, or else its path. A closure also gets its file and line.
     pub(crate) fn label(&'static self) -> String {
-        let known = known(self);
-        if let Some(task) = known.task() {
+        let state = state_of(self);
+        if let Some(task) = state.task() {
             return task.name.to_owned();
         }
         let path = self.type_name();
-        match known.place() {
+        match state.place() {
             Some(place) if path.contains("{{closure}}") => {
                 format!("{path} ({}:{})", place.file(), place.line())
             }
@@ -223,7 +223,7 @@ impl Entry {
 
     /// The `#[task]` on the function.
     pub(crate) fn task(&'static self) -> Option<&'static Task> {
-        known(self).task()
+        state_of(self).task()
     }
 }
 
@@ -350,7 +350,7 @@ where
     }
     let status = kind_status(value);
     if status == CallStatus::Failed {
-        said::note(|| error_text(codec, value, &out[start..]));
+        last_error::note(|| error_text(codec, value, &out[start..]));
     }
     status
 }
@@ -365,8 +365,8 @@ fn append(
 ) -> Result<(), String> {
     let start = out.len();
     // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
-    let appended = match named::during(0, || mention::during(|| encode(codec, out))) {
-        Ok(()) if known(entry).is_first_result() => {
+    let appended = match named::during(0, || handles::during(|| encode(codec, out))) {
+        Ok(()) if state_of(entry).is_first_result() => {
             check(codec, &out[start..]).map_err(|error| error.to_string())
         }
         encoded => encoded.map_err(|error| error.to_string()),

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::hash::{Hash, Hasher};
 use std::ptr;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_common::function::FunctionName;
 use allhands_executor::judge::{PANICKED, RETURNED};
 use serde::Serialize;
@@ -151,7 +151,7 @@ pub(crate) fn call_recurs<R: Recurs>(
     let start = out.len();
     // Collect the executions and arrays that the value refers to, as for a task's result.
     let encoded = allhands_calls::promise::named::during(0, || {
-        mention::during(|| encode(codec, &value, out))
+        handles::during(|| encode(codec, &value, out))
     });
     match encoded {
         Ok(()) => kind_status(&value),

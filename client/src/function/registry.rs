@@ -5,10 +5,10 @@
 //! calls of one function pay for one comparison each.
 
 mod cached;
-mod known;
+mod state;
 
 pub(crate) use cached::Cached;
-pub(crate) use known::{KnownFunction, described, known};
+pub(crate) use state::{FunctionState, described, state_of};
 
 use std::any::TypeId;
 use std::collections::HashMap;

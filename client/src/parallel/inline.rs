@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_calls::arrays::mention;
 use allhands_calls::arrays::task;
 use allhands_calls::context;
 use allhands_calls::outcomes::Outcomes;
@@ -150,7 +150,7 @@ impl Inline {
         // This may itself run inside a task, whose context is restored below.
         let outer = context::swap(Some((self.shared.context.clone(), self.batch)));
         let run = call.entry.call();
-        drop(mention::take());
+        drop(handles::take());
         // Ignore the executions that the result names: the result does not leave this process.
         let (status, _) = named::gather(|| {
             task::run(
@@ -170,7 +170,7 @@ impl Inline {
             )
         });
         // Keep the arrays until the result is decoded. These may be the only references.
-        self.named = mention::take().into_iter().map(|named| named.mapping).collect();
+        self.named = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
             Some(recurs) => judge::value_of(recurs.call(), call.codec(), status??, &mut self.out),

@@ -9,8 +9,8 @@ use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::arrays::mention;
 use allhands_calls::arrays::task;
 use allhands_calls::context::with_context;
 use allhands_common::id::BatchId;
@@ -94,7 +94,7 @@ where
 pub(super) fn encode_context<C: Arg>(context: &C) -> Result<Bytes, EncodeError> {
     let write = |codec: Codec| {
         let mut bytes = vec![codec.byte()];
-        mention::during(|| encode(codec, context, &mut bytes)).map(|()| bytes)
+        handles::during(|| encode(codec, context, &mut bytes)).map(|()| bytes)
     };
     if !needs_names::<C>()
         && let Ok(bytes) = write(Codec::Bincode)
@@ -118,7 +118,7 @@ pub(super) fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8
 pub(super) fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = inline_on(cluster, || put(context))?;
     let mut bytes = vec![STORED];
-    let written = mention::during(|| encode(Codec::Bincode, &stored, &mut bytes));
+    let written = handles::during(|| encode(Codec::Bincode, &stored, &mut bytes));
     written.map_err(Error::data)?;
     Ok(bytes.into())
 }

@@ -69,10 +69,10 @@ impl Options {
     pub(super) fn new() -> Self {
         let mut policy = Policy::default();
         // The variable applies to the program, not to calls that its tasks make.
-        let said = std::env::var(N_JOBS_VARIABLE)
+        let setting = std::env::var(N_JOBS_VARIABLE)
             .ok()
-            .filter(|said| !said.is_empty() && !executor::is_executor());
-        let n_jobs = said.map(|text| text.trim().parse());
+            .filter(|setting| !setting.is_empty() && !executor::is_executor());
+        let n_jobs = setting.map(|text| text.trim().parse());
         if let Some(Ok(n_jobs)) = n_jobs {
             policy.n_jobs = n_jobs;
         }
@@ -89,7 +89,7 @@ impl Options {
             && let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane())
         {
             env.push((FILES_TREE.to_owned(), trees::files(&self.files)?));
-            env.extend(plane.entrust_trees(&env)?);
+            env.extend(plane.persist_trees(&env)?);
         }
         Ok(env)
     }

@@ -3,7 +3,7 @@
 
 use allhands_calls::arrays::mapping::lend_string;
 use allhands_calls::inbox::{Arrived, PendingSegment};
-use allhands_calls::promise::error_said;
+use allhands_calls::promise::error_text_of;
 use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
@@ -83,7 +83,7 @@ impl Run {
                     .error(arrived, row, index, TaskErrorKind::Ended(cause))
                     .at(worker, attempt, tries)
                     .on(self.worker_name(worker))
-                    .with_stack(error_said(&arrived.outcomes, row)),
+                    .with_stack(error_text_of(&arrived.outcomes, row)),
                 Err(error) => self.error(arrived, row, index, undecodable(&error)),
             },
             (Some((FAILED, bytes)), Some(codec)) => {

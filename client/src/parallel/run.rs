@@ -7,7 +7,7 @@ use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::error::Error as ClusterError;
 use allhands_calls::inbox::{Arrived, Inbox, Rules};
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
@@ -31,7 +31,7 @@ use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
 use crate::function::registry::described;
 use crate::indices::Indices;
-use crate::prepare::{Lifting, Prepared};
+use crate::prepare::{Offloader, Prepared};
 use crate::progress::Display;
 
 /// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they can exceed it.
@@ -55,7 +55,7 @@ pub(crate) struct Run {
     pub(super) seen: u64,
     /// Keeps the arrays and executions that unfinished tasks refer to.
     pub(super) keep_alives: KeepAlives,
-    lifting: Lifting,
+    offloader: Offloader,
     /// How many of the inbox's segments were already released from `keep_alives`.
     released: usize,
     /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
@@ -92,7 +92,7 @@ pub(super) struct MapContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
-    pub(super) named: Vec<mention::NamedArray>,
+    pub(super) named: Vec<handles::NamedArray>,
     /// The function's display name. The entry's own name would be that of an internal wrapper.
     pub(super) label: Option<String>,
     /// The context in canonical form. Empty unless the run is named.
@@ -176,7 +176,7 @@ impl Run {
             given: 0,
             seen: 0,
             keep_alives: KeepAlives::default(),
-            lifting: Lifting::new(max_nbytes),
+            offloader: Offloader::new(max_nbytes),
             released: 0,
             told: false,
             groups,
@@ -249,7 +249,7 @@ impl Run {
             return Err(Reason::Argument { index: self.given, source });
         }
         let bytes = call.arguments.bytes();
-        if bytes > self.lifting.above().min(CALL_BYTES_MAX)
+        if bytes > self.offloader.above().min(CALL_BYTES_MAX)
             || !call.named().is_empty()
             || !call.needs().is_empty()
         {
@@ -265,7 +265,7 @@ impl Run {
         let (cluster, index) = (self.backend.cluster(), Some(self.given));
         // Consecutive calls often use slices of the same array, which is provided only once.
         let mut prepared =
-            Prepared::new(call, cluster, &mut self.lifting, &self.keep_alives, index)?;
+            Prepared::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
         let mut held = std::mem::take(&mut prepared.keep_alives);
         held.extend(call.needs().iter().map(|named| Arc::clone(&named.promise) as KeepAlive));
         if let Some(maps) = prepared.maps.take() {
@@ -344,7 +344,7 @@ impl Run {
             if !is_alike || part.sealed || part.indices.tasks() == PART_TASKS_MAX {
                 continue;
             }
-            let number = match part.entries.iter().position(|known| ptr::eq(*known, entry)) {
+            let number = match part.entries.iter().position(|other| ptr::eq(*other, entry)) {
                 Some(number) => u8::try_from(number).ok(),
                 None => part.outbox.add_function(function()).inspect(|_| part.entries.push(entry)),
             };
@@ -377,7 +377,7 @@ impl Run {
         }
         let data_plane = data.and_then(Data::data_plane);
         if let Some(data_plane) = data_plane {
-            data_plane.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
+            data_plane.session().persist(named, (&[], &[])).map_err(of_cluster)?;
         }
         if data_plane.is_some() || data.is_none() {
             let keep_alives =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::inbox::{Arrived, Wanted};
 use allhands_common::caching::CacheKey;
 use allhands_session::data::Data;
@@ -79,13 +79,13 @@ impl UntypedRun {
         context: &impl Serialize,
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
-        let written = mention::during(|| encode(Codec::Bincode, context, &mut bytes));
-        let (context, named) = (bytes.into(), mention::take());
+        let written = handles::during(|| encode(Codec::Bincode, context, &mut bytes));
+        let (context, named) = (bytes.into(), handles::take());
         let shared = MapContext { context, named, label: Some(label), canonical: Vec::new() };
         written.map_err(|source| fail(Reason::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base);
         let plane = self.outcomes.run.backend.data().and_then(Data::data_plane);
-        let listings = plane.map(|plane| plane.entrust_trees(&env)).transpose();
+        let listings = plane.map(|plane| plane.persist_trees(&env)).transpose();
         let listings = listings.map_err(|error| fail(Reason::Cluster(error.into())))?;
         defaults.env.extend(env.into_iter().chain(listings.unwrap_or_default()));
         defaults.shared = shared;

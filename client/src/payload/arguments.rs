@@ -7,7 +7,7 @@ use std::fmt;
 use std::mem::needs_drop;
 use std::sync::Arc;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::promise::named;
 use allhands_common::caching::CacheKey;
 use allhands_common::execution::{Filling, StandIn};
@@ -136,7 +136,7 @@ fn encode_in_scratch(
     let mut scratch = SCRATCH.take();
     scratch.clear();
     make_room(&mut scratch, size);
-    mention::during(|| named::during(place, || encode(codec, &mut scratch)))?;
+    handles::during(|| named::during(place, || encode(codec, &mut scratch)))?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;

@@ -106,10 +106,10 @@ impl Once {
         store: impl FnOnce(&[u8]) -> Result<Arc<Stored>, E>,
     ) -> Result<(Arc<Stored>, bool), E> {
         let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = stored.as_ref().and_then(Weak::upgrade)
-            && known.cluster() == cluster
+        if let Some(existing) = stored.as_ref().and_then(Weak::upgrade)
+            && existing.cluster() == cluster
         {
-            return Ok((known, false));
+            return Ok((existing, false));
         }
         let new = store(self.bytes())?;
         *stored = Some(Arc::downgrade(&new));
@@ -130,7 +130,7 @@ struct Recognised {
     clone: Box<dyn Any + Send + Sync>,
 }
 
-fn known(value: &dyn Any) -> Option<Recognised> {
+fn lookup(value: &dyn Any) -> Option<Recognised> {
     let kind = value.type_id();
     macro_rules! arcs {
         ($value:ident: $($arc:ty),*) => {$(
@@ -164,10 +164,10 @@ pub(super) fn write(
     value: &dyn Any,
     encode: Encode<'_>,
 ) -> Result<Option<Arc<Once>>, EncodeError> {
-    let Some(known) = known(value).filter(|known| known.bytes >= BYTES_MIN) else {
+    let Some(recognised) = lookup(value).filter(|recognised| recognised.bytes >= BYTES_MIN) else {
         return Ok(None);
     };
-    let key = (known.address, value.type_id(), codec);
+    let key = (recognised.address, value.type_id(), codec);
     let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
     written.retain(|(_, once)| once.strong_count() > 0);
     let is_for_key = codec == Codec::Canonical;
@@ -180,10 +180,10 @@ pub(super) fn write(
     if is_for_key {
         return Ok(None);
     }
-    let mut bytes = room_for(known.bytes + 16);
+    let mut bytes = room_for(recognised.bytes + 16);
     encode(codec, &mut bytes)?;
     let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
-    let value = Value::Arc(known.clone).into();
+    let value = Value::Arc(recognised.clone).into();
     let once = Arc::new(Once {
         bytes: bytes.into(),
         length,
@@ -245,19 +245,19 @@ fn recall(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + 
     let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
     let at = all.iter().position(|read| read.is(content, codec, kind))?;
     all[at..].rotate_left(1);
-    Some(known(&*all.last()?.value)?.clone)
+    Some(lookup(&*all.last()?.value)?.clone)
 }
 
 /// Keeps a handle on `value`, if it is a supported `Arc`.
 fn remember(content: Content, codec: Codec, value: &dyn Any) {
-    let Some(known) = known(value) else { return };
+    let Some(recognised) = lookup(value) else { return };
     let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
     // Another lane may have read it meanwhile.
     if all.iter().any(|read| read.is(content, codec, value.type_id())) {
         return;
     }
     let oldest = (all.len() >= READ_MAX).then(|| all.remove(0));
-    all.push(Read { content, codec, value: known.clone });
+    all.push(Read { content, codec, value: recognised.clone });
     // Freeing a long value takes time: not under the lock.
     drop(all);
     drop(oldest);

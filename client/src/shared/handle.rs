@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::path::Path;
 
+use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping;
-use allhands_calls::arrays::mention;
 use allhands_common::blob::Content;
 use bytemuck::Pod;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -39,7 +39,7 @@ impl<T: Pod> Serialize for Shared<[T]> {
         if let Some(text) = shown_array(std::any::type_name::<T>(), &self.shape) {
             return serializer.collect_str(&text);
         }
-        mention::note(&self.mapping, &self.bytes);
+        handles::note(&self.mapping, &self.bytes);
         let content = self.mapping.travels_as().map_err(S::Error::custom)?;
         let offset = self.bytes.start;
         let (shape, element_bytes) = (self.shape.to_vec(), size_of::<T>() as u32);

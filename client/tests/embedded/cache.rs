@@ -538,9 +538,9 @@ fn long_results_and_arrays_outlive_their_program() {
     ask_for_long(&place);
     let mut another = std::process::Command::new(std::env::current_exe().unwrap());
     another.args(["--exact", "cache::long_results_and_arrays_outlive_their_program"]);
-    let said = another.env(FOUND_BY_ANOTHER, &place.folder).output().unwrap();
-    let said = String::from_utf8_lossy(&said.stdout);
-    assert!(said.contains("1 passed"), "{said}");
+    let printed = another.env(FOUND_BY_ANOTHER, &place.folder).output().unwrap();
+    let printed = String::from_utf8_lossy(&printed.stdout);
+    assert!(printed.contains("1 passed"), "{printed}");
     assert_eq!(place.counted(), 3);
 }
 

@@ -283,10 +283,10 @@ fn exiting_program_waits_for_its_tasks_or_warns_about_them() {
     }
     let test = "ending::exiting_program_waits_for_its_tasks_or_warns_about_them";
     let folder = tempfile::tempdir().unwrap();
-    let said = again(test, "leaves", folder.path());
-    assert!(said.contains("allhands: unfinished executions were cancelled: 3"), "{said}");
-    let said = again(test, "waits", folder.path());
-    assert!(!said.contains("unfinished executions"), "{said}");
+    let printed = again(test, "leaves", folder.path());
+    assert!(printed.contains("allhands: unfinished executions were cancelled: 3"), "{printed}");
+    let printed = again(test, "waits", folder.path());
+    assert!(!printed.contains("unfinished executions"), "{printed}");
     assert!(folder.path().join("written").exists(), "also what nobody waits for has run");
 }
 
@@ -305,8 +305,8 @@ fn failure_is_not_reported_twice() {
     let test = "ending::failure_is_not_reported_twice";
     let Some(role) = role() else {
         let folder = tempfile::tempdir().unwrap();
-        let said = |role| again(test, role, folder.path()).contains("never awaited: 1");
-        assert_eq!((said("heard"), said("unheard")), (false, true));
+        let warns = |role| again(test, role, folder.path()).contains("never awaited: 1");
+        assert_eq!((warns("heard"), warns("unheard")), (false, true));
         return;
     };
     let doubled = double::submit(breaks::submit(7).unwrap()).unwrap();

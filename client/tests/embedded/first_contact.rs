@@ -88,7 +88,7 @@ fn task_logs_reach_the_logger_of_the_program() {
     let lines = LINES.lock().unwrap_or_else(PoisonError::into_inner).clone();
     for n in 0..3 {
         let line = format!("file {n} is empty");
-        assert!(lines.iter().any(|known| known.starts_with("WARN") && known.contains(&line)));
+        assert!(lines.iter().any(|logged| logged.starts_with("WARN") && logged.contains(&line)));
     }
     assert!(!lines.iter().any(|line| line.contains("is here")), "{lines:?}");
 }

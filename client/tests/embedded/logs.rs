@@ -175,6 +175,6 @@ fn task_knows_its_job_and_deadline() {
     // Inline there is no job, and nobody would end it.
     let inline = within.n_jobs(1).run([knows::delayed(())]).unwrap();
     assert_eq!(inline, [(None, None)]);
-    let said: Vec<u64> = Parallel::new().n_jobs(1).run([short::delayed(3)]).unwrap();
-    assert_eq!(said, [3]);
+    let results: Vec<u64> = Parallel::new().n_jobs(1).run([short::delayed(3)]).unwrap();
+    assert_eq!(results, [3]);
 }

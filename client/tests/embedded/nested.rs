@@ -168,8 +168,8 @@ fn with_a_cap(file: &Path, jobs: i32) -> Result<u64, Failure> {
     let calls = (0..40).map(|_| delayed(passes)(file.to_owned()));
     Parallel::new().n_jobs(jobs).batch_size(1).run(calls)?;
     let (mut running, mut most) = (0, 0);
-    for said in std::fs::read(file)? {
-        running = if said == b'+' { running + 1 } else { running - 1 };
+    for byte in std::fs::read(file)? {
+        running = if byte == b'+' { running + 1 } else { running - 1 };
         most = most.max(running);
     }
     Ok(most)
@@ -197,17 +197,17 @@ fn options(long: usize) -> Result<u64, Failure> {
     assert_eq!(lengths, [8 << 20]);
     // Beyond a mebibyte results stay with the worker until they are read.
     let texts = Parallel::new().run((1..4).map(|n| delayed(repeated)(n, long)))?;
-    let variable = |_: u64| std::env::var("SAID_IN_A_TASK").unwrap_or_default();
-    let said = Parallel::new().env("SAID_IN_A_TASK", "yes").prefer(Prefer::Threads);
+    let variable = |_: u64| std::env::var("SET_IN_A_TASK").unwrap_or_default();
+    let configured = Parallel::new().env("SET_IN_A_TASK", "yes").prefer(Prefer::Threads);
     assert_eq!(
-        said.clone().on_error(Collect).map(0..2, variable)?.into_iter().flatten().count(),
+        configured.clone().on_error(Collect).map(0..2, variable)?.into_iter().flatten().count(),
         2
     );
-    assert_eq!(said_values(&said.map(0..2, variable)?), ["yes", "yes"]);
+    assert_eq!(as_strs(&configured.map(0..2, variable)?), ["yes", "yes"]);
     Ok(texts.into_iter().map(|text| text.len() as u64).sum())
 }
 
-fn said_values(values: &[String]) -> Vec<&str> {
+fn as_strs(values: &[String]) -> Vec<&str> {
     values.iter().map(String::as_str).collect()
 }
 

@@ -155,11 +155,11 @@ fn context_is_sent_once_and_environment_with_the_job() {
     let found =
         Parallel::new().map_with(table.clone(), 0..1000usize, |table, at| table[at]).unwrap();
     assert_eq!(found, table);
-    let said = Parallel::new()
+    let results = Parallel::new()
         .env("ALLHANDS_TEST_WORD", "hello")
         .map([0u8], |_| std::env::var("ALLHANDS_TEST_WORD").unwrap_or_default())
         .unwrap();
-    assert_eq!(said, ["hello"]);
+    assert_eq!(results, ["hello"]);
 }
 
 #[allhands::test]

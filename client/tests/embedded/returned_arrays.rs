@@ -158,10 +158,10 @@ fn writer_rejects_partial_rows_and_leaves_nothing() {
         writer.finish().unwrap_err().to_string()
     };
     everywhere(&cluster, |parallel| {
-        let said = parallel.map([0u64], incomplete).unwrap();
+        let results = parallel.map([0u64], incomplete).unwrap();
         assert!(
-            said[0].contains("6 elements were written, which is not a whole number of rows"),
-            "{said:?}"
+            results[0].contains("6 elements were written, which is not a whole number of rows"),
+            "{results:?}"
         );
     });
     let error = ArrayWriter::<u8>::of_rows(&[3, 0]).unwrap_err().to_string();
@@ -218,8 +218,8 @@ fn thread_outside_a_task_cannot_store_arrays() {
     let elsewhere = |_: u64| {
         std::thread::spawn(|| allhands::put(&[1u8]).unwrap_err().to_string()).join().unwrap()
     };
-    let said = Parallel::new().on(&cluster).map([0u64], elsewhere).unwrap();
-    assert!(said[0].contains("a thread that runs no task"), "{said:?}");
+    let results = Parallel::new().on(&cluster).map([0u64], elsewhere).unwrap();
+    assert!(results[0].contains("a thread that runs no task"), "{results:?}");
 }
 
 #[allhands::test]

@@ -68,7 +68,7 @@ impl Compiler {
 }
 
 /// What the compiler says, without what it shows of our own sources.
-fn said(output: &Output) -> String {
+fn diagnostics(output: &Output) -> String {
     let mut text = String::new();
     for line in String::from_utf8_lossy(&output.stderr).lines() {
         let Ok(message) = serde_json::from_str::<Value>(line) else { continue };
@@ -110,14 +110,14 @@ fn compiler_errors_suggest_fixes_that_work() {
         let name = source.file_stem().unwrap().to_string_lossy().into_owned();
         let built = compiler.build(&source);
         if name.starts_with("pass") {
-            let text = said(&built);
+            let text = diagnostics(&built);
             assert!(built.status.success(), "{name} is not built:\n{text}");
             let ran = Command::new(compiler.out.path().join(&name)).output().unwrap();
             assert!(ran.status.success(), "{name}: {}", String::from_utf8_lossy(&ran.stderr));
             continue;
         }
         assert!(!built.status.success(), "{name} is built");
-        let (expected, actual) = (source.with_extension("stderr"), said(&built));
+        let (expected, actual) = (source.with_extension("stderr"), diagnostics(&built));
         if env::var_os("OVERWRITE").is_some() {
             fs::write(&expected, &actual).unwrap();
         } else if fs::read_to_string(&expected).unwrap_or_default() != actual {
@@ -137,7 +137,7 @@ fn a_small_program_is_little_work_for_the_compiler() {
         .args(["--emit=llvm-ir", "-Ccodegen-units=1", "-Cno-prepopulate-passes"])
         .output()
         .unwrap();
-    assert!(built.status.success(), "{}", said(&built));
+    assert!(built.status.success(), "{}", diagnostics(&built));
     let lines =
         fs::read_to_string(compiler.out.path().join("pass_small.ll")).unwrap().lines().count();
     assert!(

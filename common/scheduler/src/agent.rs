@@ -31,7 +31,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::execution::{Awaited, Earlier, Given, Mention};
+use allhands_common::execution::{Awaited, Dependency, Earlier, Given};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
@@ -120,7 +120,7 @@ pub enum ExecutorEvent {
         /// Their total run time, in microseconds.
         run_us: u64,
         /// The tasks that their results refer to.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     },
     /// A load is done. All its outcomes were reported earlier.
     Finished { attempt: AttemptId },
@@ -142,7 +142,7 @@ pub enum ExecutorEvent {
     /// A task has called others.
     Called(ChildCall),
     /// Log lines and progress from running tasks.
-    Said(Vec<Note>),
+    Notes(Vec<Note>),
     /// An observation for the history.
     Observed(AttemptId, Observation),
     /// A task wants these outcomes delivered when they exist, without blocking.

@@ -15,12 +15,12 @@ mod batch;
 mod cache;
 mod cancels;
 mod direct;
-mod entrust;
 mod event;
 mod keeps;
 mod names;
 mod no_workers;
 mod offers;
+mod persist;
 mod receive;
 mod send;
 mod wants;
@@ -47,7 +47,7 @@ use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{Entrusted, FromClient, Offer};
+use allhands_common::wire::client::{FromClient, Offer, PersistRequest};
 use bytes::Bytes;
 
 use acknowledge::Acknowledgements;
@@ -121,7 +121,7 @@ pub struct Client {
     /// Blobs that this process serves to others.
     offered: SortedMap<BlobId, Offer>,
     /// Blobs that workers must keep for a detached job, and do not keep yet.
-    entrusted: SortedMap<BlobId, Entrusted>,
+    persisted: SortedMap<BlobId, PersistRequest>,
     /// Results whose holders this process has asked for, with their lengths.
     wanted: SortedMap<BlobId, u64>,
     /// Unanswered questions to the result cache.
@@ -163,7 +163,7 @@ impl Client {
             acknowledgements: Acknowledgements::default(),
             cancels: VecDeque::new(),
             offered: SortedMap::new(),
-            entrusted: SortedMap::new(),
+            persisted: SortedMap::new(),
             wanted: SortedMap::new(),
             cache_asked: SortedMap::new(),
             awaits: Awaits::default(),
@@ -250,17 +250,17 @@ impl Client {
                     self.lose_leader();
                 }
             }
-            Event::Said { peer, message } => self.receive(peer, message, out),
+            Event::Received { peer, message } => self.receive(peer, message, out),
             Event::Unreachable { worker } => self.want_relay(worker, out),
             Event::Worker(link, event) => self.handle_worker_event(link, event, out),
             Event::Open { batch, sequence, call, spec, context, kept } => {
                 self.open(batch, sequence, call, spec, context, kept);
             }
-            Event::Append { batch, tasks, segment, mentions, needs } => {
+            Event::Append { batch, tasks, segment, dependencies, needs } => {
                 let order = self.queue.given;
                 self.append(
                     batch,
-                    PendingSegment { first: 0, tasks, segment, mentions, needs, order },
+                    PendingSegment { first: 0, tasks, segment, dependencies, needs, order },
                 );
             }
             Event::Release { batch } => self.release(batch),
@@ -286,7 +286,7 @@ impl Client {
             }
             Event::Offer { blobs } => self.offer(blobs, out),
             Event::Withdraw { blobs } => self.withdraw(blobs, out),
-            Event::Entrust { blobs } => self.entrust(blobs, out),
+            Event::Persist { blobs } => self.persist(blobs, out),
             Event::Keep { blobs } => self.keep(blobs, out),
             Event::Remade { blob, by } => self.remade(blob, by, out),
             Event::LetGo { blobs } => self.let_go(blobs, out),

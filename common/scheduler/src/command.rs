@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use allhands_common::bulk::{Bulk, Carries};
 use allhands_common::caching::{CacheLimits, CacheSelection};
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::failure::Failed;
 use allhands_common::id::{
     AttemptId, BatchId, BootId, JobId, RequestId, SessionId, TaskId, WorkerId,
@@ -17,7 +17,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::Change;
-use allhands_common::wire::client::Entrusted;
+use allhands_common::wire::client::PersistRequest;
 use allhands_common::wire::worker::ChildCall;
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +75,7 @@ pub enum Command {
         /// Whether its outcomes stay until it is forgotten.
         kept: bool,
         /// The tasks that these tasks refer to.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     },
     /// A batch grows.
     Append {
@@ -86,7 +86,7 @@ pub enum Command {
         /// Their arguments.
         segment: Bulk,
         /// The tasks that the new tasks refer to.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     },
     /// A batch has all its tasks.
     Seal { batch: BatchId, tasks: u32 },
@@ -113,7 +113,7 @@ pub enum Command {
         /// Their outcomes.
         segment: Bulk,
         /// The tasks that these outcomes refer to.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
         /// Approximate run time per task, in microseconds.
         task_us: u32,
         /// Wall-clock time in milliseconds, set by the shell. The age of cached results counts from it.
@@ -193,11 +193,11 @@ pub enum Command {
         segment: Bulk,
     },
     /// Asks workers to keep the blobs that a detached job's calls refer to.
-    Entrust {
+    Persist {
         /// The job's client.
         session: SessionId,
         job: JobId,
-        blobs: Vec<Entrusted>,
+        blobs: Vec<PersistRequest>,
     },
     /// Sets how long a client may be disconnected.
     Lease {
@@ -264,7 +264,7 @@ impl Carries for Command {
             | Self::CancelGroup { .. }
             | Self::ExpireJob { .. }
             | Self::ReduceCache { .. }
-            | Self::Entrust { .. }
+            | Self::Persist { .. }
             | Self::Lease { .. }
             | Self::Trust(_)
             | Self::Raise { .. }

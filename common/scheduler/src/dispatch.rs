@@ -185,7 +185,7 @@ impl Dispatcher {
             self.single_flight.ask_cache(&mut self.timers, now, out);
             self.pump(now, state, out);
         }
-        self.blob_handler().tell_entrusted(out);
+        self.blob_handler().tell_placements(out);
         self.workers.flush_orders(&mut self.timers, now, out);
         self.clients.flush_notices(&mut self.timers, now, state, out);
         self.records.note_proposals(state, &out[before..]);
@@ -289,7 +289,7 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::Job(_)
         | Question::Explain(_)
         | Question::Record { .. }
-        | Question::Said(_)
+        | Question::Notes(_)
         | Question::Cache(_)
         | Question::Blobs
         | Question::Own

@@ -139,7 +139,7 @@ pub enum Effect {
         blobs: Vec<BlobId>,
     },
     /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep the blobs.
-    Entrusted { session: SessionId, job: JobId, blobs: Vec<BlobId> },
+    Persisted { session: SessionId, job: JobId, blobs: Vec<BlobId> },
     /// A batch has left the state.
     BatchForgotten {
         batch: BatchId,

@@ -205,7 +205,7 @@ impl<K: Ord, V> SortedMap<K, V> {
     {
         let [_, later @ ..] = self.chunks.as_slice() else { return Err((0, 0)) };
         let chunk = later.partition_point(|chunk| chunk[0].0.borrow() <= key);
-        match self.chunks[chunk].binary_search_by(|(known, _)| known.borrow().cmp(key)) {
+        match self.chunks[chunk].binary_search_by(|(other, _)| other.borrow().cmp(key)) {
             Ok(index) => Ok((chunk, index)),
             Err(index) => Err((chunk, index)),
         }

@@ -172,7 +172,7 @@ impl State {
 
     /// The job of a batch, or of a shrunk call.
     pub fn job_by_batch(&self, batch: &BatchId) -> Option<&Job> {
-        let job = self.batches.get(batch).map(|known| known.job);
+        let job = self.batches.get(batch).map(|batch_state| batch_state.job);
         self.jobs.get(&job.or_else(|| self.ended_calls.job_of(batch))?)
     }
 
@@ -239,18 +239,19 @@ impl State {
                 segment,
                 sealed,
                 kept,
-                mentions,
+                dependencies,
             } => {
                 let new = NewBatch { sequence, call, job, spec, kept, context: context.bytes };
-                let first = FirstTasks { tasks, bytes: segment.bytes, sealed, mentions: &mentions };
+                let first =
+                    FirstTasks { tasks, bytes: segment.bytes, sealed, dependencies: &dependencies };
                 if self.open_batch(session, batch, new, out) {
                     self.begin_batch(batch, first, out);
                 } else {
                     self.open_again(session, batch, first, out);
                 }
             }
-            Command::Append { batch, first, tasks, segment, mentions } => {
-                self.append(batch, first, tasks, segment.bytes, &mentions, out);
+            Command::Append { batch, first, tasks, segment, dependencies } => {
+                self.append(batch, first, tasks, segment.bytes, &dependencies, out);
             }
             Command::Seal { batch, tasks } => self.seal(batch, tasks, out),
             Command::Acknowledge(batches) => {
@@ -266,17 +267,17 @@ impl State {
                 worker,
                 range,
                 segment,
-                mentions,
+                dependencies,
                 task_us,
                 at_ms,
                 is_held,
             } => {
                 if is_held {
                     let run = RunInfo { attempt, task_us, at_ms };
-                    self.publish(batch, range, &segment.bytes, &mentions, run, out);
+                    self.publish(batch, range, &segment.bytes, &dependencies, run, out);
                 }
                 let by = Callees::Of(attempt);
-                self.finish(batch, range, segment.bytes, &mentions, by, out);
+                self.finish(batch, range, segment.bytes, &dependencies, by, out);
                 self.settle(batch, attempt, worker, range, out);
             }
             Command::Fail { batch, range, failed } => self.fail(batch, range, &failed, out),
@@ -321,7 +322,7 @@ impl State {
             Command::Trust(change) => self.change_trust(change, out),
             Command::Raise { protocol } => self.protocol = self.protocol.max(protocol),
             Command::Clock { clock_ms } => self.set_clock(clock_ms),
-            Command::Entrust { session, job, blobs } => self.entrust(session, job, blobs, out),
+            Command::Persist { session, job, blobs } => self.persist(session, job, blobs, out),
             Command::Forward { task } => self.forward(task, out),
             Command::Call { worker, child } => self.call(worker, child, out),
         }

@@ -107,7 +107,7 @@ impl PeerCode {
     fn from_wire(code: VarInt) -> Self {
         CloseCode::ALL
             .into_iter()
-            .find(|known| known.wire() == code)
+            .find(|candidate| candidate.wire() == code)
             .map_or_else(|| Self::Unknown(code.into_inner()), Self::Known)
     }
 }

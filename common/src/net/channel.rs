@@ -33,7 +33,7 @@ impl<Out, In> Channel<Out, In> {
         let mut event = Event::Up { coordinator: None, version: PROTOCOL_VERSION, out };
         while tell(event).await {
             match incoming.recv().await {
-                Some(message) => event = Event::Said(message),
+                Some(message) => event = Event::Received(message),
                 None => return Some(Down::Ended),
             }
         }
@@ -55,7 +55,7 @@ mod tests {
         drop(far);
         let heard = RefCell::new(Vec::new());
         let down = near.serve(|event| {
-            if let Event::Said(number) = event {
+            if let Event::Received(number) = event {
                 heard.borrow_mut().push(number);
             }
             ready(true)

@@ -12,8 +12,9 @@ pub struct Complaint(Option<(String, Instant)>);
 impl Complaint {
     /// Whether to log `cause` now: it differs from the last one, or was not logged recently.
     pub fn is_due(&mut self, cause: &str, now: Instant) -> bool {
-        let known = |(said, at): &(String, Instant)| said == cause && now - *at < REPEAT_AFTER;
-        if self.0.as_ref().is_some_and(known) {
+        let is_repeat =
+            |(logged, at): &(String, Instant)| logged == cause && now - *at < REPEAT_AFTER;
+        if self.0.as_ref().is_some_and(is_repeat) {
             return false;
         }
         self.0 = Some((cause.to_owned(), now));

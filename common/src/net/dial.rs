@@ -44,7 +44,7 @@ pub enum Event<Out, In> {
         out: UnboundedSender<Out>,
     },
     /// A message has come.
-    Said(In),
+    Received(In),
     /// The link could not be opened, or has ended.
     Down(Down),
 }
@@ -185,7 +185,7 @@ pub async fn connect(
         match dialled {
             Ok(connection) => return Ok(connection),
             Err(error) => {
-                let heavier = |known: &ConnectError| weight(&error) > weight(known);
+                let heavier = |other: &ConnectError| weight(&error) > weight(other);
                 if failed.as_ref().is_none_or(heavier) {
                     failed = Some(error);
                 }
@@ -217,7 +217,7 @@ where
         loop {
             match receiver.hear().await {
                 Ok(Some(message)) => {
-                    if !tell(Event::Said(message)).await {
+                    if !tell(Event::Received(message)).await {
                         // Queued messages are still sent.
                         pending::<()>().await;
                     }

@@ -401,6 +401,7 @@ impl Arriving {
 
 /// Whether the connection uses the join protocol.
 fn joins(connection: &quinn::Connection) -> bool {
-    let known = connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
-    known.and_then(|known| known.protocol).is_some_and(|name| name == tls::JOIN_ALPN)
+    let handshake =
+        connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
+    handshake.and_then(|handshake| handshake.protocol).is_some_and(|name| name == tls::JOIN_ALPN)
 }

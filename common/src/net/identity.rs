@@ -196,11 +196,11 @@ impl IdentityInner {
         })
     }
 
-    /// Loads the folder's certificate if it differs from `known`.
+    /// Loads the folder's certificate if it differs from `current_pem`.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-    fn reload(&self, known: &[u8]) -> Result<Option<CurrentCertificate>, IdentityError> {
+    fn reload(&self, current_pem: &[u8]) -> Result<Option<CurrentCertificate>, IdentityError> {
         match fs::read(self.place.join(files::CERT)) {
-            Ok(cert_pem) if cert_pem != known => {}
+            Ok(cert_pem) if cert_pem != current_pem => {}
             // If the folder is gone, keep the old certificate.
             Ok(_) | Err(_) => return Ok(None),
         }

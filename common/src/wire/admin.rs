@@ -48,7 +48,7 @@ pub enum Question {
         from: u64,
     },
     /// The latest log lines and the progress of a job's tasks.
-    Said(JobId),
+    Notes(JobId),
     /// A request to the result cache.
     Cache(CacheQuestion),
     /// The status of the asked coordinator itself. Any coordinator answers.
@@ -141,8 +141,8 @@ pub enum Answer {
     Blobs(Blobs),
     /// To [`Question::Record`].
     Record(Box<Page>),
-    /// To [`Question::Said`].
-    Said(SaidView),
+    /// To [`Question::Notes`].
+    Notes(NotesView),
     /// To [`Question::Cache`].
     Cache(CacheAnswer),
     /// To [`Question::Own`].
@@ -264,12 +264,12 @@ pub struct OwnView {
     pub whole: bool,
 }
 
-/// Most tasks in [`SaidView::progress`].
+/// Most tasks in [`NotesView::progress`].
 pub const PROGRESS_SHOWN_MAX: usize = 1000;
 
 /// Log lines and progress of a job's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SaidView {
+pub struct NotesView {
     /// The time of the request.
     pub now: Moment,
     /// The latest lines, oldest first, each with the time at which the leader received it. Contains no progress notes.

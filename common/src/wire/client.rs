@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::blob::BlobRef;
 use crate::bulk::{Bulk, Carries};
 use crate::caching::{CacheAnswer, CacheQuestion};
-use crate::execution::{Awaited, Given, Mention};
+use crate::execution::{Awaited, Dependency, Given};
 use crate::failure::Failed;
 use crate::id::{
     BatchId, BlobId, CoordinatorId, JobId, RequestId, SegmentId, SessionId, Term, WorkerId,
@@ -83,8 +83,8 @@ pub enum FromClient {
         /// Whether outcomes stay until the batch is forgotten, even if acknowledged, because others may ask for them.
         kept: bool,
         /// References from these tasks to other tasks, sorted by the referring task. At most
-        /// [`crate::limit::MENTIONS_MAX`].
-        mentions: Vec<Mention>,
+        /// [`crate::limit::DEPENDENCIES_MAX`].
+        dependencies: Vec<Dependency>,
     },
     /// Adds tasks to a batch.
     Append {
@@ -95,7 +95,7 @@ pub enum FromClient {
         /// The argument segment.
         segment: Bulk,
         /// As in `OpenBatch`.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     },
     /// Closes a batch: no more tasks follow.
     Seal {
@@ -182,9 +182,9 @@ pub enum FromClient {
         needs: Needs,
     },
     /// Calls of a detached job refer to these blobs, so workers must keep them while the job needs them. Answered by
-    /// [`ToClient::Entrusted`], possibly more than once. Resent after each attach until all are kept. At most
+    /// [`ToClient::Placements`], possibly more than once. Resent after each attach until all are kept. At most
     /// [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::JOB_BLOBS_MAX`] in total.
-    Entrust { job: JobId, blobs: Vec<Entrusted> },
+    Persist { job: JobId, blobs: Vec<PersistRequest> },
     /// How many milliseconds the session may be disconnected before its jobs are cancelled. The default is
     /// [`CLIENT_LEASE_MS`]. Sent after each attach.
     ///
@@ -209,13 +209,13 @@ pub enum FromClient {
 
 /// A blob that workers must keep for a detached job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entrusted {
+pub struct PersistRequest {
     pub blob: BlobRef,
     /// Number of copies; at most [`crate::limit::REPLICAS_MAX`].
     pub replicas: u8,
 }
 
-/// The state of a blob named in [`FromClient::Entrust`].
+/// The state of a blob named in [`FromClient::Persist`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
     /// It has the requested number of copies, or as many as possible.
@@ -291,7 +291,7 @@ impl Carries for FromClient {
             | Self::LetGo { .. }
             | Self::Fetched { .. }
             | Self::Needs { .. }
-            | Self::Entrust { .. }
+            | Self::Persist { .. }
             | Self::Lease(_)
             | Self::WantWorker
             | Self::Tree(..)
@@ -404,7 +404,7 @@ pub enum ToClient {
     /// This coordinator has stored the program durably.
     HasProgram(ProgramId),
     /// Log lines and progress of the client's tasks. Best effort.
-    Said(Vec<Note>),
+    Notes(Vec<Note>),
     /// Cache hits for tasks that the client has just submitted, sent early. The same outcomes come again as `Outcomes`,
     /// once the arguments and the outcomes are committed.
     Recalled {
@@ -416,8 +416,8 @@ pub enum ToClient {
     },
     /// The answer to [`FromClient::AskCache`].
     CacheSays { request: u64, answer: CacheAnswer },
-    /// The state of blobs named in [`FromClient::Entrust`]. Sent when it changes.
-    Entrusted(Vec<(BlobId, Placement)>),
+    /// The state of blobs named in [`FromClient::Persist`]. Sent when it changes.
+    Placements(Vec<(BlobId, Placement)>),
     /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::LetGo`], even
     /// if it has no handle on them. At most [`crate::limit::BLOB_NEWS_MAX`].
     Hold(Vec<BlobId>),
@@ -477,11 +477,11 @@ impl Carries for ToClient {
             | Self::Workers(_)
             | Self::Wanted { .. }
             | Self::JobAttached { .. }
-            | Self::Said(_)
+            | Self::Notes(_)
             | Self::CacheSays { .. }
             | Self::JobSeen(_)
             | Self::HasProgram(_)
-            | Self::Entrusted(_)
+            | Self::Placements(_)
             | Self::Hold(_)
             | Self::LetGo(_)
             | Self::Lost { .. }

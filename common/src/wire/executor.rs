@@ -7,7 +7,7 @@
 //! load. Outcomes come back many to a frame. The cell tracks which task runs and which are retracted, so there is no
 //! message per task.
 //!
-//! The executor maps blobs and files itself. The welcome also passes the *counter*, a message-oriented socket on which
+//! The executor maps blobs and files itself. The welcome also passes the *blob socket*, a message-oriented socket on which
 //! any of the executor's threads can request descriptors to map, or hand over long results. Each request is one
 //! [`BlobRequest`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the
 //! codec.
@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::blob::{BlobRef, Content, FileRef};
 use crate::bulk::{self, Bulk, BulkMismatch, Carries};
 use crate::codec::{self, DecodeError, EncodeError};
-use crate::execution::{Awaited, Earlier, Given, Mention};
+use crate::execution::{Awaited, Dependency, Earlier, Given};
 use crate::failure::Cause;
 use crate::function::FunctionName;
 use crate::id::{AttemptId, BatchId, JobId, WorkerId};
@@ -71,7 +71,7 @@ pub const BULK_BYTES_MAX: usize = 1 << 30;
 /// A message from a worker to an executor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToExecutor {
-    /// The first message. The descriptors of the cell and of the counter are passed with it, in this order.
+    /// The first message. The descriptors of the cell and of the blob socket are passed with it, in this order.
     Welcome {
         /// [`VERSION`] of the worker.
         version: u16,
@@ -197,7 +197,7 @@ pub enum FromExecutor {
         reason: String,
     },
     /// Log lines and progress of tasks. Those of a task that has ended meanwhile are dropped.
-    Said(Vec<(Begun, TaskMessage)>),
+    Notes(Vec<(Begun, TaskMessage)>),
     /// Subscribes a task to outcomes without blocking it, until the task ends. Each comes in a [`ToExecutor::Give`]
     /// once it exists.
     Watch {
@@ -229,7 +229,7 @@ pub struct Submitted {
     /// The argument segment.
     pub segment: Bulk,
     /// References from its tasks to other tasks.
-    pub mentions: Vec<Mention>,
+    pub dependencies: Vec<Dependency>,
     /// The arrays that its arguments and context have handles on, each once. Files used in place appear under their
     /// [names](FileRef::name).
     pub arrays: Vec<BlobRef>,
@@ -255,20 +255,20 @@ pub struct Part {
     /// Their total run time.
     pub run_us: u64,
     /// References from their results to other tasks.
-    pub mentions: Vec<Mention>,
+    pub dependencies: Vec<Dependency>,
 }
 
-/// Longest message on the counter socket.
+/// Longest message on the blob socket.
 pub const BLOB_REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// The only unsolicited message of a worker on the counter socket: its store needs the space of the blobs that the
+/// The only unsolicited message of a worker on the blob socket: its store needs the space of the blobs that the
 /// executor keeps mapped for later tasks.
 pub const CROWDED: &[u8] = b"crowded";
 
 /// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Stream`]).
 pub const WRITERS_MAX: usize = 16;
 
-/// An executor's request on the counter socket.
+/// An executor's request on the blob socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
@@ -340,7 +340,7 @@ impl Carries for FromExecutor {
             Self::Hello { .. }
             | Self::Blocked { .. }
             | Self::Resumed { .. }
-            | Self::Said(_)
+            | Self::Notes(_)
             | Self::Hears
             | Self::Begins { .. }
             | Self::Look { .. }
@@ -434,7 +434,7 @@ mod tests {
             range: TaskRange::new(start, start + 1),
             segment: Bytes::from_static(bytes).into(),
             run_us: 300,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         let parts = [part(4, b"ab"), part(9, b"c")].into();
         FromExecutor::Outcomes([Outcomes { sequence: 3, parts, finished: true }].into())

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::execution::Mention;
+use crate::execution::Dependency;
 use crate::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use crate::range::TaskRange;
 
@@ -102,7 +102,7 @@ pub struct Stretch {
     /// Their total run time.
     pub run_us: u64,
     /// Their references to other tasks; at most [`STRETCH_EDGES_MAX`].
-    pub edges: Vec<Mention>,
+    pub edges: Vec<Dependency>,
     /// Number of references left out.
     pub more_edges: u32,
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::bulk::{Bulk, Carries};
-use crate::execution::{Awaited, Earlier, Given, Mention};
+use crate::execution::{Awaited, Dependency, Earlier, Given};
 use crate::failure::Cause;
 use crate::id::{AttemptId, BatchId, BlobId, BootId, CoordinatorId, JobId, TaskId, Term, WorkerId};
 use crate::policy::BatchSpec;
@@ -100,7 +100,7 @@ pub enum FromWorker {
     /// A node has sent wrong bytes for this blob. Reported once by each fetch that notices.
     SentWrong { node: Node, blob: BlobId },
     /// Log lines and progress of tasks; at most [`crate::wire::note::NOTES_MAX`]. Never resent.
-    Said(Vec<Note>),
+    Notes(Vec<Note>),
     /// Subscribes tasks to outcomes without blocking them. Each comes in an [`Order::Give`] once it exists. Resent
     /// until answered. At most [`crate::limit::WATCHED_MAX`].
     Watch {
@@ -146,15 +146,15 @@ pub struct ChildCall {
     /// The argument segment.
     pub segment: Bulk,
     /// References from its tasks to other tasks.
-    pub mentions: Vec<Mention>,
+    pub dependencies: Vec<Dependency>,
     /// The arrays that its arguments and context have handles on, and whether this worker has a complete copy of each.
     pub arrays: Vec<(BlobRef, bool)>,
 }
 
 impl ChildCall {
-    /// The bytes that its mentions and arrays add to a message's head.
+    /// The bytes that its dependencies and arrays add to a message's head.
     pub const fn named_bytes(&self) -> usize {
-        Mention::BYTES * self.mentions.len() + (BlobRef::LEN + 2) * self.arrays.len()
+        Dependency::BYTES * self.dependencies.len() + (BlobRef::LEN + 2) * self.arrays.len()
     }
 }
 
@@ -252,7 +252,7 @@ pub enum RangeEnd {
         /// Their total run time.
         run_us: u64,
         /// References from their results to other tasks.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     },
     /// Not an end: the single task in `range` waits for other tasks' outcomes, and occupies no slot until `Resumed`.
     /// Unstarted tasks of its attempt are given back separately.
@@ -324,7 +324,7 @@ impl Carries for FromWorker {
             | Self::CancelJob { .. }
             | Self::CannotKeep { .. }
             | Self::SentWrong { .. }
-            | Self::Said(_)
+            | Self::Notes(_)
             | Self::Observed(..)
             | Self::WantLink { .. }
             | Self::WantArguments(_)
@@ -345,8 +345,8 @@ impl Ended {
     /// keeps a bundle's head within a quarter of the bulk limit.
     pub fn bytes(&self) -> usize {
         match &self.how {
-            RangeEnd::Ran { segment, mentions, .. } => {
-                segment.bytes.len() + 4 * Mention::BYTES * mentions.len()
+            RangeEnd::Ran { segment, dependencies, .. } => {
+                segment.bytes.len() + 4 * Dependency::BYTES * dependencies.len()
             }
             RangeEnd::Blocked { on, .. } => 4 * Awaited::BYTES * on.len(),
             RangeEnd::Returned

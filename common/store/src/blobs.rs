@@ -10,7 +10,7 @@
 //!
 //! **Integrity.** No byte is handed out before its chunk's hash was verified. After that a checksum
 //! (`blobs/checksums.rs`) detects disk corruption: on every read, and before mapping a chunk that was not checked in
-//! the last ten minutes. Guests (`blobs/guest.rs`) are trusted without hashing. Corruption under an existing map is not
+//! the last ten minutes. External blobs (`blobs/external.rs`) are trusted without hashing. Corruption under an existing map is not
 //! detected.
 //!
 //! **A crash of the process** loses no written data, only the pins of leases and of the cache. **A crash of the
@@ -41,8 +41,8 @@ mod checksums;
 mod claim;
 mod entry;
 mod error;
+mod external;
 mod gather;
-mod guest;
 mod in_use;
 mod index;
 mod layout;
@@ -62,8 +62,8 @@ pub use claim::Claim;
 pub use error::{
     OpenStoreError, PinError, PutError, ReadError, ReserveError, StoreFull, SyncError, WriteError,
 };
+pub use external::link_or_copy;
 pub use gather::GatherError;
-pub use guest::link_or_copy;
 pub use in_use::InUse;
 pub use index::Usage;
 pub(crate) use index::in_blocks;

@@ -138,8 +138,8 @@ impl FileInPlace {
     }
 
     fn manifest_at(&self, now: Timespec) -> Result<Arc<Manifest>, InPlaceError> {
-        let known = self.manifest.get().cloned();
-        if let Some(manifest) = known.or_else(|| remembered().get(&self.identity).cloned()) {
+        let cached = self.manifest.get().cloned();
+        if let Some(manifest) = cached.or_else(|| remembered().get(&self.identity).cloned()) {
             self.check()?;
             return Ok(manifest);
         }

@@ -87,9 +87,12 @@ mod tests {
         assert_eq!(limits().0, before + 1);
         let mut command = Command::new("sh");
         hand_on(&mut command);
-        let mut said = command.get_envs();
+        let mut variables = command.get_envs();
         let value = before.to_string();
-        assert!(said.any(|(name, said)| name == VARIABLE && said == Some(value.as_ref())));
+        assert!(
+            variables
+                .any(|(name, variables)| name == VARIABLE && variables == Some(value.as_ref()))
+        );
     }
 
     #[test]

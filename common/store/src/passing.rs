@@ -1,6 +1,6 @@
 //! Messages with file descriptors, between processes of one machine.
 //!
-//! A worker passes an executor its cell and its counter socket with the first bytes on their connection. Later it
+//! A worker passes an executor its cell and its blob socket with the first bytes on their connection. Later it
 //! passes the files to map over message-oriented sockets ([`pair`]).
 
 use std::io::{self, IoSlice, IoSliceMut};

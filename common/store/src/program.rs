@@ -124,8 +124,9 @@ impl Assembly {
         manifest: &[u8],
         bytes_max: u64,
     ) -> Result<Self, AssemblyError> {
-        let said: Manifest = codec::decode(manifest).map_err(|_| AssemblyError::OtherManifest)?;
-        let whole = Manifest::new(said.bytes(), said.chunks().to_vec());
+        let decoded: Manifest =
+            codec::decode(manifest).map_err(|_| AssemblyError::OtherManifest)?;
+        let whole = Manifest::new(decoded.bytes(), decoded.chunks().to_vec());
         let manifest = whole.ok().filter(|manifest| id_of(manifest) == program);
         let manifest = Arc::new(manifest.ok_or(AssemblyError::OtherManifest)?);
         let bytes = manifest.bytes();

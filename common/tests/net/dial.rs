@@ -60,7 +60,7 @@ async fn persistent_link_works_both_ways_until_its_receiver_drops() {
                 *out.lock().unwrap() = Some(new);
                 events.send(format!("up {coordinator:?}")).is_ok()
             }
-            Event::Said(Back(text)) => {
+            Event::Received(Back(text)) => {
                 events.send(text).unwrap();
                 out.lock().unwrap().take();
                 false
@@ -114,7 +114,7 @@ async fn queued_messages_are_sent_after_the_receiver_drops() {
         let mut out = out.lock().unwrap();
         match event {
             Event::Up { out: new, .. } => *out = Some(new),
-            Event::Said(_) => out.take().unwrap().send(Up("last words".into())).unwrap(),
+            Event::Received(_) => out.take().unwrap().send(Up("last words".into())).unwrap(),
             Event::Down(down) => panic!("{down}"),
         }
         std::future::ready(out.is_some())

@@ -207,13 +207,13 @@ impl Transfer {
 
     async fn want(&self, fetch: Fetch, trails: bool) -> Result<Fetched, FetchError> {
         let blob = fetch.blob;
-        let known = jobs::open_known(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
+        let local = jobs::open_existing(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
             .await
             .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
         let want = self.want_ids.next();
         let (done, outcome) = oneshot::channel();
         let (mut reply, replied) = oneshot::channel();
-        let new = NewWant { want, fetch, known, repair: false, trails, done };
+        let new = NewWant { want, fetch, local, repair: false, trails, done };
         let stopped = |_| FetchError::Stopped { blob };
         self.inputs
             .send(Input::Want(Box::new(new)))

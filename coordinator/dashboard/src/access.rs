@@ -69,8 +69,8 @@ pub(crate) async fn admit(
         Asker::Operator(name) => Viewer::Operator(name),
         Asker::Owner(name) => Viewer::Owner(name),
     });
-    let known = logged_in.or(certified);
-    let viewer = match known.filter(|viewer| !site.is_revoked(viewer.name())) {
+    let authenticated = logged_in.or(certified);
+    let viewer = match authenticated.filter(|viewer| !site.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
         None if site.is_open => Viewer::Local,
         None => return Err(log_in_first("You are not logged in.")),

@@ -156,10 +156,10 @@ mod tests {
 
     /// What the server says until it closes the connection, or resets it.
     async fn until_closed(mut stream: TcpStream) -> String {
-        let mut said = Vec::new();
-        let read = timeout(Duration::from_mins(1), stream.read_to_end(&mut said)).await;
+        let mut response = Vec::new();
+        let read = timeout(Duration::from_mins(1), stream.read_to_end(&mut response)).await;
         assert!(read.is_ok(), "the connection stays open");
-        String::from_utf8_lossy(&said).into_owned()
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     #[tokio::test]

@@ -10,10 +10,10 @@ use allhands_common::id::WorkerId;
 use allhands_common::wire::history::{Event, QueuedFor};
 use allhands_common::wire::record::End;
 
-use crate::lanes::Lanes;
 use crate::neighbour::Neighbour;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
+use crate::tracks::Tracks;
 use crate::words::duration;
 
 /// Attempts that run for less on average are short beside the time that it takes to hand them to a worker.
@@ -44,9 +44,9 @@ pub enum Cause {
 }
 
 /// The causes of a run with their shares of its time, the largest first. The shares add up to 1.
-pub fn breakdown(run: &Run, lanes: &Lanes<'_>, neighbours: &[Neighbour]) -> Vec<(Cause, f64)> {
+pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Vec<(Cause, f64)> {
     let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end, Cause::Program, 0)];
-    for (cause, during) in intervals(run, lanes) {
+    for (cause, during) in intervals(run, tracks) {
         changes.extend([(during.start, cause, 1), (during.end, cause, -1)]);
     }
     for (during, slots) in neighbours.iter().flat_map(|other| &other.busy) {
@@ -116,7 +116,7 @@ fn mean_attempt_us(run: &Run) -> Option<u64> {
 
 /// For each slot, the time from its worker's first tasks until it began one. A slot that never did is covered until the last of
 /// its worker has.
-fn starts(run: &Run, lanes: &Lanes<'_>) -> Vec<(WorkerId, Range<u64>)> {
+fn starts(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
     let mut given = BTreeMap::<WorkerId, u64>::new();
     for stretch in run.spans.iter().map(|span| &span.stretch) {
         if let Some(((_, worker), at)) = stretch.attempt.zip(stretch.assigned) {
@@ -124,12 +124,15 @@ fn starts(run: &Run, lanes: &Lanes<'_>) -> Vec<(WorkerId, Range<u64>)> {
         }
     }
     let mut begun = BTreeMap::<WorkerId, Vec<u64>>::new();
-    for lane in &lanes.slots {
-        begun.entry(lane.worker).or_default().extend(lane.bars.first().map(|bar| bar.during.start));
+    for track in &tracks.slots {
+        begun
+            .entry(track.worker)
+            .or_default()
+            .extend(track.bars.first().map(|bar| bar.during.start));
     }
     let each = given.into_iter().flat_map(|(worker, since)| {
         let mut begun = begun.remove(&worker).unwrap_or_default();
-        let slots = run.workers.get(&worker).map_or(1, |known| known.slots as usize);
+        let slots = run.workers.get(&worker).map_or(1, |info| info.slots as usize);
         begun.resize(slots, begun.iter().copied().max().unwrap_or(run.end));
         begun.into_iter().map(move |until| (worker, since..until.max(since)))
     });
@@ -137,9 +140,9 @@ fn starts(run: &Run, lanes: &Lanes<'_>) -> Vec<(WorkerId, Range<u64>)> {
 }
 
 /// The intervals during which each cause holds. A cause that occupies slots has one interval per slot.
-fn intervals(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, Range<u64>)> {
+fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
     let mut all: Vec<(Cause, Range<u64>)> = Vec::new();
-    for bar in lanes.waits.values().flatten() {
+    for bar in tracks.waits.values().flatten() {
         match all.last_mut() {
             Some((cause, last)) if *cause == Cause::of(bar) && last.contains(&bar.during.start) => {
                 last.end = last.end.max(bar.during.end);
@@ -147,26 +150,26 @@ fn intervals(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, Range<u64>)> {
             _ => all.push((Cause::of(bar), bar.during.clone())),
         }
     }
-    let slots = || lanes.slots.iter();
+    let slots = || tracks.slots.iter();
     let next_start = |worker: Option<WorkerId>, at: u64| {
-        let theirs = slots().filter(|lane| worker.is_none_or(|worker| worker == lane.worker));
-        let next = theirs.filter_map(|lane| {
-            lane.bars.get(lane.bars.partition_point(|bar| bar.during.start <= at))
+        let theirs = slots().filter(|track| worker.is_none_or(|worker| worker == track.worker));
+        let next = theirs.filter_map(|track| {
+            track.bars.get(track.bars.partition_point(|bar| bar.during.start <= at))
         });
         next.map(|bar| bar.during.start).min().unwrap_or(run.end).max(at)
     };
     let losses: Vec<_> = run.losses().collect();
-    for lane in slots() {
-        all.extend(lane.bars.iter().map(|bar| {
-            let is_lost = losses.contains(&(bar.during.end, lane.worker));
+    for track in slots() {
+        all.extend(track.bars.iter().map(|bar| {
+            let is_lost = losses.contains(&(bar.during.end, track.worker));
             (if is_lost { Cause::LostWorker } else { Cause::of(bar) }, bar.during.clone())
         }));
-        let own = losses.iter().filter(|(_, worker)| *worker == lane.worker);
+        let own = losses.iter().filter(|(_, worker)| *worker == track.worker);
         all.extend(
             own.map(|(at, worker)| (Cause::LostWorker, *at..next_start(Some(*worker), *at))),
         );
     }
-    all.extend(starts(run, lanes).into_iter().map(|(_, during)| (Cause::Starting, during)));
+    all.extend(starts(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)));
     let unread = run.events.iter().filter(|(_, event)| *event == Event::Unread);
     all.extend(unread.map(|(at, _)| (Cause::Unread, at.0..next_start(None, at.0))));
     all
@@ -215,8 +218,8 @@ impl Cause {
     }
 
     /// A text that names the tasks or workers concerned, and what would help.
-    pub fn detail(self, run: &Run, lanes: &Lanes<'_>, neighbours: &[Neighbour]) -> String {
-        let bars = || lanes.slots.iter().flat_map(|lane| &lane.bars);
+    pub fn detail(self, run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> String {
+        let bars = || tracks.slots.iter().flat_map(|track| &track.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
         let text = match self {
             Self::Work => "This is the work itself.",
@@ -240,7 +243,7 @@ impl Cause {
                 );
             }
             Self::Starting => {
-                let each = starts(run, lanes).into_iter();
+                let each = starts(run, tracks).into_iter();
                 let longest =
                     each.map(|(worker, during)| (during.end - during.start, worker)).max();
                 let (us, worker) = longest.unwrap_or_default();
@@ -254,7 +257,7 @@ impl Cause {
                 );
             }
             Self::Handover => {
-                let held = lanes.waits.get(&Phase::Assigned).into_iter().flatten();
+                let held = tracks.waits.get(&Phase::Assigned).into_iter().flatten();
                 let Some(longest) = held.max_by_key(|bar| us(bar)) else { return String::new() };
                 let worker = longest.span.stretch.attempt.unwrap_or_default().1;
                 let (worker, title) = (run.worker_name(worker), run.title(longest.span));
@@ -278,9 +281,9 @@ impl Cause {
             }
             Self::Data => {
                 let mut waited = BTreeMap::<WorkerId, u64>::new();
-                for lane in &lanes.slots {
-                    let fetches = lane.bars.iter().filter(|bar| bar.phase == Phase::Fetches);
-                    let longest = waited.entry(lane.worker).or_default();
+                for track in &tracks.slots {
+                    let fetches = track.bars.iter().filter(|bar| bar.phase == Phase::Fetches);
+                    let longest = waited.entry(track.worker).or_default();
                     *longest = fetches.map(us).sum::<u64>().max(*longest);
                 }
                 waited.retain(|_, us| *us > 0);
@@ -313,7 +316,7 @@ impl Cause {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::execution::{Mention, Need};
+    use allhands_common::execution::{Dependency, Need};
     use allhands_common::wire::history::{Details, Observation, Span};
     use allhands_common::wire::record::Moment;
 
@@ -325,7 +328,7 @@ mod tests {
     }
 
     fn percent_of(run: &Run, neighbours: &[Neighbour]) -> Vec<(Cause, u32)> {
-        let shares = breakdown(run, &Lanes::of(run), neighbours).into_iter();
+        let shares = breakdown(run, &Tracks::of(run), neighbours).into_iter();
         shares.map(|(cause, share)| (cause, (share * 100.0).round() as u32)).collect()
     }
 
@@ -348,7 +351,7 @@ mod tests {
         let neighbours = [Neighbour::of(&other, &run)];
         let found = percent_of(&run, &neighbours);
         assert_eq!(found, [(Cause::OtherJobs, 70), (Cause::Work, 20), (Cause::Starting, 10)]);
-        let detail = Cause::OtherJobs.detail(&run, &Lanes::of(&run), &neighbours);
+        let detail = Cause::OtherJobs.detail(&run, &Tracks::of(&run), &neighbours);
         assert!(detail.ends_with("job 0 (sweep)."), "{detail}");
     }
 
@@ -377,7 +380,11 @@ mod tests {
     #[test]
     fn breakdown_identifies_waits_between_tasks() {
         let (first, mut next) = (ran(0, 1, 0..9), ran(1, 2, 9..10));
-        next.stretch.edges.push(Mention { index: 1, on: first.stretch.first(), need: Need::Value });
+        next.stretch.edges.push(Dependency {
+            index: 1,
+            on: first.stretch.first(),
+            need: Need::Value,
+        });
         next.stretch.ready = Some(at(9));
         assert_eq!(percent(vec![first, next], vec![])[1], (Cause::Dependencies, 45));
     }

@@ -50,7 +50,7 @@ pub fn edges(run: &Run) -> Vec<Edge> {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::execution::Mention;
+    use allhands_common::execution::Dependency;
 
     use super::*;
     use crate::sample::{details, ran, run};
@@ -62,7 +62,7 @@ mod tests {
         range.stretch.range.end = 8;
         for span in [&mut range, &mut retry] {
             span.parent = Some(on);
-            span.stretch.edges.push(Mention { index: 5, on, need: Need::Handle });
+            span.stretch.edges.push(Dependency { index: 5, on, need: Need::Handle });
         }
         let edges = edges(&run(details(vec![retry, caller, range])));
         let edges = edges.iter().map(|one| (one.relation, one.to.index, one.tasks, one.is_handle));

@@ -204,8 +204,8 @@ impl Journal {
     }
 
     pub(crate) fn add_summary(&mut self, summary: &Summary) -> io::Result<()> {
-        let known = self.jobs.get(&summary.job).and_then(|job| job.brief.as_ref());
-        let is_new = known.is_none_or(|known| known.started_ms != summary.started_ms);
+        let previous = self.jobs.get(&summary.job).and_then(|job| job.brief.as_ref());
+        let is_new = previous.is_none_or(|previous| previous.started_ms != summary.started_ms);
         match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_kept(ended_ms)) {
             true => self.add(SUMMARY, summary.job, summary),
             false => Ok(()),
@@ -253,8 +253,8 @@ impl Journal {
 
     /// How the program of a job has ended, as far as that is known.
     pub(crate) fn report(&self, job: JobId) -> Report {
-        let known = self.jobs.get(&job).and_then(|job| job.report.as_ref());
-        known.map(|(_, report)| report.clone()).unwrap_or_default()
+        let previous = self.jobs.get(&job).and_then(|job| job.report.as_ref());
+        previous.map(|(_, report)| report.clone()).unwrap_or_default()
     }
 
     /// The newest job before this one.
@@ -282,7 +282,7 @@ impl Journal {
 
     /// The offset from which to copy another coordinator's file; `None` if it has nothing new, or is not wanted.
     pub(crate) fn missing(&self, theirs: Listed) -> Option<u64> {
-        let here = self.files.get(&theirs.file).map_or(0, |known| known.bytes);
+        let here = self.files.get(&theirs.file).map_or(0, |entry| entry.bytes);
         let is_wanted = theirs.written_ms > self.evicted_ms && self.is_kept(theirs.written_ms);
         (here < theirs.bytes && is_wanted && self.check_room().is_ok()).then_some(here)
     }
@@ -322,7 +322,7 @@ impl Journal {
     }
 
     fn append(&mut self, file: FileId, frames: &[u8]) -> io::Result<&mut Listed> {
-        let offset = self.files.get(&file).map_or(0, |known| known.bytes);
+        let offset = self.files.get(&file).map_or(0, |entry| entry.bytes);
         let open =
             File::options().write(true).create(true).truncate(false).open(self.path(file))?;
         open.write_all_at(frames, offset)?;

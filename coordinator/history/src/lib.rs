@@ -3,7 +3,7 @@
 //! ```text
 //! core loop ── summaries, details ──► History ──► journal: files that only grow ◄──► the other coordinators
 //!                                        │
-//!                                        └──► Run ──► phases, lanes, graph, breakdown, trace
+//!                                        └──► Run ──► phases, tracks, graph, breakdown, trace
 //! ```
 //!
 //! [`History`] stores what the core loop hands it, on its own thread. The loop never waits for it: records that it cannot take
@@ -13,7 +13,6 @@ pub mod breakdown;
 pub mod graph;
 mod history;
 mod journal;
-pub mod lanes;
 pub mod neighbour;
 pub mod phase;
 pub mod programs;
@@ -24,6 +23,7 @@ pub mod running;
 mod sample;
 mod state;
 pub mod trace;
+pub mod tracks;
 pub mod words;
 
 pub use history::{History, Stored, now_ms};

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use allhands_common::wire::history::Summary;
 
-use crate::lanes::Lanes;
 use crate::run::Run;
+use crate::tracks::Tracks;
 
 /// When another job had slots, in the time of the job that is looked at.
 #[derive(Debug)]
@@ -20,8 +20,8 @@ impl Neighbour {
     /// The tasks of `other`, as `run` has seen them.
     pub fn of(other: &Run, run: &Run) -> Self {
         let shift = |at| shifted(at, &other.summary, run);
-        let lanes = Lanes::of(other);
-        let bars = lanes.slots.iter().flat_map(|lane| &lane.bars);
+        let tracks = Tracks::of(other);
+        let bars = tracks.slots.iter().flat_map(|track| &track.bars);
         let mut busy: Vec<_> =
             bars.map(|bar| (shift(bar.during.start)..shift(bar.during.end), 1)).collect();
         if other.is_cut {

@@ -71,7 +71,7 @@ impl Programs {
                 Answer::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
             }
             Question::Job(job)
-            | Question::Said(job)
+            | Question::Notes(job)
             | Question::Live(job)
             | Question::Record { job, .. }
             | Question::Tasks { job, .. }

@@ -159,7 +159,7 @@ impl Run {
     }
 
     pub fn worker_name(&self, worker: WorkerId) -> String {
-        self.workers.get(&worker).map_or_else(|| worker.to_string(), |known| known.name.clone())
+        self.workers.get(&worker).map_or_else(|| worker.to_string(), |info| info.name.clone())
     }
 
     /// The lines that tasks have logged, in order.
@@ -267,7 +267,7 @@ impl Run {
         let workers = details.workers.into_iter();
         self.workers.extend(workers.map(|(id, name, slots)| (id, Worker { name, slots })));
         let place = |name: String| {
-            self.functions.iter().position(|known| *known == name).unwrap_or_else(|| {
+            self.functions.iter().position(|other| *other == name).unwrap_or_else(|| {
                 self.functions.push(name);
                 self.functions.len() - 1
             }) as u32
@@ -317,9 +317,9 @@ mod tests {
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
         let task = |index| TaskId { index, ..run.spans[0].stretch.first() };
         assert_eq!([0, 7, 99, 100].map(|index| run.tries(task(index)).len()), [1, 2, 1, 0]);
-        let said = run.explain(task(7)).unwrap();
+        let explanation = run.explain(task(7)).unwrap();
         assert_eq!(
-            said[..2],
+            explanation[..2],
             ["it has ended, with a value", "it was started 2 times, last on worker w2"]
         );
     }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use allhands_common::id::TaskId;
 use prost::Message;
 
-use crate::lanes::Lanes;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
+use crate::tracks::Tracks;
 
 const SLICE_BEGIN: i32 = 1;
 const SLICE_END: i32 = 2;
@@ -17,7 +17,7 @@ const INSTANT: i32 = 3;
 
 /// The bytes of a `.pftrace` file.
 pub fn trace(run: &Run) -> Vec<u8> {
-    let lanes = Lanes::of(run);
+    let tracks = Tracks::of(run);
     let mut bytes = Vec::new();
     let mut write = |timestamp: Option<u64>, track, event| {
         let packet = Packet { timestamp: timestamp.map(|us| us * 1000), sequence: 1, track, event };
@@ -25,14 +25,14 @@ pub fn trace(run: &Run) -> Vec<u8> {
     };
     let mut workers = BTreeMap::new();
     let mut slices: Vec<(u64, &Bar<'_>)> = Vec::new();
-    for (lane, uuid) in lanes.slots.iter().zip((1..).step_by(2)) {
-        let parent = *workers.entry(lane.worker).or_insert_with(|| {
-            write(None, Some(Track { uuid, name: run.worker_name(lane.worker), parent: 0 }), None);
+    for (slot, uuid) in tracks.slots.iter().zip((1..).step_by(2)) {
+        let parent = *workers.entry(slot.worker).or_insert_with(|| {
+            write(None, Some(Track { uuid, name: run.worker_name(slot.worker), parent: 0 }), None);
             uuid
         });
-        let (uuid, name) = (uuid + 1, format!("slot {}", lane.number));
+        let (uuid, name) = (uuid + 1, format!("slot {}", slot.number));
         write(None, Some(Track { uuid, name, parent }), None);
-        slices.extend(lane.bars.iter().map(|bar| (uuid, bar)));
+        slices.extend(slot.bars.iter().map(|bar| (uuid, bar)));
     }
     slices.sort_by_key(|(_, bar)| bar.during.start);
     let mut begins: Vec<_> = slices.iter().map(|(track, bar)| begin(run, *track, bar)).collect();

@@ -477,7 +477,7 @@ pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheA
     let directory = directory.to_owned();
     let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, local_store });
     let (answer, answered) = mpsc::channel();
-    let responder = Responder::new(move |said| _ = answer.send(said));
+    let responder = Responder::new(move |reply| _ = answer.send(reply));
     let now_ms = machine_ms();
     match question {
         CacheQuestion::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),

@@ -75,7 +75,7 @@ impl ServerHandle {
             Event::Up { out, .. } => {
                 LinkEvent::ClientUp { link, owner: owner.clone(), version, out }
             }
-            Event::Said(message) => LinkEvent::Client { link, message },
+            Event::Received(message) => LinkEvent::Client { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };
         self.serve_link(link, convert).await;
@@ -88,7 +88,7 @@ impl ServerHandle {
             Event::Up { out, .. } => {
                 LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
             }
-            Event::Said(message) => LinkEvent::Worker { link, message },
+            Event::Received(message) => LinkEvent::Worker { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };
         self.serve_link(link, convert).await;

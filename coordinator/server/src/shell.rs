@@ -306,8 +306,8 @@ impl Shell {
         };
         let (leadership, mut members) = (log.leadership(), log.members());
         self.leadership = *leadership.borrow();
-        let known = members.borrow_and_update().clone();
-        self.members_changed(known);
+        let current = members.borrow_and_update().clone();
+        self.members_changed(current);
         self.log = Log::Replicated(log);
         self.leadership_changed();
         self.catch_up(false);

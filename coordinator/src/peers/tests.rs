@@ -51,7 +51,7 @@ async fn link_is_reused_after_a_late_answer() {
     let peers = QuicPeers::new(one, Ipv4Addr::LOCALHOST.into(), BTreeMap::from([(2, place)]));
     let call = |ttl| {
         let frame = PeerFrame::Results { from: Bound::Unbounded };
-        peers.exchange(2, Lane::Heartbeat, frame, ttl)
+        peers.exchange(2, TrafficClass::Heartbeat, frame, ttl)
     };
     let patience = Duration::from_secs(60);
     call(patience).await.unwrap();
@@ -59,7 +59,8 @@ async fn link_is_reused_after_a_late_answer() {
     let late = call(Duration::from_millis(1)).await;
     assert!(matches!(late, Err(PeerError::NoAnswer { .. })), "{late:?}");
     permits.add_permits(1);
-    let is_free = || peers.lanes.lock().unwrap()[&(2, Lane::Heartbeat)].idle.len() == 1;
+    let is_free =
+        || peers.connections.lock().unwrap()[&(2, TrafficClass::Heartbeat)].idle.len() == 1;
     let freed = async {
         while !is_free() {
             tokio::task::yield_now().await;

@@ -45,7 +45,7 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
         let (leader, lease) = elected(&raft);
         let rest = lease.filter(|rest| !rest.is_zero());
         let seen = Leadership { leader, am_leader: rest.is_some() };
-        leadership.send_if_modified(|known| std::mem::replace(known, seen) != seen);
+        leadership.send_if_modified(|current| std::mem::replace(current, seen) != seen);
         let awaits_quorum = lease.is_some() && rest.is_none();
         tokio::select! {
             changed = server.changed() => if changed.is_err() { break },

@@ -200,10 +200,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut inner = self.shared.write()?;
         let state = inner.log.log_state();
-        let known = state.committed().map(|id| id.0);
+        let stored = state.committed().map(|id| id.0);
         let last = state.last().map(|id| id.0);
         // After a snapshot was installed the mark may lie beyond the log; the snapshot then covers it.
-        let Some(committed) = committed.filter(|id| Some(*id) > known && Some(*id) <= last) else {
+        let Some(committed) = committed.filter(|id| Some(*id) > stored && Some(*id) <= last) else {
             return Ok(());
         };
         inner.log.commit(RecordId(committed))?;

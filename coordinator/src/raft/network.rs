@@ -1,4 +1,4 @@
-//! openraft's network over our transport: one client per peer and lane.
+//! openraft's network over our transport: one client per peer and traffic class.
 //!
 //! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, numbered so that the receiver can put them in order.
 //! Nothing here survives a crash; every error ends in openraft sending again from what is known to match.
@@ -28,7 +28,7 @@ use super::message::{self, Append, PeerCall, PeerReply, PeerRequest, Turn};
 use super::nonce::nonce;
 use super::send_snapshot;
 use super::snapshot::SnapshotHandle;
-use super::transport::{Lane, PeerError, PeerTransport};
+use super::transport::{PeerError, PeerTransport, TrafficClass};
 use super::types::{LogId, Member, NodeId, TypeConfig, Vote};
 
 use allhands_common::id::ClusterId;
@@ -72,11 +72,11 @@ impl Numbers {
     }
 }
 
-/// One lane to one peer.
+/// The client for one peer and traffic class.
 #[derive(Debug)]
 pub struct Peer<T> {
     transport: Arc<T>,
-    lane: Lane,
+    class: TrafficClass,
     cluster: ClusterId,
     from: NodeId,
     target: NodeId,
@@ -84,11 +84,11 @@ pub struct Peer<T> {
 }
 
 impl<T: PeerTransport> Peers<T> {
-    fn peer(&self, target: NodeId, member: &Member, lane: Lane) -> Peer<T> {
+    fn peer(&self, target: NodeId, member: &Member, class: TrafficClass) -> Peer<T> {
         self.transport.learn(target, member);
         Peer {
             transport: Arc::clone(&self.transport),
-            lane,
+            class,
             cluster: self.cluster,
             from: self.node,
             target,
@@ -101,22 +101,22 @@ impl<T: PeerTransport> RaftNetworkFactory<TypeConfig> for Peers<T> {
     type Network = Peer<T>;
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> Peer<T> {
-        self.peer(target, member, Lane::Append)
+        self.peer(target, member, TrafficClass::Append)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> Peer<T> {
-        self.peer(target, member, Lane::Heartbeat)
+        self.peer(target, member, TrafficClass::Heartbeat)
     }
 
     async fn new_snapshot_client(&mut self, target: NodeId, member: &Member) -> Peer<T> {
-        self.peer(target, member, Lane::Snapshot)
+        self.peer(target, member, TrafficClass::Snapshot)
     }
 }
 
 impl<T: PeerTransport> Peer<T> {
     pub(crate) fn call(
         &self,
-        lane: Lane,
+        class: TrafficClass,
         call: PeerCall,
         bulk: Bytes,
         ttl: Duration,
@@ -124,7 +124,7 @@ impl<T: PeerTransport> Peer<T> {
         let request = PeerRequest { cluster: self.cluster, from: self.from, to: self.target, call };
         let (transport, target) = (Arc::clone(&self.transport), self.target);
         async move {
-            match tokio::time::timeout(ttl, transport.call(target, lane, request, bulk, ttl)).await
+            match tokio::time::timeout(ttl, transport.call(target, class, request, bulk, ttl)).await
             {
                 Ok(answer) => answer,
                 Err(_) => {
@@ -148,7 +148,7 @@ impl<T: PeerTransport> Peer<T> {
         let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit } = request;
         let (entries, bulk) = message::pack(entries);
         let append = Append { turn, vote, previous, committed: leader_commit, entries };
-        let answer = self.call(self.lane, PeerCall::Append(append), bulk, ttl);
+        let answer = self.call(self.class, PeerCall::Append(append), bulk, ttl);
         async move {
             match answer.await.map_err(rpc_error)? {
                 PeerReply::Append(result) => Ok(result),
@@ -162,8 +162,12 @@ impl<T: PeerTransport> Peer<T> {
         call: PeerCall,
         ttl: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // Votes use the heartbeat lane, whatever lane openraft made this client for.
-        match self.call(Lane::Heartbeat, call, Bytes::new(), ttl).await.map_err(rpc_error)? {
+        // Votes use the heartbeat connection, whatever traffic class openraft made this client for.
+        match self
+            .call(TrafficClass::Heartbeat, call, Bytes::new(), ttl)
+            .await
+            .map_err(rpc_error)?
+        {
             PeerReply::Vote(response) => Ok(response),
             other => Err(unexpected(&other)),
         }
@@ -193,7 +197,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         // openraft sends heartbeats as streams of one, beside the replication of entries to the same peer.
-        let turn = (self.lane == Lane::Append).then(|| Turn {
+        let turn = (self.class == TrafficClass::Append).then(|| Turn {
             boot: self.numbers.boot,
             pipeline: self.next_number(),
             number: 0,
@@ -235,7 +239,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let call = PeerCall::TransferLeader(request);
-        let answer = self.call(Lane::Heartbeat, call, Bytes::new(), option.soft_ttl());
+        let answer = self.call(TrafficClass::Heartbeat, call, Bytes::new(), option.soft_ttl());
         match answer.await.map_err(rpc_error)? {
             PeerReply::TransferLeader(response) => Ok(response),
             other => Err(unexpected(&other)),
@@ -390,7 +394,7 @@ mod tests {
         async fn call(
             &self,
             _: NodeId,
-            _: Lane,
+            _: TrafficClass,
             request: PeerRequest,
             _: Bytes,
             _: Duration,
@@ -417,32 +421,35 @@ mod tests {
         }
     }
 
-    async fn heard(lane: Lane, said: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<(usize, u64)> {
+    async fn heard(
+        class: TrafficClass,
+        requests: Vec<AppendEntriesRequest<TypeConfig>>,
+    ) -> Vec<(usize, u64)> {
         let transport = Arc::new(Follower::default());
         let mut peer = Peer {
             transport: Arc::clone(&transport),
-            lane,
+            class,
             cluster: ClusterId([7; 16]),
             from: 1,
             target: 2,
             numbers: Arc::new(Numbers::new().unwrap()),
         };
         let option = RPCOption::new(Duration::from_secs(60));
-        let answers = peer.stream_append(stream::iter(said), option).await.unwrap();
+        let answers = peer.stream_append(stream::iter(requests), option).await.unwrap();
         assert!(answers.all(|answer| async move { matches!(answer, Ok(Ok(_))) }).await);
         transport.0.lock().unwrap().clone()
     }
 
     #[tokio::test]
     async fn commit_index_is_sent_with_the_next_append_or_alone() {
-        let said = vec![append(0, 1, 0), append(1, 0, 1), append(1, 2, 1), append(3, 0, 3)];
-        assert_eq!(heard(Lane::Append, said).await, [(1, 0), (2, 1), (0, 3)]);
+        let requests = vec![append(0, 1, 0), append(1, 0, 1), append(1, 2, 1), append(3, 0, 3)];
+        assert_eq!(heard(TrafficClass::Append, requests).await, [(1, 0), (2, 1), (0, 3)]);
     }
 
     #[tokio::test]
     async fn a_heartbeat_and_a_first_probe_never_wait() {
-        let said = || vec![append(1, 0, 1), append(1, 1, 1)];
-        assert_eq!(heard(Lane::Heartbeat, said()).await, [(0, 1), (1, 1)]);
-        assert_eq!(heard(Lane::Append, said()).await, [(0, 1), (1, 1)]);
+        let requests = || vec![append(1, 0, 1), append(1, 1, 1)];
+        assert_eq!(heard(TrafficClass::Heartbeat, requests()).await, [(0, 1), (1, 1)]);
+        assert_eq!(heard(TrafficClass::Append, requests()).await, [(0, 1), (1, 1)]);
     }
 }

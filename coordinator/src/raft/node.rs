@@ -292,15 +292,16 @@ impl Node {
 
     /// The members according to the end of the log, which may not be committed. Available as soon as the node starts.
     pub async fn members_at_end(&self) -> Result<Members, StoppedError> {
-        let known = |state: &RaftState| members_of(state.membership_state.effective());
-        self.raft.with_raft_state(known).await.map_err(stopped)
+        let read_members = |state: &RaftState| members_of(state.membership_state.effective());
+        self.raft.with_raft_state(read_members).await.map_err(stopped)
     }
 
     /// The voters and learners.
     pub async fn membership(&self) -> Result<Membership, StoppedError> {
         // Not from the metrics: they are empty until the first event.
-        let known = |state: &RaftState| state.membership_state.effective().membership().clone();
-        self.raft.with_raft_state(known).await.map_err(stopped)
+        let read_members =
+            |state: &RaftState| state.membership_state.effective().membership().clone();
+        self.raft.with_raft_state(read_members).await.map_err(stopped)
     }
 
     /// Lets a node receive the log without a vote. Its id must never have been used.

@@ -68,11 +68,11 @@ impl Pipelines {
         // One map operation under the lock: a panic cannot leave it half done.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         // A late append of a process that has ended takes over for a moment; its successor then begins again.
-        if let Some(known) = by_peer.get(&from).filter(|known| known.boot == turn.boot) {
-            if known.pipeline == turn.pipeline {
-                return Some(known.waiting.clone());
+        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == turn.boot) {
+            if existing.pipeline == turn.pipeline {
+                return Some(existing.waiting.clone());
             }
-            if known.pipeline > turn.pipeline {
+            if existing.pipeline > turn.pipeline {
                 return None;
             }
         }

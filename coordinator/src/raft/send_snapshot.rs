@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use super::message::{self, PeerCall, PeerReply};
 use super::network::{Peer, rpc_error, unexpected};
 use super::snapshot::{SnapshotFile, SnapshotHandle};
-use super::transport::{Lane, PeerTransport};
+use super::transport::{PeerTransport, TrafficClass};
 use super::types::{ENTRY_BYTES_MAX, TypeConfig, Vote};
 use allhands_server::segments::{ReadError, SegmentHead, SegmentPlace, read_linked};
 
@@ -147,7 +147,7 @@ async fn ask<T: PeerTransport>(
     bulk: Bytes,
     ttl: Duration,
 ) -> Result<PeerReply, Failed> {
-    Ok(peer.call(Lane::Snapshot, call, bulk, ttl).await.map_err(rpc_error)?)
+    Ok(peer.call(TrafficClass::Snapshot, call, bulk, ttl).await.map_err(rpc_error)?)
 }
 
 fn retry(cause: &str) -> Failed {

@@ -101,12 +101,12 @@ impl Snapshots {
     }
 
     pub(crate) fn newest(&self) -> Option<(SnapshotMeta, SnapshotHandle)> {
-        self.known().newest.clone()
+        self.lock_latest().newest.clone()
     }
 
     /// The last entry in the snapshot before the newest.
     pub(crate) fn before_newest(&self) -> Option<u64> {
-        self.known().before
+        self.lock_latest().before
     }
 
     /// An empty directory, for a snapshot that is being built or received. Not a snapshot until published.
@@ -137,18 +137,18 @@ impl Snapshots {
         if self.durability.syncs() {
             File::open(&self.root)?.sync_all()?;
         }
-        let mut known = self.known();
-        let newest = known.newest.replace((meta, handle.clone()));
-        known.before = newest.and_then(|(meta, _)| Some(meta.last_log_id?.index));
-        drop(known);
+        let mut latest = self.lock_latest();
+        let newest = latest.newest.replace((meta, handle.clone()));
+        latest.before = newest.and_then(|(meta, _)| Some(meta.last_log_id?.index));
+        drop(latest);
         self.prune()?;
         Ok(handle)
     }
 
     fn next_number(&self) -> u64 {
-        let mut known = self.known();
-        known.next += 1;
-        known.next - 1
+        let mut latest = self.lock_latest();
+        latest.next += 1;
+        latest.next - 1
     }
 
     fn prune(&self) -> io::Result<()> {
@@ -175,7 +175,7 @@ impl Snapshots {
     }
 
     /// Nothing is left half done under this lock, so a panic elsewhere does not spoil it.
-    fn known(&self) -> std::sync::MutexGuard<'_, Latest> {
+    fn lock_latest(&self) -> std::sync::MutexGuard<'_, Latest> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

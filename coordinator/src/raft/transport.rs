@@ -11,7 +11,7 @@ use super::types::{Member, NodeId};
 
 /// One connection of the three per peer: bulk must never delay heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
+pub enum TrafficClass {
     /// Entries. Up to 4 calls in flight.
     Append,
     /// Heartbeats and votes. Small.
@@ -40,7 +40,7 @@ pub trait PeerTransport: Send + Sync + 'static {
     fn call(
         &self,
         target: NodeId,
-        lane: Lane,
+        class: TrafficClass,
         request: PeerRequest,
         bulk: Bytes,
         ttl: Duration,

@@ -96,7 +96,7 @@ async fn a_torn_tail_is_cut_wherever_it_is_torn() {
 }
 
 /// What a log says of itself: for whom it has voted, and its entries.
-async fn said(log: &mut LogStore) -> (Option<Vote>, Vec<Entry>) {
+async fn contents_of(log: &mut LogStore) -> (Option<Vote>, Vec<Entry>) {
     (log.get_log_reader().await.read_vote().await.unwrap(), entries(log).await)
 }
 
@@ -106,7 +106,7 @@ async fn acknowledged_entries_survive_power_loss_at_any_point() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     let path = chunks(dir.path()).pop().unwrap();
-    let mut steps = vec![(0, said(&mut log).await)];
+    let mut steps = vec![(0, contents_of(&mut log).await)];
     for step in 0..8 {
         match step {
             0 => log.save_vote(&Vote { leader_id: LEADER, committed: true }).await.unwrap(),
@@ -118,14 +118,14 @@ async fn acknowledged_entries_survive_power_loss_at_any_point() {
         // What removes entries is written before the next that is acknowledged.
         let is_acknowledged = !matches!(step, 5 | 6);
         let until = if is_acknowledged { fs::read(&path).unwrap().len() } else { usize::MAX };
-        steps.push((until, said(&mut log).await));
+        steps.push((until, contents_of(&mut log).await));
     }
     drop(log);
     let written = fs::read(&path).unwrap();
     for length in 0..=written.len() {
         let copy = tempfile::tempdir().unwrap();
         fs::write(copy.path().join(path.file_name().unwrap()), &written[..length]).unwrap();
-        let found = said(&mut open(copy.path())).await;
+        let found = contents_of(&mut open(copy.path())).await;
         let acknowledged = steps.iter().rposition(|(until, _)| *until <= length).unwrap();
         let later = &steps[acknowledged + 1..];
         // What came after it may have reached the disk without an answer.

@@ -15,7 +15,7 @@ use allhands_coordinator::raft::config::{Compaction, Config, Durability};
 use allhands_coordinator::raft::error::{ProposeError, StartError};
 use allhands_coordinator::raft::message::{PeerReply, PeerRequest};
 use allhands_coordinator::raft::node::Node;
-use allhands_coordinator::raft::transport::{Lane, PeerError, PeerTransport};
+use allhands_coordinator::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use allhands_coordinator::raft::types::{Member, NodeId};
 use allhands_server::log::{Applied, CORE_REQUESTS_MAX, CoreRequest, Leader, SnapshotImage};
 use allhands_server::segments::Segments;
@@ -129,14 +129,14 @@ impl PeerTransport for Wire {
     async fn call(
         &self,
         target: NodeId,
-        lane: Lane,
+        class: TrafficClass,
         request: PeerRequest,
         bulk: Bytes,
         _ttl: Duration,
     ) -> Result<PeerReply, PeerError> {
         let call = self.net.calls.fetch_add(1, Ordering::Relaxed);
         let jitter = self.net.jitter_ms.load(Ordering::Relaxed);
-        if lane == Lane::Append && jitter > 0 {
+        if class == TrafficClass::Append && jitter > 0 {
             let wait = call.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
             tokio::time::sleep(Duration::from_millis(wait % jitter)).await;
         }
@@ -149,7 +149,7 @@ impl PeerTransport for Wire {
         let node = self.net.nodes.lock().unwrap().get(&target).cloned();
         let node = node.filter(|_| reachable()).ok_or_else(unreachable)?;
         let reply = node.serve(request, bulk).await;
-        if lane == Lane::Append && self.net.slow.load(Ordering::Relaxed) == target {
+        if class == TrafficClass::Append && self.net.slow.load(Ordering::Relaxed) == target {
             tokio::time::sleep(SLOW).await;
         }
         if matches!(&reply, PeerReply::Refused(_)) {
@@ -313,7 +313,9 @@ impl Cluster {
                         // The next leader has applied it once it can commit, or nobody ever will.
                         let (id, _) = self.leader_of(of).await;
                         let lines = self.running[&id].book.borrow().lines.clone();
-                        if let Some((index, _)) = lines.iter().find(|(_, known)| *known == line) {
+                        if let Some((index, _)) =
+                            lines.iter().find(|(_, existing)| *existing == line)
+                        {
                             return *index;
                         }
                     }

@@ -8,7 +8,7 @@ use allhands_common::frame::{Header, Kind};
 
 use super::{KINDS, files, is_message, joining, log, write};
 use crate::sim;
-use crate::talk::{Said, Talk};
+use crate::talk::{Sent, Talk};
 
 /// Simulated clusters.
 const SEEDS: u64 = 20;
@@ -41,10 +41,10 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
     for seed in 0..SEEDS {
         let mut outcome = sim::run(seed, true);
         outcome.talk.truncate(TALK_BYTES_MAX);
-        for said in Talk::read(&outcome.talk) {
-            let (kind, head, segments) = match said {
-                Said::ByClient(message, bulk) => (0, write(&message), cut(*message, &bulk)),
-                Said::ByWorker(message, bulk) => (1, write(&message), cut(*message, &bulk)),
+        for received in Talk::read(&outcome.talk) {
+            let (kind, head, segments) = match received {
+                Sent::ByClient(message, bulk) => (0, write(&message), cut(*message, &bulk)),
+                Sent::ByWorker(message, bulk) => (1, write(&message), cut(*message, &bulk)),
             };
             add("messages", [&[kind], &head[..]].concat());
             segments.into_iter().for_each(|segment| add("segments", segment));

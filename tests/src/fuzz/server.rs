@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::task::{LocalSet, spawn_local, yield_now};
 
 use super::{directory, runtime};
-use crate::talk::{Said, Talk};
+use crate::talk::{Sent, Talk};
 
 /// Messages that are taken from one input.
 const MESSAGES_MAX: usize = 1024;
@@ -31,10 +31,10 @@ pub fn server(bytes: &[u8]) {
         spawn_local(entrance.clone().client("ann".into(), theirs.into()));
         let (worker, theirs) = Channel::pair();
         spawn_local(async move { entrance.worker("", theirs.into()).await });
-        for said in Talk::read(bytes).take(MESSAGES_MAX) {
-            match said {
-                Said::ByClient(message, bulk) => say(&client, *message, bulk),
-                Said::ByWorker(message, bulk) => say(&worker, *message, bulk),
+        for received in Talk::read(bytes).take(MESSAGES_MAX) {
+            match received {
+                Sent::ByClient(message, bulk) => say(&client, *message, bulk),
+                Sent::ByWorker(message, bulk) => say(&worker, *message, bulk),
             }
             yield_now().await;
         }

@@ -48,7 +48,8 @@ impl Arrays {
     fn tidy(&mut self, now: u64) -> Vec<BlobId> {
         let (round, in_grace) = (self.round, now < self.grace);
         let is_needed = |here: &Here| {
-            !here.left.is_empty() || here.kept.is_some_and(|said| in_grace || said == round)
+            !here.left.is_empty()
+                || here.kept.is_some_and(|kept_round| in_grace || kept_round == round)
         };
         self.here.extract_if(.., |_, here| !is_needed(here)).map(|(blob, _)| blob).collect()
     }
@@ -106,8 +107,8 @@ impl World {
     }
 
     fn arrays_of(&self, batch: BatchId) -> Vec<BlobRef> {
-        let known = self.newest().state.batches.get(&batch);
-        let links = known.and_then(|known| known.links());
+        let batch_state = self.newest().state.batches.get(&batch);
+        let links = batch_state.and_then(|batch_state| batch_state.links());
         links.map(|links| links.arrays.to_vec()).unwrap_or_default()
     }
 

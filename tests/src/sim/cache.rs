@@ -151,8 +151,8 @@ impl World {
 /// concerns only that task (`its_own` of `Event::NotShared`).
 fn shared(replica: &Replica, of: TaskId) -> Result<(u16, Vec<u8>), bool> {
     let ended = || {
-        let known = replica.state.batches.get(&of.batch).and_then(|known| known.progress());
-        let outcomes = known.into_iter().flat_map(|known| known.outcomes.iter().rev());
+        let progress = replica.state.batches.get(&of.batch).and_then(|batch| batch.progress());
+        let outcomes = progress.into_iter().flat_map(|batch| batch.outcomes.iter().rev());
         let outcome = outcomes.copied().find(|outcome| outcome.tasks.contains(of.index));
         let outcome = outcome.or_else(|| replica.state.outcome_of(of))?;
         let segment = Segment::parse(replica.segments.get(&outcome.segment)?.clone()).ok()?;

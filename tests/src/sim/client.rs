@@ -26,7 +26,7 @@ use bytes::Bytes;
 use super::Violation;
 use super::climate::{Climate, MS};
 use super::connection::{ConnectionId, End, Message, Peer};
-use super::graph::mentions;
+use super::graph::dependencies;
 use super::oracle::broken;
 use super::rng::Rng;
 use super::workload::{Plan, arguments, needs, program};
@@ -295,7 +295,7 @@ impl World {
             Action::Given(given) => self.client_is_given(number, given)?,
             Action::Renamed(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
-            Action::JobOpen(_) => events.push(self.entrust()),
+            Action::JobOpen(_) => events.push(self.persist()),
             Action::JobRefused(reason) => self.attach_refused(number, reason),
             Action::JobSeen(summary) => self.job_seen(number, &summary)?,
             Action::Committed { batch, tasks } => {
@@ -305,7 +305,7 @@ impl World {
             }
             Action::Slots(_)
             | Action::Workers(_)
-            | Action::Said(_)
+            | Action::Notes(_)
             | Action::Wanted { .. }
             | Action::DialRelay { .. }
             | Action::Holders { .. }
@@ -413,7 +413,7 @@ impl World {
                     batch: id,
                     tasks,
                     segment: arguments(id, &plan, first, tasks),
-                    mentions: mentions(&plan.nodes, TaskRange::new(first, first + tasks)),
+                    dependencies: dependencies(&plan.nodes, TaskRange::new(first, first + tasks)),
                     needs: needs(id, first, tasks).map(Box::new),
                 });
             } else if !std::mem::replace(&mut batch.sealed, true) {
@@ -444,7 +444,7 @@ impl World {
         id: ConnectionId,
         message: ToClient,
     ) -> Result<(), Violation> {
-        self.client_gets(number, Event::Said { peer: half::Peer(id.0), message })
+        self.client_gets(number, Event::Received { peer: half::Peer(id.0), message })
     }
 
     pub(super) fn client_gets(&mut self, number: usize, event: Event) -> Result<(), Violation> {
@@ -460,7 +460,7 @@ impl World {
         if self.clients[number].left {
             return Ok(());
         }
-        if let Event::Said { message, .. } = &event {
+        if let Event::Received { message, .. } = &event {
             self.hear(number, message)?;
         }
         if !self.clients[number].left {
@@ -489,13 +489,13 @@ impl World {
     fn hear(&mut self, number: usize, message: &ToClient) -> Result<(), Violation> {
         let attaches = self.clients[number].attachment.is_some();
         match message {
-            ToClient::Attached { batches, .. } => self.check_known(number, batches),
+            ToClient::Attached { batches, .. } => self.check_task_counts(number, batches),
             ToClient::JobOpened { request, job } => {
-                let known = self.clients[number].job.replace(*job);
-                match known.is_none_or(|known| known == *job) {
+                let previous = self.clients[number].job.replace(*job);
+                match previous.is_none_or(|previous| previous == *job) {
                     true => Ok(()),
                     false => {
-                        let what = format!("request {request}: {known:?}, then {job}");
+                        let what = format!("request {request}: {previous:?}, then {job}");
                         Err(broken("a request is answered alike", what))
                     }
                 }
@@ -529,8 +529,12 @@ impl World {
     }
 
     /// Checks the task counts that a leader reports for a session's batches: appends are taken whole.
-    fn check_known(&mut self, number: usize, known: &[(BatchId, u32)]) -> Result<(), Violation> {
-        for (id, tasks) in known {
+    fn check_task_counts(
+        &mut self,
+        number: usize,
+        counts: &[(BatchId, u32)],
+    ) -> Result<(), Violation> {
+        for (id, tasks) in counts {
             let Some(batch) = self.clients[number].batch(*id) else { continue };
             let mut sum = 0;
             let mut sums = batch.plan.appends.iter().map(|tasks| {

@@ -139,7 +139,7 @@ impl World {
             self.links.outcomes.insert((*attempt, range.start), segment.bytes.clone());
         }
         if let Some(&id) = self.workers[worker].links.get(to) {
-            self.send_on_link(id, LinkEvent::AtClient(WorkerEvent::Said(message)));
+            self.send_on_link(id, LinkEvent::AtClient(WorkerEvent::Received(message)));
         }
     }
 
@@ -148,7 +148,7 @@ impl World {
             ClientToWorker::Arguments(_) => "arguments sent over direct links",
             _ => "outcomes received over direct links",
         });
-        self.send_on_link(link.0 as usize, LinkEvent::AtWorker(ClientEvent::Said(message)));
+        self.send_on_link(link.0 as usize, LinkEvent::AtWorker(ClientEvent::Received(message)));
     }
 
     fn send_on_link(&mut self, id: usize, event: LinkEvent) {

@@ -425,15 +425,15 @@ impl World {
             ended.sort_by_key(|running| running.index);
             for run in ended.chunk_by(|one, next| one.index + 1 == next.index) {
                 let range = TaskRange::new(run[0].index, run[0].index + run.len() as u32);
-                let (mut builder, mut mentions) = (SegmentBuilder::new(1), Vec::new());
+                let (mut builder, mut dependencies) = (SegmentBuilder::new(1), Vec::new());
                 run.iter().for_each(|running| running.write(&mut builder, worker_id));
-                run.iter().for_each(|running| mentions.extend(running.mention()));
+                run.iter().for_each(|running| dependencies.extend(running.dependency()));
                 news.push(ExecutorEvent::Outcomes {
                     attempt: loaded.load.attempt,
                     range,
                     segment: builder.finish(),
                     run_us: run.iter().map(|running| running.run_us).sum(),
-                    mentions,
+                    dependencies,
                 });
             }
         }

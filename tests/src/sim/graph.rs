@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use allhands_common::execution::{Awaited, Mention, Need};
+use allhands_common::execution::{Awaited, Dependency, Need};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
@@ -113,7 +113,7 @@ impl Node {
         Rc::new(Self { names: names.into_iter().collect(), steps, forward, chain: 0, ..*self })
     }
 
-    /// The other tasks of the batch in which this one is called. They do nothing; the caller reads their outcomes in stretches.
+    /// The other tasks of the batch in which this one is called. They do nothing; the caller reads their outcomes in segments.
     pub(super) fn company(&self) -> Vec<Self> {
         let others = match mix(self.seed) % 6 {
             0 if self.depth > 0 && self.chain == 0 => 1 + self.seed % 5,
@@ -124,18 +124,18 @@ impl Node {
         (1..=others).map(|number| Self { seed: mix(self.seed ^ number), ..idle.clone() }).collect()
     }
 
-    /// The first stretches to await: of each child in `whom` that has company, and of some that have none.
-    pub(super) fn stretches(&self, task: TaskId, whom: &[Whom]) -> Vec<Awaited> {
+    /// The first segments to await: of each child in `whom` that has company, and of some that have none.
+    pub(super) fn first_segments(&self, task: TaskId, whom: &[Whom]) -> Vec<Awaited> {
         let called = whom.iter().filter_map(|whom| match whom {
             Whom::Child(number) => Some(*number),
             Whom::Named(_) => None,
         });
-        // A `Parallel` of a single call asks for a stretch as well.
+        // A `Parallel` of a single call asks for a segment as well.
         let in_company = called.filter(|number| {
             let child = self.child(*number, task);
             !child.company().is_empty() || child.seed.is_multiple_of(4)
         });
-        in_company.map(|number| Awaited::stretch(child_of(task, number).batch, 0)).collect()
+        in_company.map(|number| Awaited::segment(child_of(task, number).batch, 0)).collect()
     }
 
     /// The `number`-th task that it calls.
@@ -210,8 +210,8 @@ impl Node {
         self.seed
     }
 
-    pub(super) fn mentions(&self, index: u32) -> impl Iterator<Item = Mention> + '_ {
-        self.names.iter().map(move |named| Mention { index, on: named.on, need: named.need })
+    pub(super) fn dependencies(&self, index: u32) -> impl Iterator<Item = Dependency> + '_ {
+        self.names.iter().map(move |named| Dependency { index, on: named.on, need: named.need })
     }
 }
 
@@ -231,7 +231,7 @@ pub(super) struct Nameable {
     pub(super) earlier: Vec<TaskId>,
     /// Tasks of later batches and of other clients. Naming one may lead to a vain wait, or to a cycle.
     pub(super) others: Vec<TaskId>,
-    /// Per mille of mentions that are of `others`, or of any task of the same batch.
+    /// Per mille of dependencies that are on `others`, or on any task of the same batch.
     pub(super) wild: u32,
 }
 
@@ -265,8 +265,8 @@ pub(super) fn chain(batch: BatchId, nodes: &[Rc<Node>]) -> Option<Vec<Rc<Node>>>
     apart.chance(300).then(|| links.collect())
 }
 
-/// The mentions of the tasks of a range.
-pub(super) fn mentions(nodes: &[Rc<Node>], range: TaskRange) -> Vec<Mention> {
+/// The dependencies of the tasks of a range.
+pub(super) fn dependencies(nodes: &[Rc<Node>], range: TaskRange) -> Vec<Dependency> {
     let theirs = (range.start..range.end).zip(nodes.iter().skip(range.start as usize));
-    theirs.flat_map(|(index, node)| node.mentions(index).collect::<Vec<_>>()).collect()
+    theirs.flat_map(|(index, node)| node.dependencies(index).collect::<Vec<_>>()).collect()
 }

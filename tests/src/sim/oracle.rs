@@ -58,7 +58,7 @@ struct Task {
 
 /// What the oracle knows of a batch.
 #[derive(Debug)]
-struct KnownBatch {
+struct BatchModel {
     plan: Rc<Plan>,
     /// The last byte of its owner's name.
     owner: u8,
@@ -103,7 +103,7 @@ pub(super) struct Oracle {
     /// The resources of each worker.
     pub(super) machines: Vec<Resources>,
     executions: Vec<Execution>,
-    batches: BTreeMap<BatchId, KnownBatch>,
+    batches: BTreeMap<BatchId, BatchModel>,
     /// Attempts whose start is committed, for tasks that must not run twice.
     starts: BTreeSet<AttemptId>,
     forgotten: BTreeSet<BatchId>,
@@ -132,7 +132,7 @@ impl Oracle {
         owner: u8,
     ) {
         let tasks = vec![Task::default(); plan.tasks() as usize];
-        self.batches.entry(batch).or_insert_with(|| KnownBatch {
+        self.batches.entry(batch).or_insert_with(|| BatchModel {
             plan: plan.clone(),
             owner,
             call,
@@ -157,15 +157,15 @@ impl Oracle {
 
     /// A client cancels tasks of a batch.
     pub(super) fn unwanted(&mut self, batch: BatchId, range: TaskRange) {
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.unwanted.insert(range);
+        if let Some(model) = self.batches.get_mut(&batch) {
+            model.unwanted.insert(range);
         }
     }
 
     /// Records that a client cancels a batch.
     pub(super) fn cancels(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.cancel_asked = true;
+        if let Some(model) = self.batches.get_mut(&batch) {
+            model.cancel_asked = true;
         }
     }
 
@@ -173,16 +173,16 @@ impl Oracle {
     fn may_be_cancelled(&self, task: TaskId) -> bool {
         let mut next = Some(task);
         while let Some(one) = next
-            && let Some(known) = self.batches.get(&one.batch)
+            && let Some(model) = self.batches.get(&one.batch)
         {
             let is_unwanted = |parent| self.check_unwanted(one.batch, parent).is_ok();
-            if known.unwanted.contains(one.index)
-                || one != task && known.cancel_asked
-                || known.parent.is_some_and(is_unwanted)
+            if model.unwanted.contains(one.index)
+                || one != task && model.cancel_asked
+                || model.parent.is_some_and(is_unwanted)
             {
                 return true;
             }
-            next = known.parent;
+            next = model.parent;
         }
         false
     }
@@ -202,62 +202,63 @@ impl Oracle {
             match effect {
                 Effect::Keep { bytes, .. } => kept = Some(bytes),
                 Effect::Ended { batch, range } => {
-                    if let Some(known) = self.batches.get_mut(batch) {
-                        known.ended.insert(*range);
+                    if let Some(model) = self.batches.get_mut(batch) {
+                        model.ended.insert(*range);
                     }
                     if let Some(outcomes) = outcomes {
                         self.note(now, *batch, *range, outcomes, calm)?;
                     }
                 }
                 Effect::Called { batch, new: true, .. } => {
-                    let Some(known) = self.batches.get_mut(batch) else { continue };
-                    if known.committed > 0 {
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    if model.committed > 0 {
                         let what = format!("{batch}");
                         return Err(broken("what a task calls is opened once", what));
                     }
-                    (known.committed, known.committed_at) = (known.plan.tasks(), now);
-                    (known.opened, known.sealed) = (true, true);
+                    (model.committed, model.committed_at) = (model.plan.tasks(), now);
+                    (model.opened, model.sealed) = (true, true);
                 }
                 Effect::BatchOver { batch } => {
-                    let Some(known) = self.batches.get_mut(batch) else { continue };
-                    known.over = true;
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    model.over = true;
                     let mut tasks =
-                        (0..known.committed).map(|index| TaskId { batch: *batch, index });
+                        (0..model.committed).map(|index| TaskId { batch: *batch, index });
                     let has_rest = !tasks.all(|task| self.truths.has(task));
-                    match known.parent {
+                    match model.parent {
                         Some(parent) if has_rest => {
-                            known.cut = true;
+                            model.cut = true;
                             self.check_unwanted(*batch, parent)?;
                         }
                         Some(_) => {}
                         None => {
                             // The state has already dropped the batch if its client left at once.
                             let state = state.batches.get(batch);
-                            known.cut = state.map_or(has_rest, |known| known.stopped().is_some());
+                            model.cut = state
+                                .map_or(has_rest, |batch_state| batch_state.stopped().is_some());
                         }
                     }
                 }
                 Effect::BatchOpened { batch, tasks } => {
-                    let Some(known) = self.batches.get_mut(batch) else { continue };
-                    if known.committed > 0 {
-                        let what = format!("{batch}, which has {} tasks", known.committed);
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    if model.committed > 0 {
+                        let what = format!("{batch}, which has {} tasks", model.committed);
                         return Err(broken("a batch is opened once", what));
                     }
-                    (known.committed, known.committed_at) = (*tasks, now);
-                    known.opened = true;
+                    (model.committed, model.committed_at) = (*tasks, now);
+                    model.opened = true;
                 }
                 Effect::Sealed { batch } => {
-                    if let Some(known) = self.batches.get_mut(batch) {
-                        known.sealed = true;
+                    if let Some(model) = self.batches.get_mut(batch) {
+                        model.sealed = true;
                     }
                 }
                 Effect::Appended { batch, range } => {
-                    let Some(known) = self.batches.get_mut(batch) else { continue };
-                    if range.start != known.committed {
-                        let what = format!("{range} of {batch} after {}", known.committed);
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    if range.start != model.committed {
+                        let what = format!("{range} of {batch} after {}", model.committed);
                         return Err(broken("a batch grows at its end", what));
                     }
-                    (known.committed, known.committed_at) = (range.end, now);
+                    (model.committed, model.committed_at) = (range.end, now);
                 }
                 Effect::Started { attempt, .. } => {
                     self.starts.insert(*attempt);
@@ -277,12 +278,12 @@ impl Oracle {
 
     /// Checks a range that reaches a worker.
     pub(super) fn given(&self, run: &Run, calm: bool) -> Result<(), Violation> {
-        let Some(known) = self.batches.get(&run.batch) else { return Ok(()) };
-        if run.range.end > known.committed {
-            let what = format!("{} of {}, committed {}", run.range, run.batch, known.committed);
+        let Some(model) = self.batches.get(&run.batch) else { return Ok(()) };
+        if run.range.end > model.committed {
+            let what = format!("{} of {}, committed {}", run.range, run.batch, model.committed);
             return Err(broken("nothing runs before it is committed", what));
         }
-        let policy = &known.plan.spec.policy;
+        let policy = &model.plan.spec.policy;
         if !policy.idempotent && !self.starts.contains(&run.attempt) {
             let what = format!("{} of {} as {}", run.range, run.batch, run.attempt);
             return Err(broken("what must not run twice is written down first", what));
@@ -292,15 +293,15 @@ impl Oracle {
         };
         let block = run.range.start / size;
         // A batch whose client has left is sealed with fewer tasks than planned.
-        let tasks = if known.sealed { known.committed } else { known.plan.tasks() };
+        let tasks = if model.sealed { model.committed } else { model.plan.tasks() };
         let whole = TaskRange::new(block * size, ((block + 1) * size).min(tasks));
         // Cache hits leave gaps.
         let exact = calm
             && policy.caching.is_none()
-            && known.plan.nodes.is_empty()
-            && known.plan.behaves()
+            && model.plan.nodes.is_empty()
+            && model.plan.behaves()
             && policy.queue_timeout_ms.is_none()
-            && known.unwanted.is_empty();
+            && model.unwanted.is_empty();
         if !whole.covers(run.range) || exact && run.range != whole {
             let what = format!("{} of {}, size {size}", run.range, run.batch);
             return Err(broken("a fixed batch_size is honoured", what));
@@ -319,18 +320,18 @@ impl Oracle {
     ) -> Result<(ExecutionId, Fate, u64), Violation> {
         let batch = shared.batch;
         let unknown = || broken("only what was submitted runs", format!("{batch}:{index}"));
-        let known = self.batches.get_mut(&batch).ok_or_else(unknown)?;
-        if *shared.spec != known.plan.spec || shared.context.bytes != known.plan.context {
+        let model = self.batches.get_mut(&batch).ok_or_else(unknown)?;
+        if *shared.spec != model.plan.spec || shared.context.bytes != model.plan.context {
             let what = format!("{batch}: {:?} {:?}", shared.spec, shared.context);
             return Err(broken("a task runs as its client said, with its context", what));
         }
-        let task = known.tasks.get_mut(index as usize).ok_or_else(unknown)?;
+        let task = model.tasks.get_mut(index as usize).ok_or_else(unknown)?;
         // Each round is a try of its own.
-        if task.starts > task.rounds && !known.plan.spec.policy.idempotent {
+        if task.starts > task.rounds && !model.plan.spec.policy.idempotent {
             let what = format!("{batch}:{index}, now as {attempt}");
             return Err(broken("what is not idempotent is started once a round", what));
         }
-        let policy = &known.plan.spec.policy;
+        let policy = &model.plan.spec.policy;
         // For a cached call, the queue time starts only when an equal call has ended.
         let waits =
             climate.is_calm() && policy.idempotent && policy.caching.is_none() && task.starts == 0;
@@ -338,12 +339,12 @@ impl Oracle {
             // Allow for the time that it takes to retract the task.
             let limit = limit + policy.delay_ms.unwrap_or(0);
             let late = limit * MS + 3 * climate.delay_max + 2 * climate.commit_max + 2 * MS;
-            if known.committed_at + late < now {
+            if model.committed_at + late < now {
                 let what = format!("{batch}:{index} at {} ms", now / MS);
                 return Err(broken("what has waited too long is not started", what));
             }
         }
-        if let Some(since) = known.cancelled.get(&index).filter(|_| climate.is_calm()) {
+        if let Some(since) = model.cancelled.get(&index).filter(|_| climate.is_calm()) {
             // Allow for the time that it takes to retract the task.
             let late = 3 * climate.delay_max + 2 * climate.commit_max + MS;
             if since + late < now {
@@ -352,9 +353,9 @@ impl Oracle {
             }
         }
         let delay_ms = policy.delay_ms.unwrap_or(0);
-        if now < known.opened_at + delay_ms * MS {
+        if now < model.opened_at + delay_ms * MS {
             let what =
-                format!("{batch}:{index} at {} ms, opened at {} us", now / MS, known.opened_at);
+                format!("{batch}:{index} at {} ms, opened at {} us", now / MS, model.opened_at);
             return Err(broken("nothing starts before its delay is over", what));
         }
         // Each try but the first follows one that failed or was cut short.
@@ -363,21 +364,21 @@ impl Oracle {
             let what = format!("{batch}:{index}, now as {attempt}: {task:?}");
             return Err(broken("a task runs no more than its attempts say", what));
         }
-        let (fate, run_us) = known.plan.fate(index, task.starts);
+        let (fate, run_us) = model.plan.fate(index, task.starts);
         task.starts += 1;
         task.failures += u32::from(matches!(fate, Fate::Panic | Fate::Err));
         task.rounds += u32::from(fate == Fate::Again);
-        known.running += 1;
+        model.running += 1;
         // Equal calls do not wait for a delayed one.
         let is_one = policy.caching.is_some() && policy.delay_ms.is_none();
         let key = cache::key(index).filter(|_| is_one);
         if let Some(key) = key {
-            let computed = self.computed.entry((known.owner, key)).or_default();
+            let computed = self.computed.entry((model.owner, key)).or_default();
             computed.push(TaskId { batch, index });
             // A waiter takes over from a task whose batch is stopped, and that task may still be running.
             let is_other = |by: &TaskId| {
                 *by != TaskId { batch, index }
-                    && self.batches.get(&by.batch).is_some_and(|known| !known.cut)
+                    && self.batches.get(&by.batch).is_some_and(|model| !model.cut)
             };
             if climate.is_calm() && computed.iter().any(is_other) {
                 let what = format!("{computed:?}");
@@ -390,11 +391,11 @@ impl Oracle {
     }
 
     /// Whether an execution has computed the result of a task with the same key.
-    fn is_same(&self, execution: &Execution, known: &KnownBatch, index: u32) -> bool {
+    fn is_same(&self, execution: &Execution, model: &BatchModel, index: u32) -> bool {
         let other = self.batches.get(&execution.batch);
-        let is_cached = |known: &KnownBatch| known.plan.spec.policy.caching.is_some();
+        let is_cached = |model: &BatchModel| model.plan.spec.policy.caching.is_some();
         let key = cache::key(index);
-        is_cached(known)
+        is_cached(model)
             && other.is_some_and(is_cached)
             && key.is_some()
             && key == cache::key(execution.index)
@@ -403,10 +404,10 @@ impl Oracle {
     /// Records that tasks have stopped running, for any reason.
     pub(super) fn gone(&mut self, running: impl Iterator<Item = Running>) {
         for one in running {
-            let Some(known) = self.batches.get_mut(&one.batch) else { continue };
-            known.running -= 1;
-            let key = cache::key(one.index).filter(|_| known.plan.spec.policy.caching.is_some());
-            if let Some(computed) = key.and_then(|key| self.computed.get_mut(&(known.owner, key))) {
+            let Some(model) = self.batches.get_mut(&one.batch) else { continue };
+            model.running -= 1;
+            let key = cache::key(one.index).filter(|_| model.plan.spec.policy.caching.is_some());
+            if let Some(computed) = key.and_then(|key| self.computed.get_mut(&(model.owner, key))) {
                 let task = TaskId { batch: one.batch, index: one.index };
                 let at = computed.iter().position(|by| *by == task);
                 at.map(|at| computed.swap_remove(at));
@@ -417,9 +418,9 @@ impl Oracle {
     /// Records that a task's executor died while it ran. `timed_out` says that the task's timeout was the cause.
     pub(super) fn killed(&mut self, execution: ExecutionId, timed_out: bool) {
         let Execution { batch, index, .. } = self.executions[execution.0 as usize];
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        known.bereaved = true;
-        let task = &mut known.tasks[index as usize];
+        let Some(model) = self.batches.get_mut(&batch) else { return };
+        model.bereaved = true;
+        let task = &mut model.tasks[index as usize];
         task.deaths += 1;
         task.timeouts += u32::from(timed_out);
     }
@@ -434,7 +435,7 @@ impl Oracle {
         calm: bool,
     ) -> Result<u32, Violation> {
         let mut cancelled = Vec::new();
-        let Some(known) = self.batches.get(&batch) else {
+        let Some(model) = self.batches.get(&batch) else {
             return Err(broken("outcomes are of batches that were submitted", format!("{batch}")));
         };
         let mut counted = 0;
@@ -446,8 +447,8 @@ impl Oracle {
                 )
             };
             let (tag, bytes) = segment.value(index - range.start).ok_or_else(|| wrong("no row"))?;
-            let task = known.tasks[index as usize];
-            let policy = &known.plan.spec.policy;
+            let task = model.tasks[index as usize];
+            let policy = &model.plan.spec.policy;
             // A task that must not run twice has one try, whatever its retries.
             let retries = if policy.idempotent { policy.retries } else { 0 };
             let tried = task.failures + task.timeouts > retries;
@@ -455,19 +456,19 @@ impl Oracle {
                 let execution = self.executions.get(number as usize);
                 execution.is_some_and(|execution| {
                     let is_own = execution.batch == batch && execution.index == index;
-                    (is_own || self.is_same(execution, known, index))
+                    (is_own || self.is_same(execution, model, index))
                         && fates.contains(&execution.fate)
                 })
             };
             // A failure shared by an equal call used the tries of that call.
-            let tried = tried || known.plan.spec.policy.caching.is_some();
+            let tried = tried || model.plan.spec.policy.caching.is_some();
             let at = if tag == FORWARDED { TASK_ID_BYTES } else { 0 };
             let number = || {
                 let number = bytes.get(at..at + 8).and_then(|bytes| bytes.try_into().ok());
                 number.map_or(u64::MAX, u64::from_le_bytes)
             };
             let id = TaskId { batch, index };
-            let node = known.plan.nodes.get(index as usize);
+            let node = model.plan.nodes.get(index as usize);
             if node.is_some() && truth::read(tag, bytes).as_ref() != self.truth(id) {
                 let what =
                     format!("{:?}, the log has {:?}", truth::read(tag, bytes), self.truth(id));
@@ -482,7 +483,7 @@ impl Oracle {
                 _ => return Err(wrong(&format!("tag {tag}, execution {}", number()))),
             };
             let text = format!("{cause} ({task:?}, {policy:?})");
-            let passed = |limit_ms: u64| now >= known.opened_at + limit_ms * MS;
+            let passed = |limit_ms: u64| now >= model.opened_at + limit_ms * MS;
             let possible = match cause {
                 Cause::Panicked { message, .. } => {
                     is(message.parse().unwrap_or(u64::MAX), &[Fate::Panic]) && tried
@@ -494,7 +495,7 @@ impl Oracle {
                 }
                 Cause::TimedOut { .. } => task.timeouts > 0 && tried,
                 Cause::QueueTimedOut { limit_ms } => {
-                    let waited = task.starts == 0 || !calm || known.bereaved;
+                    let waited = task.starts == 0 || !calm || model.bereaved;
                     let since = policy.delay_ms.unwrap_or(0);
                     policy.queue_timeout_ms == Some(limit_ms) && passed(limit_ms + since) && waited
                 }
@@ -510,7 +511,7 @@ impl Oracle {
                     // While the able workers are away, it looks as if there were none.
                     able == 0 || !calm && able < self.machines.len()
                 }
-                Cause::Abandoned => !policy.idempotent && (!calm || known.bereaved),
+                Cause::Abandoned => !policy.idempotent && (!calm || model.bereaved),
                 Cause::Cancelled { .. } => {
                     cancelled.push(index);
                     self.may_be_cancelled(id)
@@ -553,8 +554,8 @@ impl Oracle {
                 return Err(wrong(&text));
             }
         }
-        if let Some(known) = self.batches.get_mut(&batch) {
-            cancelled.into_iter().for_each(|index| _ = known.cancelled.entry(index).or_insert(now));
+        if let Some(model) = self.batches.get_mut(&batch) {
+            cancelled.into_iter().for_each(|index| _ = model.cancelled.entry(index).or_insert(now));
         }
         Ok(counted)
     }
@@ -568,16 +569,16 @@ impl Oracle {
         counted: u32,
     ) -> Result<(), Violation> {
         let cancelled = self.is_of_cancelled_job(batch);
-        let Some(known) = self.batches.get_mut(&batch) else { return Ok(()) };
-        known.stopped = true;
-        let policy = &known.plan.spec.policy;
+        let Some(model) = self.batches.get_mut(&batch) else { return Ok(()) };
+        model.stopped = true;
+        let policy = &model.plan.spec.policy;
         let possible = match &rest.cause {
-            Cause::Cancelled { reason } if reason == "enough" => cancelled || known.cancel_asked,
+            Cause::Cancelled { reason } if reason == "enough" => cancelled || model.cancel_asked,
             Cause::Cancelled { .. } => {
-                known.cancel_asked || policy.fail_after.is_some_and(|limit| counted >= limit)
+                model.cancel_asked || policy.fail_after.is_some_and(|limit| counted >= limit)
             }
             Cause::DeadlinePassed { limit_ms } => {
-                policy.deadline_ms == Some(*limit_ms) && now >= known.opened_at + limit_ms * MS
+                policy.deadline_ms == Some(*limit_ms) && now >= model.opened_at + limit_ms * MS
             }
             _ => false,
         };

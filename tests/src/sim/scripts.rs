@@ -72,8 +72,8 @@ impl World {
     /// Checks an outcome that a task is given against the committed one, unless the task no longer matters.
     fn see(&self, task: TaskId, node: &Node, given: &Given) -> Result<Seen, Violation> {
         let by = format!("task {task}");
-        if given.of.task.stretch().is_some() {
-            let seen = self.oracle.check_stretch(given, &by);
+        if given.of.task.segment_number().is_some() {
+            let seen = self.oracle.check_segment(given, &by);
             return if self.oracle.is_moot(task) { Ok(Seen::Failed) } else { seen };
         }
         let sure = node.is_sure(given.of.task);
@@ -109,7 +109,7 @@ impl World {
                 Step::Wait { whom, follow, all } => {
                     let mut awaited = node.awaited(act.task, whom, *follow);
                     if *all {
-                        awaited.extend(node.stretches(act.task, whom));
+                        awaited.extend(node.first_segments(act.task, whom));
                     }
                     let missing: Vec<Awaited> =
                         awaited.iter().copied().filter(|of| !act.seen.contains_key(of)).collect();
@@ -151,7 +151,7 @@ impl World {
         let (parent, attempt) = (act.task, running.attempt);
         let batch = child_of(parent, child).batch;
         let node = act.node.child(child, parent);
-        let mentions = node.mentions(0).collect();
+        let dependencies = node.dependencies(0).collect();
         let Some(plan) = self.oracle.plan_of(parent.batch) else { return };
         let plan = Rc::new(plan.child(node));
         self.oracle.called(self.now, (parent, attempt), batch, &plan);
@@ -169,7 +169,7 @@ impl World {
             context: Bulk::default(),
             tasks,
             segment,
-            mentions,
+            dependencies,
             arrays,
         };
         self.news(number, id, ExecutorEvent::Called(child));
@@ -268,10 +268,10 @@ impl World {
     /// Sends the outcome of a task that has waited, in a segment of its own.
     pub(super) fn late_outcome(&mut self, number: usize, id: ExecutorId, running: Running) {
         let worker = self.workers[number].id;
-        let (segment, mentions) = running.outcome(worker);
+        let (segment, dependencies) = running.outcome(worker);
         let Running { attempt, index, run_us, .. } = running;
         let range = TaskRange::new(index, index + 1);
-        let event = ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions };
+        let event = ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies };
         self.news(number, id, event);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given, Need, STRETCHES, TASK_ID_BYTES};
+use allhands_common::execution::{Awaited, Given, Need, SEGMENT_IDS_START, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
@@ -210,14 +210,14 @@ impl Oracle {
         Ok(given.seen)
     }
 
-    /// Checks a stretch of a child batch's outcomes against the committed ones.
-    pub(super) fn check_stretch(&self, given: &Given, by: &str) -> Result<Seen, Violation> {
+    /// Checks a segment of a child batch's outcomes against the committed ones.
+    pub(super) fn check_outcome_segment(&self, given: &Given, by: &str) -> Result<Seen, Violation> {
         let Given { of, first, outcome } = given;
-        let wrong = |what: String| broken("a stretch is what there is", what);
+        let wrong = |what: String| broken("a segment matches the committed outcomes", what);
         let Ok(rows) = Segment::parse(outcome.bytes.clone()) else {
             return Err(wrong(format!("{of:?} to {by}: no outcomes")));
         };
-        if *first >= STRETCHES {
+        if *first >= SEGMENT_IDS_START {
             // No outcomes will come: the batch was stopped, is forgotten, or waits for the asking task.
             let given = self::outcome(&outcome.bytes).and_then(|given| given.cause);
             let is_circle = self.truths.wild && matches!(given, Some(Cause::Cycle { .. }));
@@ -228,9 +228,12 @@ impl Oracle {
         }
         for row in 0..rows.tasks() {
             let task = TaskId { batch: of.task.batch, index: first + row };
-            let said = rows.value(row).and_then(|(tag, bytes)| read(tag, bytes));
-            if said.as_ref() != self.truth(task) {
-                return Err(wrong(format!("{task} to {by}: {said:?}, not {:?}", self.truth(task))));
+            let decoded = rows.value(row).and_then(|(tag, bytes)| read(tag, bytes));
+            if decoded.as_ref() != self.truth(task) {
+                return Err(wrong(format!(
+                    "{task} to {by}: {decoded:?}, not {:?}",
+                    self.truth(task)
+                )));
             }
         }
         Ok(Seen::Value(0))

@@ -238,9 +238,11 @@ impl World {
             let stuck: Vec<String> = client
                 .unfinished()
                 .map(|batch| {
-                    let known = state.batches.get(&batch.id);
-                    let task = known.map_or(0, |known| {
-                        (0..known.tasks).find(|index| !known.has_ended(*index)).unwrap_or(0)
+                    let batch_state = state.batches.get(&batch.id);
+                    let task = batch_state.map_or(0, |batch_state| {
+                        (0..batch_state.tasks)
+                            .find(|index| !batch_state.has_ended(*index))
+                            .unwrap_or(0)
                     });
                     let task = TaskId { batch: batch.id, index: task };
                     let why = leader.map(|leader| {

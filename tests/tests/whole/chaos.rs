@@ -18,14 +18,14 @@ fn each_result_is_delivered_once_despite_faults() {
     chaos.args(["--faults", FAULTS, "--seconds", "2"]);
     chaos.args(["--dir", concat!(env!("CARGO_TARGET_TMPDIR"), "/chaos")]);
     let output = chaos.output().unwrap();
-    let [said, errors] =
+    let [stdout, errors] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     if output.status.code() == Some(UNABLE) {
         // Not `eprintln!`: the test harness would hide it.
         write!(std::io::stderr(), "chaos was not tried: {errors}").unwrap();
         return;
     }
-    assert!(output.status.success(), "{said}{errors}");
-    assert_eq!(said.matches("all is well").count(), FAULTS.split(',').count(), "{said}");
-    assert!(said.contains("0 lost, 0 twice, 0 wrong"), "{said}");
+    assert!(output.status.success(), "{stdout}{errors}");
+    assert_eq!(stdout.matches("all is well").count(), FAULTS.split(',').count(), "{stdout}");
+    assert!(stdout.contains("0 lost, 0 twice, 0 wrong"), "{stdout}");
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use allhands_common::execution::{Awaited, Mention, Need};
+use allhands_common::execution::{Awaited, Dependency, Need};
 use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
@@ -36,15 +36,15 @@ pub(super) struct Outcome<'a> {
     /// The encoded list of arrays that its value refers to; usually empty.
     pub(super) names: &'a [u8],
     /// A readable description of the failure; empty if the task has a value.
-    pub(super) said: &'a str,
+    pub(super) description: &'a str,
 }
 
 impl Outcome<'_> {
     /// Appends the outcome to a segment.
     #[inline]
     fn write(self, builder: &mut SegmentBuilder) {
-        let strings = [self.string, self.names, self.said.as_bytes()];
-        let arity = match (self.names, self.said) {
+        let strings = [self.string, self.names, self.description.as_bytes()];
+        let arity = match (self.names, self.description) {
             ([], "") => 1,
             ([], _) => 3,
             _ => 2,
@@ -83,7 +83,7 @@ struct LoadOutcomes {
     /// The tasks in `builder`, relative to the load's first task.
     open: TaskRange,
     /// The executions that the results in `builder` refer to.
-    mentions: Vec<Mention>,
+    dependencies: Vec<Dependency>,
     parts: Vec<Part>,
     bytes: usize,
     clock: Clock,
@@ -204,10 +204,10 @@ impl Collector {
     ) {
         let mut builder = SegmentBuilder::new(codec);
         outcome.write(&mut builder);
-        let mentions = mentions(index, &named).collect();
+        let dependencies = dependencies(index, &named).collect();
         let range = TaskRange::new(index, index + 1);
         // The elapsed time includes the wait, so the run time is unknown.
-        let part = Part { range, segment: builder.finish().into(), run_us: 0, mentions };
+        let part = Part { range, segment: builder.finish().into(), run_us: 0, dependencies };
         self.say(FromExecutor::Late { task, part });
     }
 
@@ -283,7 +283,7 @@ impl LoadOutcomes {
             has_several_tasks: range.len() > 1,
             builder,
             open,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             parts: Vec::new(),
             bytes: 0,
             clock,
@@ -307,7 +307,7 @@ impl LoadOutcomes {
     /// Records the executions that the result of task `index`, the last one pushed, refers to.
     #[cold]
     fn name(&mut self, index: u32, named: &[TaskId]) {
-        self.mentions.extend(mentions(self.first + index, named));
+        self.dependencies.extend(dependencies(self.first + index, named));
     }
 
     /// Restarts the clock, unless tasks have ended since it was started.
@@ -344,8 +344,8 @@ impl LoadOutcomes {
             Clock::Sum(sum) => std::mem::take(sum),
         };
         let range = TaskRange::new(self.first + self.open.start, self.first + self.open.end);
-        let mentions = std::mem::take(&mut self.mentions);
-        self.parts.push(Part { range, segment: segment.into(), run_us, mentions });
+        let dependencies = std::mem::take(&mut self.dependencies);
+        self.parts.push(Part { range, segment: segment.into(), run_us, dependencies });
         self.open.start = self.open.end;
     }
 
@@ -358,9 +358,9 @@ impl LoadOutcomes {
     }
 }
 
-/// The mentions of the executions that the result of task `index` of a batch refers to.
-fn mentions(index: u32, named: &[TaskId]) -> impl Iterator<Item = Mention> + '_ {
-    named.iter().map(move |on| Mention { index, on: *on, need: Need::Handle })
+/// The dependencies on the executions that the result of task `index` of a batch refers to.
+fn dependencies(index: u32, named: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
+    named.iter().map(move |on| Dependency { index, on: *on, need: Need::Handle })
 }
 
 /// Sorts `parts` and merges adjacent ones.
@@ -381,8 +381,9 @@ fn join(neighbours: &[Part]) -> Vec<Part> {
         |segment| {
             let range = TaskRange::new(first.range.start, last.range.end);
             let run_us = neighbours.iter().map(|part| part.run_us).sum();
-            let mentions = neighbours.iter().flat_map(|part| &part.mentions).copied().collect();
-            vec![Part { range, segment: segment.into(), run_us, mentions }]
+            let dependencies =
+                neighbours.iter().flat_map(|part| &part.dependencies).copied().collect();
+            vec![Part { range, segment: segment.into(), run_us, dependencies }]
         },
     )
 }
@@ -412,7 +413,7 @@ mod tests {
         let mut load =
             LoadOutcomes::new(0, TaskRange::new(0, 1), Clock::Since(now - Duration::from_secs(1)));
         load.take_up();
-        load.push(0, 1, Outcome { tag: 0, string: b"", names: b"", said: "" }, 0);
+        load.push(0, 1, Outcome { tag: 0, string: b"", names: b"", description: "" }, 0);
         assert!(u128::from(load.take(true).parts[0].run_us) <= now.elapsed().as_micros());
     }
 
@@ -422,8 +423,8 @@ mod tests {
             let mut builder = SegmentBuilder::new(1);
             builder.push(0, strings.iter().copied());
             let range = TaskRange::new(start, start + 1);
-            let mentions = Vec::new();
-            Part { range, segment: builder.finish().into(), run_us: 1, mentions }
+            let dependencies = Vec::new();
+            Part { range, segment: builder.finish().into(), run_us: 1, dependencies }
         };
         let parts =
             contiguous(vec![part(4, &[b"d", b"names"]), part(2, &[b"b"]), part(3, &[b"c"])]);

@@ -24,8 +24,8 @@ pub fn is_for_good(
         Err(Cause::Panicked { message, .. }) => [PANICKED, message.as_bytes()],
         _ => return false,
     };
-    let said = panics::catch(|| judge(codec, &strings, &mut Vec::new()));
-    !matches!(said, Ok(CallStatus::Done))
+    let verdict = panics::catch(|| judge(codec, &strings, &mut Vec::new()));
+    !matches!(verdict, Ok(CallStatus::Done))
 }
 
 /// Passes the result in `out`, if there is one, through `recurs`, which returns the task's value or asks for another run.

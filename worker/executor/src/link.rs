@@ -53,13 +53,13 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         return Err(io::Error::other(words));
     }
     let mut files = files.into_iter();
-    let (Some(cell), Some(counter)) = (files.next(), files.next()) else {
+    let (Some(cell), Some(blob_fd)) = (files.next(), files.next()) else {
         return Err(io::Error::other(
             "the worker's welcome message lacks the shared memory and the blob socket",
         ));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
-    blob_socket::open(counter);
+    blob_socket::open(blob_fd);
     let isolation = std::env::var(ISOLATION).ok().and_then(|value| Isolation::parse(&value));
     // An earlier worker would offer the same task again and again.
     let is_exclusive = isolation == Some(Isolation::Task) && version >= ISOLATION_VERSION;

@@ -68,8 +68,8 @@ fn zone_of(link: &Path) -> Option<String> {
 
 /// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
-    let said = [STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
-    said.into_iter().flatten().fold(*STACK_OF_MAIN, usize::max)
+    let setting = [STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
+    setting.into_iter().flatten().fold(*STACK_OF_MAIN, usize::max)
 }
 
 /// The extra environment of executors. `elsewhere` means that they are not children of this process.

@@ -91,11 +91,11 @@ impl Blobs {
             let whole = store.hold(&blob.id).filter(Blob::is_complete);
             // The hold prevents eviction until the blob is pinned.
             let is_pinned = whole.is_some_and(|_| store.pin(&blob.id, owner).is_ok());
-            if let Some(known) = kept.blobs.get_mut(&blob.id)
-                && known.owner == owner
-                && (is_pinned || matches!(known.state, State::Fetching(_)))
+            if let Some(entry) = kept.blobs.get_mut(&blob.id)
+                && entry.owner == owner
+                && (is_pinned || matches!(entry.state, State::Fetching(_)))
             {
-                known.round = round;
+                entry.round = round;
                 continue;
             }
             if let Some(before) = kept.blobs.remove(&blob.id) {

@@ -37,8 +37,8 @@ const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
-    let said = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
-    let seconds = said.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
+    let setting = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
+    let seconds = setting.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
     seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))
 }
 
@@ -96,7 +96,7 @@ impl Environment {
     fn has(&self, name: &str) -> bool {
         match self {
             Self::Inherited => std::env::var_os(name).is_some(),
-            Self::Cleared(variables) => variables.iter().any(|(known, _)| known == name),
+            Self::Cleared(variables) => variables.iter().any(|(other, _)| other == name),
         }
     }
 }

@@ -242,8 +242,8 @@ impl ExecutorHandle {
 
     /// Looks up a started task that has not ended.
     pub(super) fn find(&self, task: Begun) -> Option<StartedTask> {
-        if let Some(known) = self.begun.borrow().get(&task) {
-            return Some(*known);
+        if let Some(running) = self.begun.borrow().get(&task) {
+            return Some(*running);
         }
         let loads = self.loads.borrow();
         let load = loads.iter().find(|load| load.sequence == task.sequence)?;
@@ -276,7 +276,7 @@ impl ExecutorHandle {
             .map(|running| Begun { sequence: running.sequence, place: running.index });
         let mut all: Vec<Begun> = self.begun.borrow().keys().copied().collect();
         all.extend(running);
-        all.retain(|task| self.find(*task).is_some_and(|known| known.attempt == attempt));
+        all.retain(|task| self.find(*task).is_some_and(|entry| entry.attempt == attempt));
         all.sort_unstable();
         all.dedup();
         all

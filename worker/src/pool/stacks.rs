@@ -50,7 +50,7 @@ pub(super) async fn take(
     last: bool,
 ) -> Option<ExecutorEvent> {
     let file = handle.stack_file.lock().await;
-    let (file, known) = (file.as_ref()?, handle.find(task)?);
+    let (file, running) = (file.as_ref()?, handle.find(task)?);
     let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.place);
     for _ in 0..if last { 1 } else { TRIES } {
         file.set_len(0).ok()?;
@@ -70,7 +70,7 @@ pub(super) async fn take(
         })
         .await?;
         let text = tidy(&bytes);
-        let (attempt, index) = (known.attempt, known.task.index);
+        let (attempt, index) = (running.attempt, running.task.index);
         return (!text.is_empty()).then_some(ExecutorEvent::Stack { attempt, index, text });
     }
     None

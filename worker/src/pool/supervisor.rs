@@ -469,6 +469,6 @@ async fn send_notes(
 ) {
     if !notes.is_empty() {
         // As for `Supervisor::emit`.
-        _ = events.send((executor, ExecutorEvent::Said(notes))).await;
+        _ = events.send((executor, ExecutorEvent::Notes(notes))).await;
     }
 }

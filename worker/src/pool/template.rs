@@ -78,8 +78,8 @@ impl Templates {
         spawn.env.iter().find(|(name, _)| name == VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
         let kind = kind_of(spawn);
-        let known = self.0.iter().find(|(other, _)| *other == kind);
-        if let Some(template) = known.and_then(|(_, template)| template.upgrade()) {
+        let existing = self.0.iter().find(|(other, _)| *other == kind);
+        if let Some(template) = existing.and_then(|(_, template)| template.upgrade()) {
             return Some(Kin { template, forks: true });
         }
         let template = Rc::default();

@@ -33,8 +33,8 @@ impl JobDirectories {
             return Ok(None);
         }
         // A cleaner of old files may have removed it.
-        if let Some(known) = self.0.get(&job).filter(|known| known.path().exists()) {
-            return Ok(Some(Arc::clone(known)));
+        if let Some(existing) = self.0.get(&job).filter(|existing| existing.path().exists()) {
+            return Ok(Some(Arc::clone(existing)));
         }
         let new = Arc::new(make(format!("j{executor}"), owner, config)?);
         self.0.insert(job, Arc::clone(&new));

@@ -25,8 +25,8 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
     let begun = handle.begun.borrow();
     let begun = handle.cell.running(handle.lanes).filter_map(|task| {
-        let known = begun.get(&Begun { sequence: task.sequence, place: task.index })?;
-        Some((task.sequence, known.timeout_ms?))
+        let running = begun.get(&Begun { sequence: task.sequence, place: task.index })?;
+        Some((task.sequence, running.timeout_ms?))
     });
     for (sequence, limit_ms) in loads.chain(begun) {
         let limit = Duration::from_millis(limit_ms);

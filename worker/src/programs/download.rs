@@ -141,7 +141,7 @@ impl Download {
             loop {
                 match self.heard.recv().await.ok_or(DownloadError::Stopped)? {
                     Heard::Holders(named) => holders = named,
-                    Heard::Piece(said, bytes) if said == piece => return Ok((bytes, holders)),
+                    Heard::Piece(number, bytes) if number == piece => return Ok((bytes, holders)),
                     // The second answer to a repeated question.
                     Heard::Piece(..) => {}
                     Heard::Unknown => return Err(DownloadError::Unknown),

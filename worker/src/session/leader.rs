@@ -53,7 +53,7 @@ impl LeaderTracker {
     }
 
     pub(super) fn leader(&mut self, term: Term, leader: CoordinatorId) -> Option<LeaderChange> {
-        if self.leader.is_some_and(|(known, _)| term <= known) {
+        if self.leader.is_some_and(|(current_term, _)| term <= current_term) {
             return None;
         }
         self.leader = Some((term, leader));

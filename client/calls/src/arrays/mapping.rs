@@ -25,7 +25,7 @@ use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
 
 use super::cache::{self, Used};
 use super::transport::{Keeper, Offering, OnWorkers};
-use super::{mention, task};
+use super::{handles, task};
 use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
 use crate::error::{Error, ErrorKind, Result};
@@ -162,10 +162,10 @@ impl Mapping {
     pub fn travels_as(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
             Origin::InPlace { file, .. } if may_leave() => {
-                if let Some(known) = self.as_blob.get() {
+                if let Some(blob) = self.as_blob.get() {
                     // If the file has changed, the chunks that were not sent yet can no longer be.
                     file.check()?;
-                    return Ok(*known);
+                    return Ok(*blob);
                 }
                 let manifest = file.manifest()?;
                 let content = Content::Blob { id: manifest.id(), bytes: manifest.bytes() };
@@ -371,7 +371,7 @@ impl Offers {
         offer: impl FnOnce() -> Result<Box<dyn Offering>>,
     ) -> Result<()> {
         let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !offers.iter().any(|(known, _)| *known == cluster) {
+        if !offers.iter().any(|(other, _)| *other == cluster) {
             offers.push((cluster, offer()?));
         }
         Ok(())
@@ -404,7 +404,7 @@ pub fn forget_live() {
 }
 
 fn listed(mapping: Mapping) -> Arc<Mapping> {
-    mention::begin();
+    handles::begin();
     let mapping = Arc::new(mapping);
     live().entry(mapping.content).or_default().push(Arc::downgrade(&mapping));
     mapping
@@ -436,7 +436,7 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
     // Borrowing may need the space that these mappings take.
     drop(held);
     // Also if the lookup fails: `task::run` must then check the task for that failure.
-    mention::begin();
+    handles::begin();
     let mapping = match found {
         // A task does not start before all its arrays are mapped.
         Some(mapping) if context::is_set() && mapping.bytes(range).is_none() => {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use allhands_common::blob::Content;
 use allhands_common::failure::Cause;
 
+use super::handles;
 use super::mapping::Mapping;
-use super::mention;
 use crate::context;
 
 #[derive(Debug, Default)]
@@ -40,11 +40,11 @@ pub fn run<R>(
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
     // A task may run other tasks inline, each with its own state. `run` is called in one place only, so that it is inlined.
-    let outer = mention::is_needed().then(|| TASK.replace(Task { lent, ..Task::default() }));
+    let outer = handles::is_needed().then(|| TASK.replace(Task { lent, ..Task::default() }));
     let ran = run();
     match outer {
         Some(outer) => end(TASK.replace(outer), ran, is_refused),
-        None if mention::is_needed() => end(TASK.take(), ran, is_refused),
+        None if handles::is_needed() => end(TASK.take(), ran, is_refused),
         // The usual case: this process has never had a handle.
         None => Ok(ran),
     }
@@ -141,7 +141,7 @@ pub fn refuse(cause: Option<Cause>) {
 /// The content that the argument `bytes` is mapped from, if the argument is a blob.
 #[inline]
 pub fn lent_at(bytes: &[u8]) -> Option<Content> {
-    if !mention::is_needed() {
+    if !handles::is_needed() {
         return None;
     }
     TASK.with_borrow(|task| {

@@ -161,7 +161,7 @@ impl fmt::Display for Kind {
                 "job {job} was left with {calls} calls that the cluster has not confirmed: they may never run. See \
                  `allhands status`, and submit them again in another job"
             ),
-            Self::TooManyEntrusted => write!(
+            Self::TooManyPersisted => write!(
                 f,
                 "the calls of this job use more than {JOB_BLOBS_MAX} arrays and arguments over 1 \
                  MiB, which is the limit for a detached job: put several into one array"

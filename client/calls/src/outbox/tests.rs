@@ -60,8 +60,8 @@ fn first_task_notifies_and_a_partial_segment_flushes_on_second_tick() {
 #[test]
 fn chunk_needs_are_sent_with_their_segment() {
     let parts = |blob| {
-        let lifted = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
-        ChunkNeeds::of(&[], [lifted])
+        let offloaded = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
+        ChunkNeeds::of(&[], [offloaded])
     };
     let outbox = outbox();
     _ = push(&outbox, b"a", false);

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::execution::{Mention, Need};
+use allhands_common::execution::{Dependency, Need};
 
 use super::Promise;
 
@@ -30,8 +30,8 @@ pub struct NamedExecution {
 
 impl NamedExecution {
     /// The dependency as it is sent to the cluster, for task `index` of a batch.
-    pub fn mention(&self, index: u32) -> Mention {
-        Mention { index, on: self.promise.of().task, need: self.need }
+    pub fn dependency(&self, index: u32) -> Dependency {
+        Dependency { index, on: self.promise.of().task, need: self.need }
     }
 }
 

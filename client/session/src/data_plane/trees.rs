@@ -48,7 +48,7 @@ struct Served {
     source: Arc<Source>,
     state: Mutex<State>,
     /// In a detached job: the listing that workers keep, if they need one.
-    entrusted: OnceLock<Result<Option<BlobRef>, String>>,
+    persisted: OnceLock<Result<Option<BlobRef>, String>>,
 }
 
 #[derive(Debug, Default)]
@@ -66,12 +66,12 @@ struct State {
 impl Trees {
     fn get(&self, tree: TreeId) -> Option<Arc<Served>> {
         let mut all = self.served.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = all.iter().position(|served| served.source.id == tree);
-        let served = match known.and_then(|at| all.remove(at)) {
+        let position = all.iter().position(|served| served.source.id == tree);
+        let served = match position.and_then(|at| all.remove(at)) {
             Some(served) => served,
             None => {
                 let (source, state) = (sources::get(tree)?, Mutex::default());
-                Arc::new(Served { source, state, entrusted: OnceLock::new() })
+                Arc::new(Served { source, state, persisted: OnceLock::new() })
             }
         };
         all.push_back(Arc::clone(&served));
@@ -92,8 +92,12 @@ impl Trees {
 
 impl DataPlane {
     /// Handles a worker's message. Returns the answer. It does not block.
-    pub(crate) fn hear(self: &Arc<Self>, worker: WorkerId, said: ToProgram) -> Option<FromProgram> {
-        let (tree, packs, missing_bytes) = match said {
+    pub(crate) fn hear(
+        self: &Arc<Self>,
+        worker: WorkerId,
+        message: ToProgram,
+    ) -> Option<FromProgram> {
+        let (tree, packs, missing_bytes) = match message {
             ToProgram::Want { tree, packs, missing_bytes } => (tree, packs, missing_bytes),
             ToProgram::Probed { tree, is_shared, workers } => {
                 _ = self.trees.get(tree)?.state().probe.as_ref()?.send((is_shared, workers));
@@ -133,7 +137,7 @@ impl DataPlane {
     ///
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.
-    pub fn entrust_trees(&self, env: &[(String, String)]) -> Result<Vec<(String, String)>, Error> {
+    pub fn persist_trees(&self, env: &[(String, String)]) -> Result<Vec<(String, String)>, Error> {
         let mut variables = Vec::new();
         if !self.session().purpose().opens_detached() {
             return Ok(variables);
@@ -144,9 +148,9 @@ impl DataPlane {
             let Some(served) = stamp::tree(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;
             };
-            let listing = served.entrusted.get_or_init(|| match served.is_shared(self, stamp) {
+            let listing = served.persisted.get_or_init(|| match served.is_shared(self, stamp) {
                 true => Ok(None),
-                false => served.entrust(self).map(Some),
+                false => served.persist(self).map(Some),
             });
             if let Some(BlobRef { id, bytes }) = listing.clone().map_err(Error::files)? {
                 variables.push((listing_variable(name), format!("{id} {bytes}")));
@@ -191,7 +195,7 @@ impl Served {
     }
 
     /// Packs all files, and has workers keep the blobs. Returns that of the listing.
-    fn entrust(&self, plane: &DataPlane) -> Result<BlobRef, String> {
+    fn persist(&self, plane: &DataPlane) -> Result<BlobRef, String> {
         let scan = self.source.scan()?;
         let mut state = self.state();
         let new: Vec<_> = scan.packs.keys().filter(|id| !state.blobs.contains_key(id)).collect();
@@ -211,8 +215,8 @@ impl Served {
         let (listing, offered) = put(plane, pack::of_listing(&scan.listing, &references))?;
         blobs.push((listing, offered));
         for (blob, offered) in blobs {
-            let entrusted = plane.session().entrust(&[], (&[blob], &[offered as KeepAlive]));
-            entrusted.map_err(|error| chain(&error))?;
+            let persisted = plane.session().persist(&[], (&[blob], &[offered as KeepAlive]));
+            persisted.map_err(|error| chain(&error))?;
         }
         Ok(listing)
     }

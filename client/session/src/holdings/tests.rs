@@ -161,9 +161,9 @@ fn changed_file_is_withheld_and_reported_to_the_cluster() {
     assert!(matches!(ChunkStore::read(&holdings, offered.blob(), 0).unwrap(), Found::Absent));
     assert!(ChunkStore::present(&holdings, offered.blob()).unwrap().is_empty());
     assert_eq!(read(&holdings, offered.blob()), None);
-    let said = std::mem::take(&mut session.state().offers);
-    let [(blob, Some(Offer { changed: Some(changed), .. }))] = &said[..] else {
-        panic!("{said:?}")
+    let offers = std::mem::take(&mut session.state().offers);
+    let [(blob, Some(Offer { changed: Some(changed), .. }))] = &offers[..] else {
+        panic!("{offers:?}")
     };
     assert_eq!((*blob, changed.as_str()), (offered.blob(), path.to_str().unwrap()));
 

@@ -82,7 +82,7 @@ impl Call {
             self.unfinished.insert(TaskRange::new(*next, *next + cut.tasks));
             *next += cut.tasks;
         }
-        self.has_needs |= !cut.mentions.is_empty();
+        self.has_needs |= !cut.dependencies.is_empty();
     }
 
     /// The argument segments of `tasks`. `None` if some were dropped to save memory.
@@ -220,8 +220,8 @@ impl Shell {
         let is_sealed = call.next.is_none();
         let batch = self.open_call(call)?;
         for (tasks, segment) in arguments {
-            let mentions = Vec::new();
-            self.events.push(Event::Append { batch, tasks, segment, mentions, needs: None });
+            let dependencies = Vec::new();
+            self.events.push(Event::Append { batch, tasks, segment, dependencies, needs: None });
         }
         self.events.extend(is_sealed.then_some(Event::Seal { batch }));
         Some(batch)

@@ -45,7 +45,7 @@ impl Shell {
                 self.direct.out.insert(link, out);
                 WorkerEvent::Up { round_trip, is_relayed }
             }
-            DirectEvent::Said(message) => WorkerEvent::Said(message),
+            DirectEvent::Received(message) => WorkerEvent::Received(message),
             DirectEvent::Down => {
                 self.direct.out.remove(&link);
                 WorkerEvent::Down

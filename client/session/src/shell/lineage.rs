@@ -89,10 +89,10 @@ impl Shell {
         let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
         tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
         let (spec, context, segment) = lineage.call();
-        let (call, mentions) = (sequence, lineage.mentions());
+        let (call, dependencies) = (sequence, lineage.dependencies());
         self.events.extend([
             Event::Open { batch, sequence, call, spec, context, kept: false },
-            Event::Append { batch, tasks: 1, segment, mentions, needs: None },
+            Event::Append { batch, tasks: 1, segment, dependencies, needs: None },
             Event::Seal { batch },
         ]);
         let waiting = vec![requester];

@@ -55,7 +55,7 @@ impl Key for BatchSpec {
 /// failure limit mean nothing for one task, so they are normalized.
 pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
     let (spec, context) = taken.open.as_ref()?;
-    let lone = |cut: &Cut| cut.tasks == 1 && cut.mentions.is_empty();
+    let lone = |cut: &Cut| cut.tasks == 1 && cut.dependencies.is_empty();
     let one_task = taken.sealed && matches!(&taken.segments[..], [only] if lone(only));
     let alone = one_task && outbox.inbox.is_of_one_part();
     let Policy { deadline_ms, prefer, batch_size, .. } = &spec.policy;

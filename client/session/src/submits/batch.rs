@@ -9,7 +9,7 @@ use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::Called;
 use allhands_calls::outcomes::named;
 use allhands_calls::promise::named::NamedExecution;
-use allhands_calls::promise::{Outcome, Promise, Settled, error_said};
+use allhands_calls::promise::{Outcome, Promise, Settled, error_text_of};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
@@ -65,7 +65,7 @@ pub(super) struct Submitted {
 #[derive(Debug)]
 struct Ahead {
     bytes: usize,
-    /// The call's dependencies, kept alive until the commit. After that its mentions keep them.
+    /// The call's dependencies, kept alive until the commit. After that the replicated state keeps them.
     named: Vec<Arc<Promise>>,
 }
 
@@ -208,7 +208,7 @@ impl Submitted {
             self.early.insert(TaskRange::new(task, task + 1));
             let (codec, bytes) = (segment.codec(), string_of(segment, string));
             let arrays = Arc::default();
-            let error = error_said(segment, row);
+            let error = error_text_of(segment, row);
             let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error };
             Some((promise, Settled::Outcome(outcome)))
         });
@@ -266,7 +266,7 @@ impl Submitted {
                         of.map(|pending| (pending.arguments.clone(), task - pending.range.start));
                     let bytes = string_of(segment, string);
                     let (codec, arrays) = (segment.codec(), arrays.clone());
-                    let error = error_said(segment, row);
+                    let error = error_text_of(segment, row);
                     Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
                 }
                 None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),

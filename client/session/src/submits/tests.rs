@@ -256,11 +256,11 @@ fn submit_blocks_when_too_much_is_uncommitted() {
 #[test]
 fn new_session_ends_all_calls_of_the_old_one() {
     let session = session();
-    let known = submit(&session, "one", &[]).unwrap();
+    let execution = submit(&session, "one", &[]).unwrap();
     session.take_submits(Instant(0));
     let unseen = submit(&session, "other", &[]).unwrap();
     session.submits_renamed(SessionId([3; 16]));
-    for promise in [&known, &unseen] {
+    for promise in [&execution, &unseen] {
         assert!(matches!(promise.settled(), Some(Settled::Ended(End::Expired))), "{promise:?}");
     }
     let next = submit(&session, "one", &[]).unwrap();

@@ -12,15 +12,15 @@ const KNOWN_MAX: usize = 64;
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Unobserved {
     /// The first such calls, each with a description of the call and its error.
-    known: Vec<(TaskId, String)>,
+    examples: Vec<(TaskId, String)>,
     more: usize,
 }
 
 impl Unobserved {
     /// The number of calls, and the description of the first.
     pub(crate) fn first(&self) -> Option<(usize, &str)> {
-        let (_, first) = self.known.first()?;
-        Some((self.known.len() + self.more, first))
+        let (_, first) = self.examples.first()?;
+        Some((self.examples.len() + self.more, first))
     }
 
     /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
@@ -29,9 +29,9 @@ impl Unobserved {
             return;
         };
         let (call, error) = segment
-            .said(row)
-            .and_then(|said| said.split_once('\n'))
-            .unwrap_or_else(|| (segment.said(row).unwrap_or("a call"), ""));
+            .description(row)
+            .and_then(|description| description.split_once('\n'))
+            .unwrap_or_else(|| (segment.description(row).unwrap_or("a call"), ""));
         let why = match (tag, codec::decode::<Failed>(bytes).map(|failed| failed.cause)) {
             // The call was cancelled on purpose, or another call is at fault.
             (ERROR, Ok(Cause::Cancelled { .. } | Cause::DependencyFailed { .. })) => return,
@@ -42,21 +42,21 @@ impl Unobserved {
     }
 
     fn add(&mut self, call: (TaskId, String)) {
-        match self.known.len() < KNOWN_MAX {
-            true => self.known.push(call),
+        match self.examples.len() < KNOWN_MAX {
+            true => self.examples.push(call),
             false => self.more += 1,
         }
     }
 
     pub(super) fn add_all(&mut self, others: Self) {
         self.more += others.more;
-        others.known.into_iter().for_each(|call| self.add(call));
+        others.examples.into_iter().for_each(|call| self.add(call));
     }
 
     /// Forgets `roots`: the program learns of them through the failure of a dependent call.
     pub(super) fn observe(&mut self, roots: &[TaskId]) {
         if !roots.is_empty() {
-            self.known.retain(|(task, _)| !roots.contains(task));
+            self.examples.retain(|(task, _)| !roots.contains(task));
         }
     }
 }

@@ -12,7 +12,7 @@ use allhands_calls::promise::named;
 
 use super::{Call, Extra, key};
 use crate::function::entry::Entry;
-use crate::function::registry::{KnownFunction, known};
+use crate::function::registry::{FunctionState, state_of};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
 pub(crate) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
@@ -22,14 +22,14 @@ pub(crate) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeErr
 #[cold]
 pub(super) fn write(call: &mut Call, put: Put<'_>, is_given: bool) {
     let Call { entry, arguments, extra } = call;
-    let (entry, known) = (*entry, known(entry));
-    let usual = known.codec().filter(|_| known.cached().is_some());
+    let (entry, state) = (*entry, state_of(entry));
+    let usual = state.codec().filter(|_| state.cached().is_some());
     let written = match usual.map(|codec| encode_in(codec, entry, put, is_given)) {
         Some(Ok(written)) => Ok(written),
-        Some(Err(_)) | None => choose(entry, known, put),
+        Some(Err(_)) | None => choose(entry, state, put),
     };
     let keyed = written.and_then(|mut written| {
-        if let Some(cached) = known.cached() {
+        if let Some(cached) = state.cached() {
             key::write(entry, cached, named::places(), put, &mut written)?;
         }
         Ok(written)
@@ -46,25 +46,25 @@ pub(super) fn write(call: &mut Call, put: Put<'_>, is_given: bool) {
 /// Encodes the arguments in the first codec that works, and makes it the function's codec.
 fn choose(
     entry: &'static Entry,
-    known: &KnownFunction,
+    state: &FunctionState,
     put: Put<'_>,
 ) -> Result<Arguments, ArgumentError> {
-    let (last, others) = candidates(entry, known);
+    let (last, others) = candidates(entry, state);
     let serves = others.iter().find_map(|codec| Some((*codec, write_in(*codec, entry, put).ok()?)));
     let (codec, written) = match serves {
         Some(serves) => serves,
         // Report the last codec's error: CBOR fails only if the value itself is at fault.
         None => (last, write_in(last, entry, put)?),
     };
-    known.set_codec(codec);
+    state.set_codec(codec);
     Ok(written)
 }
 
 /// The codec that is tried last, and those before it.
-fn candidates(entry: &'static Entry, known: &KnownFunction) -> (Codec, &'static [Codec]) {
-    match known.task().and_then(|task| task.codec) {
+fn candidates(entry: &'static Entry, state: &FunctionState) -> (Codec, &'static [Codec]) {
+    match state.task().and_then(|task| task.codec) {
         Some(codec) => (codec, &[]),
-        None if known.codec() == Some(Codec::Cbor) || entry.result_needs_names() => {
+        None if state.codec() == Some(Codec::Cbor) || entry.result_needs_names() => {
             (Codec::Cbor, &[])
         }
         None => (Codec::Cbor, &[Codec::Bincode]),

@@ -123,9 +123,9 @@ impl TaskPolicy {
     }
 }
 
-fn set<T>(there: &mut T, said: Option<T>) {
-    if let Some(said) = said {
-        *there = said;
+fn set<T>(there: &mut T, value: Option<T>) {
+    if let Some(value) = value {
+        *there = value;
     }
 }
 

@@ -30,8 +30,8 @@ pub(crate) struct Cached {
 impl Cached {
     /// The settings from `#[task(cache)]`, if the task has them.
     pub(crate) fn of_task(task: &Task, entry: &'static Entry) -> Option<Self> {
-        let said = task.policy.caching.as_ref()?;
-        Self::new(entry, Some(task), Some(said), said.namespace, said.max_age_ms)
+        let declared = task.policy.caching.as_ref()?;
+        Self::new(entry, Some(task), Some(declared), declared.namespace, declared.max_age_ms)
     }
 
     /// The settings that a caller gives for any function. Missing ones come from its `#[task]`.
@@ -41,10 +41,11 @@ impl Cached {
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
         let task = entry.task();
-        let said = task.and_then(|task| task.policy.caching.as_ref());
-        let namespace = namespace.or_else(|| said.map(|said| said.namespace)).unwrap_or_default();
-        let max_age_ms = max_age_ms.or_else(|| said.and_then(|said| said.max_age_ms));
-        Self::new(entry, task, said, namespace, max_age_ms)
+        let declared = task.and_then(|task| task.policy.caching.as_ref());
+        let namespace =
+            namespace.or_else(|| declared.map(|declared| declared.namespace)).unwrap_or_default();
+        let max_age_ms = max_age_ms.or_else(|| declared.and_then(|declared| declared.max_age_ms));
+        Self::new(entry, task, declared, namespace, max_age_ms)
     }
 
     /// The settings of a function in the named run `run`, whose calls have `shared` in common. With a place in the `build`, the
@@ -72,11 +73,11 @@ impl Cached {
     fn new(
         entry: &'static Entry,
         task: Option<&Task>,
-        said: Option<&TaskCaching>,
+        declared: Option<&TaskCaching>,
         namespace: &str,
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
-        let version = match (task, said.map_or(Version::Source, |said| said.version)) {
+        let version = match (task, declared.map_or(Version::Source, |declared| declared.version)) {
             (Some(task), Version::Source) => format!("{:032x}", task.digest.0),
             (_, Version::Number { number, depends_on: None }) => number.to_string(),
             (_, Version::Number { number, depends_on: Some(others) }) => {
@@ -101,7 +102,7 @@ impl Cached {
         let namespace = namespace.to_owned();
         Some(Self {
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
-            ignored: said.map_or(0, |said| said.ignored),
+            ignored: declared.map_or(0, |declared| declared.ignored),
             function: hasher.finalize().into(),
         })
     }

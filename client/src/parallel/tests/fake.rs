@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_calls::context;
 use allhands_calls::promise::named;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given, Mention, Need, StandIn};
+use allhands_common::execution::{Awaited, Dependency, Given, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, TaskId, Term};
 use allhands_common::net::channel::Channel;
@@ -67,7 +67,7 @@ pub(crate) struct Told {
     /// Outcomes that were asked for.
     pub(crate) awaited: Vec<Awaited>,
     /// What tasks named.
-    pub(crate) mentions: Vec<Mention>,
+    pub(crate) dependencies: Vec<Dependency>,
 }
 
 /// A cluster of that manner.
@@ -116,7 +116,7 @@ struct Batch {
     tasks: u32,
     /// What has not run: first task and arguments.
     waiting: Vec<(u32, Bytes)>,
-    mentions: Vec<Mention>,
+    dependencies: Vec<Dependency>,
     kept: bool,
     segments: u32,
     failures: u32,
@@ -149,7 +149,7 @@ impl Fake {
                 segment,
                 sealed,
                 kept,
-                mentions,
+                dependencies,
                 ..
             } => {
                 let context = context.bytes;
@@ -164,7 +164,7 @@ impl Fake {
                     context,
                     tasks: 0,
                     waiting: Vec::new(),
-                    mentions: Vec::new(),
+                    dependencies: Vec::new(),
                     kept,
                     segments: 0,
                     failures: 0,
@@ -173,14 +173,14 @@ impl Fake {
                 };
                 self.batches.insert(batch, opened);
                 if tasks > 0 {
-                    self.append(batch, (0, tasks), segment.bytes, mentions).await;
+                    self.append(batch, (0, tasks), segment.bytes, dependencies).await;
                 }
                 if sealed {
                     self.seal(batch, tasks).await;
                 }
             }
-            FromClient::Append { batch, first, tasks, segment, mentions } => {
-                self.append(batch, (first, tasks), segment.bytes, mentions).await;
+            FromClient::Append { batch, first, tasks, segment, dependencies } => {
+                self.append(batch, (first, tasks), segment.bytes, dependencies).await;
             }
             FromClient::Seal { batch, tasks } => self.seal(batch, tasks).await,
             FromClient::Cancel { batch, reason } => {
@@ -189,14 +189,15 @@ impl Fake {
             }
             FromClient::CancelTasks { batch, range } => {
                 self.told.lock().unwrap().called_off.push(range);
-                if self.batches.get(&batch).is_some_and(|known| known.kept) {
+                if self.batches.get(&batch).is_some_and(|batch_state| batch_state.kept) {
                     self.call_off(batch, range);
                 }
             }
             FromClient::Acknowledge(batches) => {
                 let done = batches.into_iter().filter(|(_, segments)| *segments == DONE_WITH_BATCH);
-                let kept =
-                    |batch: &BatchId| self.batches.get(batch).is_some_and(|known| known.kept);
+                let kept = |batch: &BatchId| {
+                    self.batches.get(batch).is_some_and(|batch_state| batch_state.kept)
+                };
                 let released = done.map(|(batch, _)| batch).filter(kept);
                 self.told.lock().unwrap().released.extend(released);
             }
@@ -224,7 +225,7 @@ impl Fake {
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }
             | FromClient::Keep { .. }
-            | FromClient::Entrust { .. }
+            | FromClient::Persist { .. }
             | FromClient::LetGo { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
@@ -264,9 +265,9 @@ impl Fake {
         let reason = "its caller no longer needs it".to_owned();
         codec::encode(&failed(Cause::Cancelled { reason }), &mut string).unwrap();
         let segment = SegmentBuilder::repeated(0, ERROR, &[&string], range.len()).into();
-        let known = self.batches.get_mut(&batch).unwrap();
-        let sequence = known.segments;
-        known.segments += 1;
+        let batch_state = self.batches.get_mut(&batch).unwrap();
+        let sequence = batch_state.segments;
+        batch_state.segments += 1;
         self.say(ToClient::Outcomes { batch, sequence, range, segment, last: false });
     }
 
@@ -275,23 +276,25 @@ impl Fake {
         batch: BatchId,
         (first, tasks): (u32, u32),
         segment: Bytes,
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     ) {
-        let Some(known) = self.batches.get_mut(&batch).filter(|known| !known.ended) else {
+        let Some(batch_state) =
+            self.batches.get_mut(&batch).filter(|batch_state| !batch_state.ended)
+        else {
             return;
         };
-        assert_eq!(known.tasks, first);
-        known.tasks += tasks;
-        known.mentions.extend(&mentions);
-        let size = known.spec.policy.batch_size.filter(|_| self.manner.whole).unwrap_or(1);
-        known.waiting.push((first, segment.clone()));
+        assert_eq!(batch_state.tasks, first);
+        batch_state.tasks += tasks;
+        batch_state.dependencies.extend(&dependencies);
+        let size = batch_state.spec.policy.batch_size.filter(|_| self.manner.whole).unwrap_or(1);
+        batch_state.waiting.push((first, segment.clone()));
         // A range begins at a multiple of its length, and runs when it is complete.
-        let ready = known.tasks / size > known.waiting[0].0 / size;
+        let ready = batch_state.tasks / size > batch_state.waiting[0].0 / size;
         {
             let mut told = self.told.lock().unwrap();
-            told.opened[known.place].1 = known.tasks;
+            told.opened[batch_state.place].1 = batch_state.tasks;
             told.longest = told.longest.max(segment.len());
-            told.mentions.extend(mentions);
+            told.dependencies.extend(dependencies);
         }
         let appended = Appended { batch, tasks: first + tasks, sealed: false };
         self.say(ToClient::Appended(vec![appended]));
@@ -301,19 +304,19 @@ impl Fake {
     }
 
     async fn run_waiting(&mut self, batch: BatchId) {
-        let Some(known) = self.batches.get_mut(&batch) else {
+        let Some(batch_state) = self.batches.get_mut(&batch) else {
             return;
         };
-        for (first, segment) in std::mem::take(&mut known.waiting) {
+        for (first, segment) in std::mem::take(&mut batch_state.waiting) {
             self.run(batch, first, Segment::parse(segment).unwrap()).await;
         }
     }
 
     async fn seal(&mut self, batch: BatchId, tasks: u32) {
-        let Some(known) = self.batches.get_mut(&batch) else {
+        let Some(batch_state) = self.batches.get_mut(&batch) else {
             return;
         };
-        known.sealed = true;
+        batch_state.sealed = true;
         let appended = Appended { batch, tasks, sealed: true };
         self.say(ToClient::Appended(vec![appended]));
         if !self.manner.stuck {
@@ -323,11 +326,13 @@ impl Fake {
     }
 
     fn end(&mut self, batch: BatchId, rest: Option<Failed>) {
-        let Some(known) = self.batches.get_mut(&batch).filter(|known| !known.ended) else {
+        let Some(batch_state) =
+            self.batches.get_mut(&batch).filter(|batch_state| !batch_state.ended)
+        else {
             return;
         };
-        known.ended = true;
-        let segments = known.segments;
+        batch_state.ended = true;
+        let segments = batch_state.segments;
         self.say(ToClient::Ended { batch, segments, rest });
     }
 
@@ -335,7 +340,7 @@ impl Fake {
         if !self.manner.delay.is_zero() {
             tokio::time::sleep(self.manner.delay).await;
         }
-        let Some(known) = self.batches.get_mut(&batch) else {
+        let Some(batch_state) = self.batches.get_mut(&batch) else {
             return;
         };
         let mut chunks = Vec::new();
@@ -343,7 +348,7 @@ impl Fake {
         while start < arguments.tasks() {
             let end = (start + self.manner.chunk).min(arguments.tasks());
             let (segment, failures) =
-                known.outcomes(batch, first, &arguments, start..end, &mut self.outcomes);
+                batch_state.outcomes(batch, first, &arguments, start..end, &mut self.outcomes);
             chunks.push((TaskRange::new(first + start, first + end), segment, failures));
             start = end;
         }
@@ -351,13 +356,16 @@ impl Fake {
             chunks.reverse();
         }
         for (range, segment, failures) in chunks {
-            let Some(known) = self.batches.get_mut(&batch).filter(|known| !known.ended) else {
+            let Some(batch_state) =
+                self.batches.get_mut(&batch).filter(|batch_state| !batch_state.ended)
+            else {
                 return;
             };
-            let sequence = known.segments;
-            known.segments += 1;
-            known.failures += failures;
-            let stopped = known.spec.policy.fail_after.is_some_and(|most| known.failures >= most);
+            let sequence = batch_state.segments;
+            batch_state.segments += 1;
+            batch_state.failures += failures;
+            let stopped =
+                batch_state.spec.policy.fail_after.is_some_and(|most| batch_state.failures >= most);
             let (segment, last) = (segment.into(), false);
             self.say(ToClient::Outcomes { batch, sequence, range, segment, last });
             if stopped {
@@ -390,9 +398,12 @@ impl Batch {
             let task = TaskId { batch, index: first + row };
             let call = Entry::resolve(function.name).unwrap().call();
             let mut out = Vec::new();
-            let mentions: Vec<&Mention> =
-                self.mentions.iter().filter(|mention| mention.index == task.index).collect();
-            let ran = filled(&strings[..arity], stand_ins, codec, &mentions, outcomes);
+            let dependencies: Vec<&Dependency> = self
+                .dependencies
+                .iter()
+                .filter(|dependency| dependency.index == task.index)
+                .collect();
+            let ran = filled(&strings[..arity], stand_ins, codec, &dependencies, outcomes);
             let ran = ran.and_then(|strings| {
                 let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
                 let (ran, _) = named::gather(|| panics::catch(|| call(codec, &strings, &mut out)));
@@ -439,7 +450,7 @@ fn filled(
     strings: &[&[u8]],
     stand_ins: u8,
     codec: Codec,
-    mentions: &[&Mention],
+    dependencies: &[&Dependency],
     outcomes: &Outcomes,
 ) -> Result<Vec<Vec<u8>>, Cause> {
     let mut all = Vec::new();
@@ -451,8 +462,9 @@ fn filled(
         let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
         let mut given = Vec::new();
         for task in filling.of {
-            let is_it = |mention: &&&Mention| mention.on == task && mention.need.takes();
-            let takes_errors = mentions.iter().rfind(is_it).unwrap().need == Need::Returned;
+            let is_it =
+                |dependency: &&&Dependency| dependency.on == task && dependency.need.takes();
+            let takes_errors = dependencies.iter().rfind(is_it).unwrap().need == Need::Returned;
             match lead(outcomes, task).unwrap() {
                 (ERROR, ..) => {
                     let message = "has no value".into();

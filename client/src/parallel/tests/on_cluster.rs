@@ -435,9 +435,15 @@ fn oversized_call_is_reported_with_its_size() {
     let text = "x".repeat(2 << 20);
     for parallel in [parallel.clone().env("X", &text), parallel.clone().name(&text)] {
         let error = parallel.run([delayed(square)(1)]).unwrap_err();
-        let said = error.to_string();
-        assert!(said.starts_with("the call's name, environment and functions: 20972"), "{said}");
-        assert!(said.contains("bytes, the limit is 49152") && !error.retry_can_help(), "{said}");
+        let message = error.to_string();
+        assert!(
+            message.starts_with("the call's name, environment and functions: 20972"),
+            "{message}"
+        );
+        assert!(
+            message.contains("bytes, the limit is 49152") && !error.retry_can_help(),
+            "{message}"
+        );
     }
     let refusing = super::fake::cluster(Manner { refuses: true, ..Manner::default() });
     let parallel = parallel.on(&refusing);
@@ -502,8 +508,8 @@ fn an_execution_of_another_cluster_is_refused() {
     let task = crate::TaskId { batch: crate::BatchId([7; 16]), index: 0 };
     let foreign = crate::execution::tests::unknown::<u64>(task);
     let calls = [crate::call(square, (foreign,))];
-    let said = Parallel::new().on(&cluster).run(calls).unwrap_err().to_string();
+    let message = Parallel::new().on(&cluster).run(calls).unwrap_err().to_string();
     let single =
         cluster.submit(crate::call(square, (crate::execution::tests::unknown::<u64>(task),)));
-    assert!(said.contains(&single.unwrap_err().to_string()), "{said}");
+    assert!(message.contains(&single.unwrap_err().to_string()), "{message}");
 }

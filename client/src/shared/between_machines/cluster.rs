@@ -152,16 +152,16 @@ impl TestCluster {
     /// Waits until the leader knows that so many workers want the blob.
     pub(super) fn until_wanted(&self, blob: BlobId, by: u32) {
         eventually(async || {
-            let known = self.blobs().await?.blobs.into_iter().find(|known| known.blob == blob)?;
-            (known.wanted_by == by).then_some(())
+            let view = self.blobs().await?.blobs.into_iter().find(|view| view.blob == blob)?;
+            (view.wanted_by == by).then_some(())
         });
     }
 
     /// Waits until the leader knows of so many workers that have all of the blob.
     pub(super) fn until_held(&self, blob: BlobId, by: usize) {
         eventually(async || {
-            let known = self.blobs().await?.blobs.into_iter().find(|known| known.blob == blob)?;
-            (known.workers.iter().filter(|(_, whole)| *whole).count() == by).then_some(())
+            let view = self.blobs().await?.blobs.into_iter().find(|view| view.blob == blob)?;
+            (view.workers.iter().filter(|(_, whole)| *whole).count() == by).then_some(())
         });
     }
 

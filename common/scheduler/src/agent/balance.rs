@@ -73,8 +73,8 @@ impl Agent {
         if let Some((_, executor, attempt, share)) = best {
             // One steal at a time: the answer comes at once and triggers the next.
             out.push(AgentAction::Take { executor, attempt, share });
-            if let Some(known) = self.executors.get_mut(&executor) {
-                known.since = now;
+            if let Some(executor_state) = self.executors.get_mut(&executor) {
+                executor_state.since = now;
             }
             look_again = true;
         }

@@ -6,7 +6,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Given, Mention};
+use allhands_common::execution::{Awaited, Dependency, Given};
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::range::TaskRange;
@@ -176,7 +176,8 @@ impl Agent {
         tasks: TaskRange,
         out: &mut Vec<AgentAction>,
     ) {
-        let Some(owner) = self.executors.get(&executor).map(|known| known.kind.owner.clone())
+        let Some(owner) =
+            self.executors.get(&executor).map(|executor_state| executor_state.kind.owner.clone())
         else {
             return;
         };
@@ -236,7 +237,10 @@ impl Agent {
         }
         let ChildCall { attempt, parent: TaskId { index, .. }, .. } = child;
         let one = TaskRange::new(index, index + 1);
-        let goes_on = self.attempts.get(&attempt).is_some_and(|known| known.open.contains(index));
+        let goes_on = self
+            .attempts
+            .get(&attempt)
+            .is_some_and(|attempt_state| attempt_state.open.contains(index));
         if !goes_on && !self.calls.has_any_of(attempt, one) {
             self.abandoned.push((attempt, one));
         }
@@ -247,7 +251,7 @@ impl Agent {
         while let Some(key) = next
             && let Some(owed) = self.deferred.remove(&key)
         {
-            self.owe_or_defer(key.0, owed.range, owed.segment, owed.run_us, owed.mentions);
+            self.owe_or_defer(key.0, owed.range, owed.segment, owed.run_us, owed.dependencies);
             // Also release the later outcomes of a chain that waited only for this one.
             let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
@@ -273,10 +277,10 @@ impl Agent {
         range: TaskRange,
         segment: Bytes,
         run_us: u64,
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
     ) {
         let Some(attempt) = self.attempts.get(&id) else { return };
-        let owed = Owed { batch: attempt.batch, range, segment, run_us, mentions };
+        let owed = Owed { batch: attempt.batch, range, segment, run_us, dependencies };
         if self.is_held_back(id, range) {
             self.deferred.insert((id, range.start), owed);
         } else {
@@ -297,15 +301,18 @@ impl Agent {
     ) {
         let (attempt, index) = task;
         let one = TaskRange::new(index, index + 1);
-        let batch = self.attempts.get(&attempt).and_then(|known| self.batches.get(&known.batch));
+        let batch = self
+            .attempts
+            .get(&attempt)
+            .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
         let runs_once = batch.is_some_and(|batch| !batch.shared.spec.policy.idempotent);
-        let Some(known) = self.executors.get_mut(&executor) else { return };
-        known.take_out(attempt, one);
-        known.take_out(attempt, returned);
-        known.resumed.remove(&task);
-        known.suspended.insert(task, &on, now);
+        let Some(executor_state) = self.executors.get_mut(&executor) else { return };
+        executor_state.take_out(attempt, one);
+        executor_state.take_out(attempt, returned);
+        executor_state.resumed.remove(&task);
+        executor_state.suspended.insert(task, &on, now);
         if runs_once {
-            known.suspended.runs_once(task);
+            executor_state.suspended.runs_once(task);
         }
         self.release_if_idle(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
@@ -327,18 +334,18 @@ impl Agent {
 
     /// Resumes a blocked task, even if no resources are free.
     pub(super) fn resume(&mut self, executor: ExecutorId, attempt: AttemptId, index: u32) {
-        let Some(known) = self.executors.get_mut(&executor) else { return };
-        if !known.suspended.remove((attempt, index)) {
+        let Some(executor_state) = self.executors.get_mut(&executor) else { return };
+        if !executor_state.suspended.remove((attempt, index)) {
             return;
         }
-        if !known.is_busy() {
-            self.free.add(&known.taken);
-            if known.need.fits(&self.free) {
-                known.taken = known.need.clone();
+        if !executor_state.is_busy() {
+            self.free.add(&executor_state.taken);
+            if executor_state.need.fits(&self.free) {
+                executor_state.taken = executor_state.need.clone();
             }
-            self.free.subtract(&known.taken);
+            self.free.subtract(&executor_state.taken);
         }
-        known.resumed.insert((attempt, index));
+        executor_state.resumed.insert((attempt, index));
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         let range = TaskRange::new(index, index + 1);
         self.reports.push(Ended { attempt, batch, range, how: RangeEnd::Resumed });
@@ -351,10 +358,14 @@ impl Agent {
             return;
         }
         let mut looks = self.looks.remove(&given.of).unwrap_or_default();
-        let may_have = |known: &Executor| owner.is_none_or(|owner| owner == known.kind.owner);
-        for (executor, known) in self.executors.iter_mut().filter(|(_, known)| may_have(known)) {
-            let is_awaited = known.suspended.give(given.of);
-            let is_watched = known.watching.give(given.of);
+        let may_have = |executor_state: &Executor| {
+            owner.is_none_or(|owner| owner == executor_state.kind.owner)
+        };
+        for (executor, executor_state) in
+            self.executors.iter_mut().filter(|(_, executor_state)| may_have(executor_state))
+        {
+            let is_awaited = executor_state.suspended.give(given.of);
+            let is_watched = executor_state.watching.give(given.of);
             if looks.remove(executor).is_some() || is_awaited || is_watched {
                 out.push(AgentAction::Give { executor: *executor, given: given.clone() });
             }

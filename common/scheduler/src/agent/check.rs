@@ -40,9 +40,9 @@ impl Agent {
             if !executor.suspended.is_listed_right() {
                 return broken("who waits for an outcome is listed", format!("{id}"));
             }
-            let (sum, said) = (executor.sum_ns(), executor.expected_ns());
-            if sum != said {
-                let what = format!("{id}: {sum} ns, books say {said}");
+            let (sum, expected) = (executor.sum_ns(), executor.expected_ns());
+            if sum != expected {
+                let what = format!("{id}: {sum} ns, books say {expected}");
                 return broken("an executor's expected time is that of its pieces", what);
             }
         }

@@ -46,7 +46,7 @@ pub struct JobClient {
 pub enum ClientEvent {
     /// The client has dialled. The link replaces an earlier one.
     Up,
-    Said(ClientToWorker),
+    Received(ClientToWorker),
     Down,
 }
 
@@ -164,7 +164,10 @@ impl Agent {
     /// Puts arguments in place of their stub. If the client no longer has them, the executors get the stubs, and fail.
     pub(super) fn take_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&wanted.attempt);
-        let Some(attempt) = attempt.filter(|known| known.batch == wanted.batch) else { return };
+        let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)
+        else {
+            return;
+        };
         let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
         let Some((_, stub)) = at.filter(|(_, segment)| Stub::of(segment).is_some()) else { return };
         match Segment::parse(segment.bytes) {
@@ -179,8 +182,12 @@ impl Agent {
 
     /// The requests for the arguments that an attempt still lacks.
     fn wanted_by(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
-        self.attempts.get(&attempt).into_iter().flat_map(move |known| {
-            known.stubs().map(move |range| WantArguments { attempt, batch: known.batch, range })
+        self.attempts.get(&attempt).into_iter().flat_map(move |attempt_state| {
+            attempt_state.stubs().map(move |range| WantArguments {
+                attempt,
+                batch: attempt_state.batch,
+                range,
+            })
         })
     }
 
@@ -220,10 +227,10 @@ impl Agent {
             }
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
             // The shell has read these, as the first on the link.
-            ClientEvent::Said(
+            ClientEvent::Received(
                 ClientToWorker::To { .. } | ClientToWorker::From { .. } | ClientToWorker::Job(_),
             ) => {}
-            ClientEvent::Said(ClientToWorker::Received { attempt, first, is_kept }) => {
+            ClientEvent::Received(ClientToWorker::Received { attempt, first, is_kept }) => {
                 let Some(Delivery { mut owed, .. }) = link.outcomes.remove(&(attempt, first))
                 else {
                     return;
@@ -234,7 +241,7 @@ impl Agent {
                 }
                 self.report(attempt, owed);
             }
-            ClientEvent::Said(ClientToWorker::Arguments(arguments)) => {
+            ClientEvent::Received(ClientToWorker::Arguments(arguments)) => {
                 // A client supplies only the attempts of its own job.
                 if link.arguments.contains_key(&arguments.wanted.attempt) {
                     self.take_arguments(arguments);
@@ -249,7 +256,7 @@ impl Agent {
         for (client, link) in links.iter_mut() {
             link.awaited_until.take_if(|until| *until <= now);
             link.arguments
-                .retain(|id, _| self.attempts.get(id).is_some_and(|known| known.is_fetching));
+                .retain(|id, _| self.attempts.get(id).is_some_and(|attempt| attempt.is_fetching));
             if link.is_up {
                 self.send_requests(client, link, out);
             } else if link.has_work() {

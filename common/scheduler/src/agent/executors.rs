@@ -252,7 +252,7 @@ impl Agent {
                     executor.is_notified = true;
                 }
             }
-            ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions } => {
+            ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     let theirs = executor.loads.iter_mut().filter(|l| l.piece.attempt == attempt);
                     theirs.for_each(|loaded| loaded.open.remove(range));
@@ -265,11 +265,11 @@ impl Agent {
                 self.release_if_idle(id);
                 self.measure(attempt, range.len(), run_us);
                 self.task_ended(id, attempt);
-                let mut mentions = mentions;
-                if let Some(known) = self.attempts.get(&attempt) {
-                    mentions.extend(known.chain_mentions(range));
+                let mut dependencies = dependencies;
+                if let Some(attempt_state) = self.attempts.get(&attempt) {
+                    dependencies.extend(attempt_state.chain_dependencies(range));
                 }
-                self.owe_or_defer(attempt, range, segment, run_us, mentions);
+                self.owe_or_defer(attempt, range, segment, run_us, dependencies);
             }
             ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
@@ -279,10 +279,10 @@ impl Agent {
             }
             ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
             ExecutorEvent::Called(child) => self.call(id, child),
-            ExecutorEvent::Said(notes) => {
+            ExecutorEvent::Notes(notes) => {
                 // Without a leader, notes are dropped: they are not important enough to keep.
                 if self.registered {
-                    out.push(AgentAction::Send(FromWorker::Said(notes)));
+                    out.push(AgentAction::Send(FromWorker::Notes(notes)));
                 }
             }
             ExecutorEvent::Stack { attempt, index, text } => {
@@ -307,8 +307,8 @@ impl Agent {
             }
             ExecutorEvent::CancelsJob { attempt, group, reason } => {
                 let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
-                if let Some(known) = batch.and_then(|batch| self.batches.get(&batch)) {
-                    let job = known.shared.job;
+                if let Some(batch_state) = batch.and_then(|batch| self.batches.get(&batch)) {
+                    let job = batch_state.shared.job;
                     self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
                 }
             }
@@ -340,7 +340,9 @@ impl Agent {
     /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. The leader accounts
     /// for blocked tasks' memory: it hands out only the rest, except to the tasks that they wait for.
     pub(super) fn release_if_idle(&mut self, id: ExecutorId) {
-        let Some(executor) = self.executors.get_mut(&id).filter(|known| !known.is_busy()) else {
+        let Some(executor) =
+            self.executors.get_mut(&id).filter(|executor_state| !executor_state.is_busy())
+        else {
             return;
         };
         let mut before = core::mem::replace(&mut executor.taken, Resources::cpus(0));
@@ -368,9 +370,11 @@ impl Agent {
             }
         }
         match self.attempts.get(&attempt) {
-            Some(known) if known.cancelled => self.end(attempt, range, RangeEnd::Cancelled),
-            Some(known) => {
-                let wanted = known.wanted_back > 0;
+            Some(attempt_state) if attempt_state.cancelled => {
+                self.end(attempt, range, RangeEnd::Cancelled)
+            }
+            Some(attempt_state) => {
+                let wanted = attempt_state.wanted_back > 0;
                 self.waiting.push_front(Piece { attempt, range });
                 if wanted {
                     self.give_back_waiting(attempt);
@@ -492,7 +496,9 @@ impl Agent {
     /// Moves an attempt's pieces from executors that are not ready back to the waiting queue.
     pub(super) fn unload(&mut self, id: AttemptId) {
         let mut unready = Vec::new();
-        for (number, executor) in self.executors.iter_mut().filter(|(_, known)| !known.is_ready()) {
+        for (number, executor) in
+            self.executors.iter_mut().filter(|(_, executor_state)| !executor_state.is_ready())
+        {
             while let Some(piece) = executor.pop(id) {
                 self.waiting.push_back(piece);
                 unready.push(*number);

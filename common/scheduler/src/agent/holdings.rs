@@ -3,7 +3,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Earlier, Given, Mention, Need};
+use allhands_common::execution::{Dependency, Earlier, Given, Need};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
@@ -88,7 +88,7 @@ pub(super) struct Owed {
     pub(super) range: TaskRange,
     pub(super) segment: Bytes,
     pub(super) run_us: u64,
-    pub(super) mentions: Vec<Mention>,
+    pub(super) dependencies: Vec<Dependency>,
 }
 
 impl Owed {
@@ -100,13 +100,13 @@ impl Owed {
             range,
             segment: segment.slice(rows).ok()?,
             run_us: self.run_us * u64::from(range.len()) / u64::from(self.range.len()),
-            mentions: self.mentions.clone(),
+            dependencies: self.dependencies.clone(),
         })
     }
 
     pub(super) fn report(&self, attempt: AttemptId) -> Ended {
-        let (segment, mentions) = (self.segment.clone().into(), self.mentions.clone());
-        let how = RangeEnd::Ran { segment, run_us: self.run_us, mentions };
+        let (segment, dependencies) = (self.segment.clone().into(), self.dependencies.clone());
+        let how = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
         Ended { attempt, batch: self.batch, range: self.range, how }
     }
 }
@@ -226,9 +226,11 @@ impl Agent {
             return;
         }
         let batch = self.attempts.remove(&id).map(|attempt| attempt.batch);
-        let Some(known) = batch.and_then(|batch| self.batches.get_mut(&batch)) else { return };
-        known.attempts -= 1;
-        if known.is_over() {
+        let Some(batch_state) = batch.and_then(|batch| self.batches.get_mut(&batch)) else {
+            return;
+        };
+        batch_state.attempts -= 1;
+        if batch_state.is_over() {
             batch.map(|batch| self.batches.remove(&batch));
         }
     }
@@ -272,12 +274,15 @@ impl Attempt {
     }
 
     /// The dependency of each chained task in `range` on the task before it.
-    pub(super) fn chain_mentions(&self, range: TaskRange) -> impl Iterator<Item = Mention> + '_ {
+    pub(super) fn chain_dependencies(
+        &self,
+        range: TaskRange,
+    ) -> impl Iterator<Item = Dependency> + '_ {
         let first = range.start.max(self.range.start + 1);
         let taken = (first..range.end).filter(|_| self.chained);
         taken.map(|index| {
             let on = TaskId { batch: self.batch, index: index - 1 };
-            Mention { index, on, need: Need::Value }
+            Dependency { index, on, need: Need::Value }
         })
     }
 

@@ -238,18 +238,18 @@ impl Agent {
         let pieces = executor.loads().iter().map(|loaded| self.memory_need(loaded.piece));
         let need_bytes = pieces.max().unwrap_or(0);
         let Some(executor) = self.executors.get_mut(&id) else { return };
-        let known = &mut executor.footprint;
-        if let Some(batch) = batch.filter(|batch| known.batch != Some(batch.shared.batch)) {
-            (known.batch, known.base_bytes) = (Some(batch.shared.batch), known.bytes);
+        let footprint = &mut executor.footprint;
+        if let Some(batch) = batch.filter(|batch| footprint.batch != Some(batch.shared.batch)) {
+            (footprint.batch, footprint.base_bytes) = (Some(batch.shared.batch), footprint.bytes);
         }
-        (known.bytes, known.need_bytes) = (bytes, need_bytes);
-        if known.end.is_none() {
-            known.has_company = has_company;
-            known.base_bytes = known.base_bytes.min(bytes);
+        (footprint.bytes, footprint.need_bytes) = (bytes, need_bytes);
+        if footprint.end.is_none() {
+            footprint.has_company = has_company;
+            footprint.base_bytes = footprint.base_bytes.min(bytes);
         }
         if let Some(batch) = batch {
-            known.peak_bytes = known.peak_bytes.max(bytes);
-            self.memory.raise_need(batch, known.growth_bytes());
+            footprint.peak_bytes = footprint.peak_bytes.max(bytes);
+            self.memory.raise_need(batch, footprint.growth_bytes());
         }
     }
 
@@ -331,8 +331,8 @@ impl Agent {
         let had = granted.unwrap_or(0).max(executor.footprint.growth_bytes());
         let next = had.max(self.memory.total_bytes / RESERVE_SHARE).max(1).saturating_mul(2);
         for &(attempt, index) in running {
-            let known = self.attempts.get(&attempt).map(|known| known.batch);
-            let Some(batch) = known.and_then(|id| self.batches.get_mut(&id)) else { continue };
+            let batch_id = self.attempts.get(&attempt).map(|attempt_state| attempt_state.batch);
+            let Some(batch) = batch_id.and_then(|id| self.batches.get_mut(&id)) else { continue };
             batch.grants.insert(index, next);
             let task = TaskId { batch: batch.shared.batch, index };
             let task = format!("task {task} of {}", batch.shared.spec.label());

@@ -49,8 +49,8 @@ impl Agent {
                     self.repeat_owed();
                 }
                 // The leader resends every batch that it uses in this registration.
-                let known: Vec<BatchId> = self.batches.keys().copied().collect();
-                known.into_iter().for_each(|batch| self.forget_batch(batch));
+                let batch_ids: Vec<BatchId> = self.batches.keys().copied().collect();
+                batch_ids.into_iter().for_each(|batch| self.forget_batch(batch));
             }
             // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.
             ToWorker::Orders { term, number, orders }
@@ -90,11 +90,12 @@ impl Agent {
         match order {
             Order::Batch(shared) => {
                 let (batch, shared) = (shared.batch, Arc::from(shared));
-                let known = self.batches.remove(&batch);
-                let attempts = known.as_ref().map_or(0, |known| known.attempts);
-                let (task_ns, grants) = known.map(|it| (it.task_ns, it.grants)).unwrap_or_default();
-                let known = Batch { shared, attempts, forgotten: false, task_ns, grants };
-                self.batches.insert(batch, known);
+                let batch_state = self.batches.remove(&batch);
+                let attempts = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempts);
+                let (task_ns, grants) =
+                    batch_state.map(|it| (it.task_ns, it.grants)).unwrap_or_default();
+                let batch_state = Batch { shared, attempts, forgotten: false, task_ns, grants };
+                self.batches.insert(batch, batch_state);
             }
             Order::Run(run) => self.take_run(now, run),
             Order::Retract { attempt, tasks } => self.give_back(attempt, tasks, out),
@@ -115,9 +116,9 @@ impl Agent {
 
     /// Notes that no more ranges of a batch will come. The batch is dropped with its last attempt.
     pub(super) fn forget_batch(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.forgotten = true;
-            if known.is_over() {
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            batch_state.forgotten = true;
+            if batch_state.is_over() {
                 self.batches.remove(&batch);
             }
         }
@@ -162,8 +163,8 @@ impl Agent {
             // Some tasks were cancelled while the order was built, and their arguments are gone. The others are placed again.
             return refuse(self, RangeEnd::Returned);
         }
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.attempts += 1;
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            batch_state.attempts += 1;
         }
         let open = RangeSet::of(range);
         self.attempts.insert(
@@ -201,8 +202,8 @@ impl Agent {
         let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.wanted_back);
         let (all, fixed) = (tasks == ALL_TASKS, self.moves_whole(id));
         let mut asked = false;
-        for (executor, known) in self.executors.iter().filter(|_| wanted > 0) {
-            for (place, Loaded { piece, .. }) in known.loads().iter().enumerate() {
+        for (executor, executor_state) in self.executors.iter().filter(|_| wanted > 0) {
+            for (place, Loaded { piece, .. }) in executor_state.loads().iter().enumerate() {
                 let next = place > 0;
                 if piece.attempt != id || fixed && !next && !all {
                     continue;
@@ -255,7 +256,8 @@ impl Agent {
     pub(super) fn moves_whole(&self, id: AttemptId) -> bool {
         let Some(attempt) = self.attempts.get(&id) else { return false };
         let batch = self.batches.get(&attempt.batch);
-        attempt.chained || batch.is_some_and(|known| known.shared.spec.policy.batch_size.is_some())
+        attempt.chained
+            || batch.is_some_and(|batch_state| batch_state.shared.spec.policy.batch_size.is_some())
     }
 
     /// Cancels an attempt.
@@ -269,12 +271,12 @@ impl Agent {
         for range in self.take_waiting(id) {
             self.end(id, range, RangeEnd::Cancelled);
         }
-        for (executor, known) in &self.executors {
+        for (executor, executor_state) in &self.executors {
             let executor = *executor;
-            if known.works_on(id) {
+            if executor_state.works_on(id) {
                 out.push(AgentAction::Take { executor, attempt: id, share: Share::All });
             }
-            if known.has_any(id) {
+            if executor_state.has_any(id) {
                 out.push(AgentAction::Cancel { executor, attempt: id });
             }
         }
@@ -295,20 +297,24 @@ impl Agent {
         for id in due {
             self.kills.remove(&id);
             let Some(attempt) = self.attempts.get_mut(&id) else { continue };
-            let is_notified = |known: &Executor| known.is_notified && known.has_any(id);
+            let is_notified = |executor_state: &Executor| {
+                executor_state.is_notified && executor_state.has_any(id)
+            };
             if !attempt.had_cancel_grace && self.executors.values().any(is_notified) {
                 attempt.had_cancel_grace = true;
                 self.kills.insert(id, now + (CANCEL_GRACE - UNNOTIFIED_GRACE));
                 continue;
             }
             let had_long_grace = core::mem::replace(&mut attempt.had_long_grace, true);
-            let beside_others =
-                |known: &Executor| known.has_any(id) && self.has_uncancelled_tasks(known);
+            let beside_others = |executor_state: &Executor| {
+                executor_state.has_any(id) && self.has_uncancelled_tasks(executor_state)
+            };
             if !had_long_grace && self.executors.values().any(beside_others) {
                 self.kills.insert(id, now + (GRACE_BESIDE_OTHERS - CANCEL_GRACE));
                 continue;
             }
-            let working = self.executors.iter().filter(|(_, known)| known.has_any(id));
+            let working =
+                self.executors.iter().filter(|(_, executor_state)| executor_state.has_any(id));
             out.extend(working.map(|(executor, _)| AgentAction::Kill { executor: *executor }));
         }
     }

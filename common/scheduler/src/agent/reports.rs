@@ -56,7 +56,7 @@ impl Agent {
             batch: later.batch,
             range: TaskRange::new(earlier.range.start, later.range.end),
             run_us: earlier.run_us + later.run_us,
-            mentions: [&earlier.mentions[..], &later.mentions].concat(),
+            dependencies: [&earlier.dependencies[..], &later.dependencies].concat(),
         };
         self.reports.remove(at);
         self.waiting_reports.remove(&key);

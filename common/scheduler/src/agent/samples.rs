@@ -135,8 +135,10 @@ impl Agent {
 
     pub(super) fn sampled(&mut self, now: Instant, sample: &Sample, out: &mut Vec<AgentAction>) {
         for one in &sample.executors {
-            let known = self.executors.get_mut(&one.executor);
-            let Some(executor) = known.filter(|known| known.footprint.end.is_none()) else {
+            let executor_state = self.executors.get_mut(&one.executor);
+            let Some(executor) =
+                executor_state.filter(|executor_state| executor_state.footprint.end.is_none())
+            else {
                 continue;
             };
             let used = executor.watched.update(now, one);
@@ -178,13 +180,13 @@ impl Agent {
         cause: &Cause,
     ) -> Option<Bytes> {
         let (_, stack) = watched.stacks.get(&task)?;
-        let said = format!("{}\n{stack}", self.call_text(watched, task)?.lines().next()?);
+        let description = format!("{}\n{stack}", self.call_text(watched, task)?.lines().next()?);
         let (worker, attempt) = (Some(self.config.worker), Some(task.0));
         let mut failed = Vec::new();
         codec::encode(&Failed { cause: cause.clone(), worker, attempt, tries: 1 }, &mut failed)
             .ok()?;
         let mut builder = SegmentBuilder::new(0);
-        builder.push(ERROR, [&failed[..], &[], said.as_bytes()].into_iter());
+        builder.push(ERROR, [&failed[..], &[], description.as_bytes()].into_iter());
         Some(builder.finish())
     }
 

@@ -35,11 +35,11 @@ impl Agent {
         // A task that waits for much memory would never get it if the rest of its batch kept starting.
         let mut held_up = None;
         while let Some(piece) = self.waiting.pop_front() {
-            let batch = self.attempts.get(&piece.attempt).map(|known| known.batch);
+            let batch = self.attempts.get(&piece.attempt).map(|attempt| attempt.batch);
             if self
                 .attempts
                 .get(&piece.attempt)
-                .is_some_and(|known| known.starts_mid_chain(piece.range))
+                .is_some_and(|attempt| attempt.starts_mid_chain(piece.range))
             {
                 self.end(piece.attempt, piece.range, RangeEnd::Returned);
             } else if held_up.is_some() && held_up == batch {
@@ -58,7 +58,10 @@ impl Agent {
     /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it.
     fn place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
         let Some((kind, need)) = self.kind_of(piece) else { return false };
-        let is_fetching = self.attempts.get(&piece.attempt).is_some_and(|known| known.is_fetching);
+        let is_fetching = self
+            .attempts
+            .get(&piece.attempt)
+            .is_some_and(|attempt_state| attempt_state.is_fetching);
         if !self.has_program(piece, out) || is_fetching || self.owed_bytes > OWED_BYTES_MAX {
             return false;
         }
@@ -146,7 +149,10 @@ impl Agent {
     /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs more than
     /// slots, because the leader then accounts per range.
     pub(super) fn is_undivided(&self, attempt: AttemptId) -> bool {
-        let batch = self.attempts.get(&attempt).and_then(|known| self.batches.get(&known.batch));
+        let batch = self
+            .attempts
+            .get(&attempt)
+            .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
         batch.is_some_and(|batch| {
             let policy = &batch.shared.spec.policy;
             policy.n_jobs != -1 || !policy.resources.is_plain()

@@ -86,8 +86,9 @@ impl Agent {
             }
         }
         loop {
-            let mut parked = self.executors.iter_mut().filter(|(_, known)| known.is_parked());
-            let fits = parked.find(|(_, known)| known.lent() <= self.free.cpus);
+            let mut parked =
+                self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_parked());
+            let fits = parked.find(|(_, executor_state)| executor_state.lent() <= self.free.cpus);
             let Some((&id, executor)) = fits else { return };
             executor.taken.cpus = executor.lent();
             self.free.cpus -= executor.taken.cpus;

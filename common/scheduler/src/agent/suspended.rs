@@ -107,7 +107,8 @@ impl Suspended {
 
     /// Whether the index `by_outcome` agrees with `tasks`.
     pub(super) fn is_listed_right(&self) -> bool {
-        let said = self.tasks.iter().flat_map(|(task, wait)| wait.on.iter().map(|of| (*of, *task)));
-        said.collect::<SortedSet<_>>() == self.by_outcome
+        let awaited =
+            self.tasks.iter().flat_map(|(task, wait)| wait.on.iter().map(|of| (*of, *task)));
+        awaited.collect::<SortedSet<_>>() == self.by_outcome
     }
 }

@@ -117,7 +117,7 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
         AgentEvent::Leader(ToWorker::Orders { term: TERM, number: 1, orders }),
         AgentEvent::ProgramReady(program.id),
     ];
-    let (mut said, mut out) = (Vec::new(), Vec::new());
+    let (mut reported, mut out) = (Vec::new(), Vec::new());
     while !events.is_empty() {
         // All that has come is one step: its outcomes are reported together.
         agent.handle(Instant(0), events.drain(..), &mut out);
@@ -135,16 +135,16 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
                         range,
                         segment,
                         run_us: 1,
-                        mentions: Vec::new(),
+                        dependencies: Vec::new(),
                     };
                     let finished = ExecutorEvent::Finished { attempt };
                     events.extend([outcome, finished].map(|e| AgentEvent::Executor(executor, e)));
                 }
-                other => said.push(other),
+                other => reported.push(other),
             }
         }
     }
-    (agent, said)
+    (agent, reported)
 }
 
 /// The attempts that `reports` end, in order.
@@ -159,8 +159,8 @@ fn large_backlog_of_reports_is_split_and_resent_to_next_leader() {
     // 40 MiB, of which one outcome is longer than a bundle.
     let outcomes: Vec<usize> = (0..60).map(|n| if n == 7 { 5 * MIB } else { 600 << 10 }).collect();
     let all: Vec<u64> = (0..60).collect();
-    let (mut agent, said) = owing(&outcomes);
-    let first = reports(said);
+    let (mut agent, reported) = owing(&outcomes);
+    let first = reports(reported);
     assert_eq!(attempts(&first), all);
 
     step(&mut agent, AgentEvent::Disconnected);
@@ -199,8 +199,8 @@ fn stderr_tails_of_many_executors_fit_in_messages() {
         range: TaskRange::new(index, index + 1),
         how: RangeEnd::Killed { cause: cause.clone() },
     }));
-    let said = reports(step(&mut agent, AgentEvent::Tick));
-    assert_eq!(attempts(&said), (0..1000).collect::<Vec<_>>());
+    let reported = reports(step(&mut agent, AgentEvent::Tick));
+    assert_eq!(attempts(&reported), (0..1000).collect::<Vec<_>>());
 }
 
 proptest! {
@@ -213,16 +213,16 @@ proptest! {
         step(&mut agent, AgentEvent::Connected { term: TERM });
         step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
         for (index, bytes) in (0u32..).zip(&lengths) {
-            let how = RangeEnd::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, mentions: Vec::new() };
+            let how = RangeEnd::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, dependencies: Vec::new() };
             let range = TaskRange::new(index, index + 1);
             agent.reports.push(Ended { attempt: attempt(index.into()), batch: BATCH, range, how });
         }
-        let said = reports(step(&mut agent, AgentEvent::Tick));
-        let order: Vec<u64> = said.iter().flatten().map(|ended| ended.attempt.number).collect();
+        let reported = reports(step(&mut agent, AgentEvent::Tick));
+        let order: Vec<u64> = reported.iter().flatten().map(|ended| ended.attempt.number).collect();
         prop_assert_eq!(order, (0..lengths.len() as u64).collect::<Vec<_>>());
         // Two that follow one another would not have fitted together.
         let bytes = |ended: &Vec<Ended>| ended.iter().map(Ended::bytes).sum::<usize>();
-        for pair in said.windows(2) {
+        for pair in reported.windows(2) {
             prop_assert!(bytes(&pair[0]) + pair[1][0].bytes() > BUNDLE_BYTES_MAX);
         }
     }
@@ -233,15 +233,15 @@ fn task_cancelled_during_dispatch_is_returned_not_refused() {
     let (mut agent, _) = owing(&[1]);
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };
-    let said = reports(step(&mut agent, AgentEvent::Leader(orders)));
-    let hows: Vec<&RangeEnd> = said.iter().flatten().map(|ended| &ended.how).collect();
+    let reported = reports(step(&mut agent, AgentEvent::Leader(orders)));
+    let hows: Vec<&RangeEnd> = reported.iter().flatten().map(|ended| &ended.how).collect();
     assert!(matches!(hows[..], [RangeEnd::Returned, RangeEnd::Refused { .. }]), "{hows:?}");
 }
 
 #[test]
 fn no_range_starts_while_the_log_is_far_behind() {
-    let (mut agent, said) = owing(&[MIB; 100]);
-    let ran = attempts(&reports(said));
+    let (mut agent, reported) = owing(&[MIB; 100]);
+    let ran = attempts(&reports(reported));
     assert!(ran.len() <= 32 + PIECES_MAX, "{} have run", ran.len());
     let committed = |number: &u64| {
         let index = u32::try_from(*number).unwrap();

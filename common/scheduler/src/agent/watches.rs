@@ -21,10 +21,10 @@ const ANSWER_HEARTBEATS: u64 = 2;
 impl Agent {
     /// Forwards a task's poll for an outcome to the leader.
     pub(super) fn look(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
-        let Some(known) = self.executors.get(&id) else { return };
+        let Some(executor) = self.executors.get(&id) else { return };
         self.looks.entry(of).or_default().insert(id, self.heartbeats);
         if self.registered {
-            let owner = known.kind.owner.clone();
+            let owner = executor.kind.owner.clone();
             out.push(AgentAction::Send(FromWorker::Look { owner, of }));
         }
     }
@@ -36,9 +36,9 @@ impl Agent {
             by.retain(|id, _| executors.contains_key(id));
             for (id, sent) in by.iter_mut() {
                 let is_late = is_new || *sent + ANSWER_HEARTBEATS <= now;
-                if let Some(known) = executors.get(id).filter(|_| is_late) {
+                if let Some(executor) = executors.get(id).filter(|_| is_late) {
                     *sent = now;
-                    let (owner, of) = (known.kind.owner.clone(), *of);
+                    let (owner, of) = (executor.kind.owner.clone(), *of);
                     out.push(AgentAction::Send(FromWorker::Look { owner, of }));
                 }
             }
@@ -55,25 +55,26 @@ impl Agent {
         now: Instant,
         out: &mut Vec<AgentAction>,
     ) {
-        let Some(known) = self.executors.get_mut(&executor) else { return };
-        known.watching.add(task, &of, now);
+        let Some(executor_state) = self.executors.get_mut(&executor) else { return };
+        executor_state.watching.add(task, &of, now);
         if self.registered {
-            let owner = known.kind.owner.clone();
+            let owner = executor_state.kind.owner.clone();
             out.push(AgentAction::Send(FromWorker::Watch { owner, of }));
         }
     }
 
     /// Repeats the next few watches, or all watches if the leader is new.
     pub(super) fn repeat_watches(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
-        for known in self.executors.values_mut().filter(|known| !known.watching.is_empty()) {
+        for executor in self.executors.values_mut().filter(|executor| !executor.watching.is_empty())
+        {
             let (most, last) = match is_new {
                 true => (usize::MAX, None),
-                false => (REPEATED_MAX, known.repeated),
+                false => (REPEATED_MAX, executor.repeated),
             };
-            let of: Vec<Awaited> = known.watching.after(last).take(most).collect();
+            let of: Vec<Awaited> = executor.watching.after(last).take(most).collect();
             // After the last watch, start again from the first.
-            known.repeated = of.last().copied().filter(|_| !is_new);
-            let owner = &known.kind.owner;
+            executor.repeated = of.last().copied().filter(|_| !is_new);
+            let owner = &executor.kind.owner;
             let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), of: of.into() };
             out.extend(of.chunks(WATCHED_MAX).map(watch).map(AgentAction::Send));
         }

@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
@@ -95,7 +95,7 @@ pub(super) struct PendingSegment {
     pub(super) first: u32,
     pub(super) tasks: u32,
     pub(super) segment: Bytes,
-    pub(super) mentions: Vec<Mention>,
+    pub(super) dependencies: Vec<Dependency>,
     /// The data that its tasks map.
     pub(super) needs: Option<Box<Needs>>,
     /// Its position among all segments of the session.
@@ -118,8 +118,8 @@ impl PendingSegment {
     /// The bytes that it takes of the session's send credit.
     pub(super) fn cost(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
-        let mentions = self.mentions.len() * size_of::<Mention>();
-        SEGMENT_OVERHEAD_BYTES + RUN_BYTES * runs + mentions + self.segment.len()
+        let dependencies = self.dependencies.len() * size_of::<Dependency>();
+        SEGMENT_OVERHEAD_BYTES + RUN_BYTES * runs + dependencies + self.segment.len()
     }
 }
 

@@ -49,7 +49,7 @@ pub enum WorkerEvent {
         round_trip: Duration,
         is_relayed: bool,
     },
-    Said(WorkerToClient),
+    Received(WorkerToClient),
     /// The link has ended, or could not be opened.
     Down,
 }
@@ -184,7 +184,7 @@ impl Direct {
         out: &mut Vec<Action>,
     ) {
         self.batches.retain(|&batch, segments| {
-            if batches.get(&batch).is_some_and(|known| !known.inbox.over) {
+            if batches.get(&batch).is_some_and(|batch_state| !batch_state.inbox.over) {
                 return true;
             }
             for (&first, real) in &segments.arguments {
@@ -306,13 +306,13 @@ impl Client {
                 direct.links.remove(&link);
                 return direct.awaited_until = None;
             }
-            WorkerEvent::Said(WorkerToClient::WantArguments(wanted)) => {
+            WorkerEvent::Received(WorkerToClient::WantArguments(wanted)) => {
                 ClientToWorker::Arguments(direct.arguments(wanted))
             }
-            WorkerEvent::Said(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
+            WorkerEvent::Received(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
                 let is_kept = match self.batches.get(&batch) {
                     // No stub of this batch will be read.
-                    Some(known) if !known.is_wanted() => true,
+                    Some(batch_state) if !batch_state.is_wanted() => true,
                     Some(_) => Real::parse(range, segment.bytes)
                         .is_some_and(|real| direct.keep_outcomes(batch, attempt, real)),
                     None => false,

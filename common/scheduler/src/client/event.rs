@@ -8,14 +8,14 @@ use core::time::Duration;
 
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
-use allhands_common::execution::{Awaited, Given, Mention};
+use allhands_common::execution::{Awaited, Dependency, Given};
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, WorkerId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::admin::JobSummary;
-use allhands_common::wire::client::{Entrusted, FromClient, Keep, Offer, Placement, ToClient};
+use allhands_common::wire::client::{FromClient, Keep, Offer, PersistRequest, Placement, ToClient};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
 use allhands_common::wire::needs::Needs;
@@ -41,7 +41,7 @@ pub enum Event {
     /// A link is gone.
     LinkDown { peer: Peer },
     /// A message from a coordinator.
-    Said { peer: Peer, message: ToClient },
+    Received { peer: Peer, message: ToClient },
     /// A call begins.
     Open {
         /// Derived from `sequence`.
@@ -64,7 +64,7 @@ pub enum Event {
         /// Their arguments.
         segment: Bytes,
         /// The tasks that they refer to.
-        mentions: Vec<Mention>,
+        dependencies: Vec<Dependency>,
         /// The data that they map.
         needs: Option<Box<Needs>>,
     },
@@ -97,7 +97,7 @@ pub enum Event {
     /// The process no longer serves these blobs.
     Withdraw { blobs: Vec<BlobId> },
     /// Calls of a detached job refer to these blobs.
-    Entrust { blobs: Vec<Entrusted> },
+    Persist { blobs: Vec<PersistRequest> },
     /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
     Want {
         blob: BlobRef,
@@ -172,7 +172,7 @@ pub enum Action {
     /// The names of workers.
     Workers(Vec<(WorkerId, String)>),
     /// Log lines and progress from tasks.
-    Said(Vec<Note>),
+    Notes(Vec<Note>),
     /// A worker wants a blob that is offered: dial it.
     Wanted { blob: BlobId, by: Holder },
     /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
@@ -198,7 +198,7 @@ pub enum Action {
     JobRefused(String),
     /// The job's summary.
     JobSeen(JobSummary),
-    /// The placement of entrusted blobs has changed.
+    /// The placement of persisted blobs has changed.
     Placed(Vec<(BlobId, Placement)>),
     /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even without a handle.
     Hold {

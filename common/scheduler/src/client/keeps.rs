@@ -43,15 +43,15 @@ impl Client {
                     new.push(keep);
                 }
                 Entry::Occupied(mut occupied) => {
-                    let known = occupied.get_mut();
-                    known.references += 1;
+                    let existing = occupied.get_mut();
+                    existing.references += 1;
                     let both = Keep {
-                        replicas: known.keep.replicas.max(keep.replicas),
-                        again: known.keep.again | keep.again,
-                        ..known.keep
+                        replicas: existing.keep.replicas.max(keep.replicas),
+                        again: existing.keep.again | keep.again,
+                        ..existing.keep
                     };
-                    if both != known.keep {
-                        known.keep = both;
+                    if both != existing.keep {
+                        existing.keep = both;
                         new.push(both);
                     }
                 }
@@ -64,10 +64,10 @@ impl Client {
 
     /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be recomputed.
     pub(super) fn remade(&mut self, blob: BlobId, by: Option<WorkerId>, out: &mut Vec<Action>) {
-        let Some(known) = self.keeps.blobs.get_mut(&blob) else { return };
-        known.keep.at = by;
-        known.keep.again &= by.is_some();
-        let keep = known.keep;
+        let Some(entry) = self.keeps.blobs.get_mut(&blob) else { return };
+        entry.keep.at = by;
+        entry.keep.again &= by.is_some();
+        let keep = entry.keep;
         if let Some(peer) = self.leader {
             self.send_keeps(peer, &[keep], false, out);
         }

@@ -118,7 +118,7 @@ impl Client {
                 }
             }
             ToClient::Slots { slots } => self.count_slots(slots, out),
-            ToClient::Said(notes) => out.push(Action::Said(notes)),
+            ToClient::Notes(notes) => out.push(Action::Notes(notes)),
             ToClient::Workers(names) => out.push(Action::Workers(names)),
             ToClient::Wanted { blob, by } => {
                 if self.offered.get(&blob).is_some_and(|offer| offer.changed.is_none()) {
@@ -130,7 +130,7 @@ impl Client {
             }
             ToClient::CacheSays { request, answer } => self.cache_answered(request, answer, out),
             ToClient::Lost { blob } => self.lost(blob, out),
-            ToClient::Entrusted(news) => self.placed(news, out),
+            ToClient::Placements(news) => self.placed(news, out),
             ToClient::Hold(blobs) => self.hold(blobs, true, out),
             ToClient::LetGo(blobs) => self.hold(blobs, false, out),
             ToClient::Given(given) => self.given(given, out),

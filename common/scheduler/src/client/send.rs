@@ -4,7 +4,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::limit::{SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
 use allhands_common::wire::client::FromClient;
@@ -78,7 +78,7 @@ impl Client {
                 continue;
             }
             if self.is_early(batch) {
-                // The tasks that it mentions may be further back in the queue.
+                // The tasks that it depends on may be further back in the queue.
                 self.queue.turns.rotate_left(1);
                 early += 1;
                 if early >= self.queue.turns.len() {
@@ -112,15 +112,15 @@ impl Client {
         self.queue.turns.front().copied()
     }
 
-    /// Whether a batch's unsent segments mention unsent tasks of this session. Never true of kept batches,
+    /// Whether a batch's unsent segments depend on unsent tasks of this session. Never true of kept batches,
     /// which are sent in order.
     fn is_early(&self, batch: &Batch) -> bool {
         let unsent = batch.outbox.held.iter().skip(batch.outbox.sent);
-        let is_unsent = |mention: &Mention| {
-            let named = self.batches.get(&mention.on.batch);
-            named.is_some_and(|named| !named.outbox.has_sent(mention.on.index))
+        let is_unsent = |dependency: &Dependency| {
+            let named = self.batches.get(&dependency.on.batch);
+            named.is_some_and(|named| !named.outbox.has_sent(dependency.on.index))
         };
-        !batch.kept && unsent.flat_map(|held| &held.mentions).any(is_unsent)
+        !batch.kept && unsent.flat_map(|held| &held.dependencies).any(is_unsent)
     }
 
     /// Sends one queue entry. Returns `false` if the credit ran out first.
@@ -130,7 +130,7 @@ impl Client {
             return true;
         };
         let Batch { sequence, call, spec, context, outbox, cancelled, kept, .. } = batch;
-        // A kept batch opens with its first segment. Opened empty, it could be mentioned before it has a task.
+        // A kept batch opens with its first segment. Opened empty, it could be referred to before it has a task.
         if *kept && cancelled.is_none() && outbox.is_untouched() {
             outbox.queued = false;
             return true;
@@ -156,10 +156,10 @@ impl Client {
             (outbox.opening, outbox.was_sent) = (SendState::Sent, true);
             let first =
                 first.filter(|held| context.len() + held.segment.len() <= SEGMENT_BYTES_MAX);
-            let (mut tasks, mut segment, mut mentions) = (0, Bytes::new(), Vec::new());
+            let (mut tasks, mut segment, mut dependencies) = (0, Bytes::new(), Vec::new());
             if let Some(held) = first {
                 (tasks, segment) = (held.tasks, held.segment.clone());
-                mentions = held.mentions.clone();
+                dependencies = held.dependencies.clone();
                 held.needs_of(id).into_iter().for_each(&mut send);
                 self.queue.sent_bytes += held.cost();
                 outbox.sent += 1;
@@ -180,7 +180,7 @@ impl Client {
                 segment: segment.into(),
                 sealed,
                 kept: *kept,
-                mentions,
+                dependencies,
             });
         }
         if let Some(reason) = cancelled {
@@ -203,7 +203,7 @@ impl Client {
                 first: held.first,
                 tasks: held.tasks,
                 segment: held.segment.clone().into(),
-                mentions: held.mentions.clone(),
+                dependencies: held.dependencies.clone(),
             });
         }
         // Task cancels and the seal follow the last segment, whichever queue entry sends that.
@@ -239,7 +239,7 @@ impl Client {
     /// Resynchronises with a leader that has listed the batches it knows: everything else is resent.
     pub(super) fn resume(
         &mut self,
-        known: &SortedMap<BatchId, u32>,
+        task_counts: &SortedMap<BatchId, u32>,
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
@@ -251,7 +251,7 @@ impl Client {
         self.queue.waiting.clear();
         for (id, batch) in self.batches.iter_mut() {
             batch.outbox.again();
-            if let Some(tasks) = known.get(id) {
+            if let Some(tasks) = task_counts.get(id) {
                 batch.outbox.commit(*tasks);
                 batch.outbox.opening = SendState::Done;
                 batch.unknown_since = None;
@@ -268,7 +268,7 @@ impl Client {
         self.queue.turns = turns(&self.batches);
         self.queue.sent_bytes = 0;
         self.offer_all(peer, out);
-        self.entrust_all(peer, out);
+        self.persist_all(peer, out);
         self.keep_all(peer, out);
         self.want_all(peer, out);
         self.ask_cache_again(peer, out);

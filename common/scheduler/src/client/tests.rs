@@ -14,7 +14,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::frame::Message;
 use allhands_common::limit::{BLOB_NEWS_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
@@ -87,12 +87,12 @@ impl Bench {
     fn step(&mut self, event: Event) -> Vec<Action> {
         let mut out = Vec::new();
         self.core.handle(self.now, [event], &mut out);
-        out.retain(|action| !said(core::slice::from_ref(action)).iter().any(is_offer));
+        out.retain(|action| !sent_messages(core::slice::from_ref(action)).iter().any(is_offer));
         out
     }
 
     fn hear(&mut self, message: ToClient) -> Vec<Action> {
-        self.step(Event::Said { peer: LEADER, message })
+        self.step(Event::Received { peer: LEADER, message })
     }
 
     fn open(&mut self) -> (BatchId, Vec<Action>) {
@@ -118,7 +118,7 @@ impl Bench {
             batch,
             tasks: 1,
             segment: Bytes::from_static(b"arg"),
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             needs: None,
         });
         self.step(Event::Seal { batch });
@@ -136,7 +136,7 @@ fn is_offer(message: &&FromClient) -> bool {
     matches!(message, FromClient::Program(_))
 }
 
-fn said(actions: &[Action]) -> Vec<&FromClient> {
+fn sent_messages(actions: &[Action]) -> Vec<&FromClient> {
     let messages = actions.iter().filter_map(|action| match action {
         Action::Send { message, .. } => Some(message),
         _ => None,
@@ -163,11 +163,14 @@ fn blob_offers_are_resent_to_each_leader() {
     assert_eq!(bench.step(Event::Offer { blobs: vec![one(1)] }), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
-    assert_eq!(said(&bench.hear(attached(1))), [&offer(&[1])]);
-    assert_eq!(said(&bench.step(Event::Offer { blobs: vec![one(1), one(2)] })), [&offer(&[2])]);
+    assert_eq!(sent_messages(&bench.hear(attached(1))), [&offer(&[1])]);
+    assert_eq!(
+        sent_messages(&bench.step(Event::Offer { blobs: vec![one(1), one(2)] })),
+        [&offer(&[2])]
+    );
     let actions = bench.step(Event::Withdraw { blobs: vec![blob(1), blob(3)] });
-    assert_eq!(said(&actions), [&FromClient::Withdraw { blobs: vec![blob(1)] }]);
-    assert_eq!(said(&bench.hear(attached(2))), [&offer(&[2])]);
+    assert_eq!(sent_messages(&actions), [&FromClient::Withdraw { blobs: vec![blob(1)] }]);
+    assert_eq!(sent_messages(&bench.hear(attached(2))), [&offer(&[2])]);
 
     let node = Node { role: Role::Worker, name: "w".into() };
     let by = Holder { node, addresses: Vec::new() };
@@ -178,9 +181,9 @@ fn blob_offers_are_resent_to_each_leader() {
 
     let changed = vec![Offer { changed: Some("/data/cube".into()), ..one(2) }];
     let actions = bench.step(Event::Offer { blobs: changed.clone() });
-    assert_eq!(said(&actions), [&FromClient::Offer { blobs: changed.clone() }]);
+    assert_eq!(sent_messages(&actions), [&FromClient::Offer { blobs: changed.clone() }]);
     assert_eq!(bench.hear(wanted(2)), [], "it is not there any more");
-    assert_eq!(said(&bench.hear(attached(3))), [&FromClient::Offer { blobs: changed }]);
+    assert_eq!(sent_messages(&bench.hear(attached(3))), [&FromClient::Offer { blobs: changed }]);
 
     let many = (0..BLOB_NEWS_MAX + 1).map(|number| {
         let mut id = [9; 32];
@@ -188,7 +191,7 @@ fn blob_offers_are_resent_to_each_leader() {
         Offer { blob: BlobRef { id: BlobId(id), bytes: 9 }, changed: None, held: false }
     });
     let actions = bench.step(Event::Offer { blobs: many.collect() });
-    assert_eq!(said(&actions).len(), 2);
+    assert_eq!(sent_messages(&actions).len(), 2);
 }
 
 #[test]
@@ -210,27 +213,30 @@ fn offered_blobs_that_calls_need_are_held_and_reported() {
     assert_eq!(bench.hear(ToClient::Hold(vec![blob(1)])), []);
     let held = Offer { held: true, ..one(1) };
     let all = |first: &Offer| FromClient::Offer { blobs: vec![first.clone(), one(2)] };
-    assert_eq!(said(&bench.hear(attached(2))), [&all(&held)]);
+    assert_eq!(sent_messages(&bench.hear(attached(2))), [&all(&held)]);
     assert_eq!(bench.hear(ToClient::LetGo(vec![blob(1), blob(2)])), hold(false));
-    assert_eq!(said(&bench.hear(attached(3))), [&all(&one(1))]);
+    assert_eq!(sent_messages(&bench.hear(attached(3))), [&all(&one(1))]);
 }
 
 #[test]
 fn first_batch_opens_the_job_and_messages_follow_in_order() {
     let mut bench = Bench::attached();
     let (batch, actions) = bench.open();
-    assert!(matches!(said(&actions)[..], [FromClient::OpenJob { request: RequestId(0), .. }]));
+    assert!(matches!(
+        sent_messages(&actions)[..],
+        [FromClient::OpenJob { request: RequestId(0), .. }]
+    ));
     bench.step(Event::Append {
         batch,
         tasks: 3,
         segment: Bytes::from_static(b"abc"),
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
         needs: None,
     });
     assert_eq!(bench.step(Event::Seal { batch }), []);
     let actions = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
     assert!(matches!(
-        said(&actions)[..],
+        sent_messages(&actions)[..],
         [FromClient::OpenBatch { sequence: 0, job: JobId(7), tasks: 3, sealed: true, .. }]
     ));
 }
@@ -272,14 +278,14 @@ fn new_leader_receives_the_state_it_lacks() {
             batch,
             tasks: 2,
             segment: Bytes::from_static(b"ab"),
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             needs: None,
         });
     }
     bench.step(Event::Seal { batch });
     bench.hear(appended(batch, 2, false));
     let actions = bench.step(Event::LinkUp { peer: Peer(1), coordinator: Some(CoordinatorId(2)) });
-    assert!(matches!(said(&actions)[..], [FromClient::Attach { .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Attach { .. }]));
 
     let news = ToClient::Leader { term: Term(2), leader: CoordinatorId(2) };
     let actions = bench.hear(news);
@@ -291,9 +297,9 @@ fn new_leader_receives_the_state_it_lacks() {
     assert_eq!(actions, [Action::Send { peer: Peer(1), message: expected }]);
 
     let message = ToClient::Attached { term: Term(2), batches: vec![(batch, 4)], slots: 2 };
-    let actions = bench.step(Event::Said { peer: Peer(1), message });
+    let actions = bench.step(Event::Received { peer: Peer(1), message });
     assert!(matches!(
-        said(&actions)[..],
+        sent_messages(&actions)[..],
         [FromClient::Append { first: 4, tasks: 2, .. }, FromClient::Seal { tasks: 6, .. }]
     ));
     // What the deposed one still says of the view it had is no news.
@@ -309,18 +315,18 @@ fn credit_limits_uncommitted_submissions() {
     let big = Bytes::from(vec![0; SUBMIT_BYTES_MAX / 2 - 1024]);
     let mut sent = 0;
     for _ in 0..4 {
-        sent += said(&bench.step(Event::Append {
+        sent += sent_messages(&bench.step(Event::Append {
             batch,
             tasks: 1,
             segment: big.clone(),
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             needs: None,
         }))
         .len();
     }
     assert_eq!(sent, 2);
     let actions = bench.hear(appended(batch, 1, false));
-    assert!(matches!(said(&actions)[..], [FromClient::Append { first: 2, .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Append { first: 2, .. }]));
 }
 
 #[test]
@@ -338,10 +344,16 @@ fn context_and_first_segment_are_split_if_too_big_for_an_entry() {
             kept: false,
         });
         let segment = Bytes::from(vec![0; SEGMENT_BYTES_MAX / 2]);
-        bench.step(Event::Append { batch, tasks: 1, segment, mentions: Vec::new(), needs: None });
+        bench.step(Event::Append {
+            batch,
+            tasks: 1,
+            segment,
+            dependencies: Vec::new(),
+            needs: None,
+        });
         bench.step(Event::Seal { batch });
         let actions = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
-        match said(&actions)[..] {
+        match sent_messages(&actions)[..] {
             [FromClient::OpenBatch { tasks: 1, sealed: true, .. }] => assert_eq!(tasks_with_it, 1),
             [
                 FromClient::OpenBatch { tasks: 0, sealed: false, .. },
@@ -362,14 +374,14 @@ fn batches_sent_to_a_leader_are_limited_to_one_attach_message() {
             FromClient::OpenBatch { sequence, .. } => Some(*sequence),
             _ => None,
         };
-        said(actions).into_iter().filter_map(sequence).collect()
+        sent_messages(actions).into_iter().filter_map(sequence).collect()
     };
     let batches: Vec<BatchId> = (0..BATCHES_MAX + 2).map(|_| bench.open().0).collect();
     // The first task's batch is one of them, so three wait. What was said goes on.
     let actions = bench.step(Event::Seal { batch: batches[0] });
-    assert!(matches!(said(&actions)[..], [FromClient::Seal { .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Seal { .. }]));
     let actions = bench.step(Event::LinkUp { peer: Peer(1), coordinator: Some(CoordinatorId(2)) });
-    let [attach @ FromClient::Attach { batches: named, .. }] = said(&actions)[..] else {
+    let [attach @ FromClient::Attach { batches: named, .. }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
     };
     assert_eq!(named.len(), BATCHES_MAX);
@@ -401,10 +413,10 @@ fn batch_times_out_without_a_leader_and_is_cancelled_later() {
     bench.step(Event::LinkUp { peer: LEADER, coordinator: None });
     let view = ToClient::Attached { term: Term(1), batches: vec![(batch, 1)], slots: 2 };
     let actions = bench.hear(view);
-    assert!(matches!(said(&actions)[..], [FromClient::Cancel { .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]));
     bench.hear(ToClient::Ended { batch, segments: 0, rest: None });
     assert!(matches!(
-        said(&bench.pass(HEARTBEAT))[..],
+        sent_messages(&bench.pass(HEARTBEAT))[..],
         [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
     ));
     assert!(bench.core.batches.is_empty());
@@ -435,7 +447,7 @@ fn client_enforces_deadline_without_a_leader() {
     bench.step(Event::LinkUp { peer: LEADER, coordinator: None });
     let actions = bench.hear(view);
     let cancels = |message: &&FromClient| matches!(message, FromClient::Cancel { .. });
-    assert_eq!(said(&actions).into_iter().filter(cancels).count(), 1);
+    assert_eq!(sent_messages(&actions).into_iter().filter(cancels).count(), 1);
 }
 
 #[test]
@@ -467,7 +479,7 @@ fn idle_client_sends_heartbeats() {
     bench.one_task();
     assert_eq!(bench.pass(Duration::from_millis(HEARTBEAT_MS - 1)), []);
     let actions = bench.pass(Duration::from_millis(1));
-    assert!(matches!(said(&actions)[..], [FromClient::Alive]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Alive]));
 }
 
 #[test]
@@ -494,7 +506,7 @@ fn expired_session_ends_its_batches_and_starts_a_new_session() {
     let batch = bench.one_task();
     let actions = bench.hear(ToClient::SessionExpired);
     assert_eq!(actions[0], Action::End { batch, end: End::Expired });
-    let [FromClient::Attach { session, low, batches }] = said(&actions)[..] else {
+    let [FromClient::Attach { session, low, batches }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
     };
     assert_ne!(*session, SessionId([2; 16]));
@@ -504,7 +516,7 @@ fn expired_session_ends_its_batches_and_starts_a_new_session() {
     bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(1), job: JobId(8) });
     let actions = bench.step(Event::LinkUp { peer: LEADER, coordinator: None });
-    assert!(matches!(said(&actions)[..], [FromClient::Attach { low: RequestId(2), .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Attach { low: RequestId(2), .. }]));
 }
 
 #[test]
@@ -520,7 +532,10 @@ fn refused_job_ends_its_batch_and_the_next_call_retries() {
     assert_eq!(bench.hear(refused), [Action::End { batch, end }]);
     // The next call asks again, by another number: an operator may have helped.
     let (_, actions) = bench.open();
-    assert!(matches!(said(&actions)[..], [FromClient::OpenJob { request: RequestId(1), .. }]));
+    assert!(matches!(
+        sent_messages(&actions)[..],
+        [FromClient::OpenJob { request: RequestId(1), .. }]
+    ));
 }
 
 /// Of a batch that the cluster does not take all of.
@@ -538,7 +553,7 @@ fn partly_refused_batch_is_cancelled_on_the_cluster() {
             batch,
             tasks: 1,
             segment: Bytes::from_static(b"a"),
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             needs: None,
         });
         bench.hear(appended(batch, 1, false));
@@ -546,21 +561,21 @@ fn partly_refused_batch_is_cancelled_on_the_cluster() {
             batch,
             tasks: 1,
             segment: Bytes::from_static(b"b"),
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
             needs: None,
         });
         let refusal = refused(named.then_some(batch));
         let actions = bench.hear(refusal.clone());
         assert_eq!(actions[0], Action::End { batch, end: End::Refused("too long".into()) });
-        assert!(matches!(said(&actions)[..], [FromClient::Cancel { .. }]), "{actions:?}");
+        assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]), "{actions:?}");
         assert_eq!(bench.hear(refusal), []);
 
         // A new leader is told as well, and nothing of it again, until it says that it is over.
         let view = ToClient::Attached { term: Term(2), batches: vec![(batch, 1)], slots: 2 };
-        assert!(matches!(said(&bench.hear(view))[..], [FromClient::Cancel { .. }]));
+        assert!(matches!(sent_messages(&bench.hear(view))[..], [FromClient::Cancel { .. }]));
         bench.hear(ToClient::Ended { batch, segments: 0, rest: None });
         assert!(matches!(
-            said(&bench.pass(HEARTBEAT))[..],
+            sent_messages(&bench.pass(HEARTBEAT))[..],
             [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
         ));
         assert!(bench.core.batches.is_empty());
@@ -588,7 +603,7 @@ fn batch_unknown_to_the_leader_is_reported_lost() {
     assert_eq!(bench.hear(view.clone()), [Action::Slots(2)]);
     let actions = bench.pass(HEARTBEAT);
     assert!(matches!(
-        said(&actions)[..],
+        sent_messages(&actions)[..],
         [FromClient::Alive, FromClient::Attach { batches, .. }] if batches.len() == 1
     ));
     bench.pass(send::UNKNOWN_BATCH_GRACE);
@@ -641,10 +656,10 @@ fn executable_is_offered_before_the_first_call() {
         let mut offers = |event| {
             let mut out = Vec::new();
             core.handle(Instant(0), [event], &mut out);
-            said(&out).into_iter().filter(is_offer).count()
+            sent_messages(&out).into_iter().filter(is_offer).count()
         };
         let up = |peer| Event::LinkUp { peer, coordinator: None };
-        let news = |peer, message| Event::Said { peer, message };
+        let news = |peer, message| Event::Received { peer, message };
         let held = ToClient::HasProgram(config().program.id);
         [
             offers(up(LEADER)) + offers(up(Peer(1))),

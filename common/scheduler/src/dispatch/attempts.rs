@@ -102,8 +102,8 @@ impl Attempts {
     /// Whether a task is blocked on this worker.
     pub(super) fn holds(&self, backlog: &Backlog, worker: WorkerId, task: TaskId) -> bool {
         let attempts = backlog.get(&task.batch).into_iter().flat_map(|active| &active.attempts);
-        let mut known = attempts.filter_map(|id| self.get(id));
-        known.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
+        let mut live = attempts.filter_map(|id| self.get(id));
+        live.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
     }
 
     /// The blocked tasks of an attempt.
@@ -117,8 +117,8 @@ impl Attempts {
     /// Checks that attempts and workers refer to each other, and that no attempt is empty.
     pub(super) fn check(&self, workers: &Workers) -> Result<(), Violation> {
         for (id, attempt) in self.all() {
-            let known = workers.get(&attempt.worker);
-            let listed = known.is_some_and(|worker| worker.attempts.contains(id));
+            let worker_state = workers.get(&attempt.worker);
+            let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
             if !listed && (!attempt.open.is_empty() || !attempt.owed.is_empty()) {
                 return broken("a worker knows its attempts", format!("attempt {id}"));
             }
@@ -126,8 +126,8 @@ impl Attempts {
                 return broken("an attempt with nothing left is gone", format!("attempt {id}"));
             }
         }
-        for (worker, known) in workers.iter() {
-            if let Some(id) = known.attempts.iter().find(|id| !self.all().contains_key(id)) {
+        for (worker, worker_state) in workers.iter() {
+            if let Some(id) = worker_state.attempts.iter().find(|id| !self.all().contains_key(id)) {
                 return broken("a worker's attempts are known", format!("{id} of worker {worker}"));
             }
         }

@@ -337,10 +337,10 @@ impl Backlog {
         cost.or(self.learned(state, batch)).is_short(pending)
     }
 
-    /// Whether a task waits only for a worker. For a stretch, whether any task of the batch does.
+    /// Whether a task waits only for a worker. For a segment, whether any task of the batch does.
     pub(super) fn is_pending(&self, state: &State, task: TaskId) -> bool {
         let Some(batch) = state.batches.get(&task.batch) else { return false };
-        match (self.get(&task.batch), task.stretch()) {
+        match (self.get(&task.batch), task.segment_number()) {
             (Some(active), Some(_)) => !active.pending.is_empty(),
             (Some(active), None) => active.pending.contains(task.index),
             // No task was ever assigned.

@@ -58,7 +58,7 @@ const CLIENTS_NAMED_MAX: usize = 2;
 /// The directory.
 #[derive(Debug, Default)]
 pub(super) struct Blobs {
-    known: SortedMap<BlobId, KnownBlob>,
+    directory: SortedMap<BlobId, BlobEntry>,
     /// The store of every known worker.
     stores: SortedMap<WorkerId, WorkerStore>,
     offers: SortedMap<SessionId, Offers>,
@@ -76,7 +76,7 @@ pub(super) struct Blobs {
     kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
     /// Claimed blobs with too few keepers. Planned again when a worker registers.
     under_replicated: SortedSet<BlobId>,
-    /// Entrusted blobs whose placement may have changed in this step.
+    /// Persisted blobs whose placement may have changed in this step.
     replanned: SortedSet<BlobId>,
     /// The worker that was last told to fetch a blob. Keepers are chosen in rotation.
     last_keeper: Option<WorkerId>,
@@ -103,7 +103,7 @@ struct Offers {
 
 /// The directory entry of a blob that some node has, offers or wants.
 #[derive(Debug, Default)]
-struct KnownBlob {
+struct BlobEntry {
     /// The length, as reported by the first node that named the blob.
     bytes: u64,
     /// Workers that hold all of it.
@@ -147,10 +147,10 @@ struct WorkerStore {
 
 impl Blobs {
     /// Returns the entry of a blob, creating it if needed.
-    fn know(&mut self, blob: BlobRef) -> &mut KnownBlob {
-        self.known
+    fn know(&mut self, blob: BlobRef) -> &mut BlobEntry {
+        self.directory
             .entry(blob.id)
-            .or_insert_with(|| KnownBlob { bytes: blob.bytes, ..KnownBlob::default() })
+            .or_insert_with(|| BlobEntry { bytes: blob.bytes, ..BlobEntry::default() })
     }
 
     fn add_holder(&mut self, worker: WorkerId, reference: BlobRef, whole: bool) -> bool {
@@ -160,16 +160,16 @@ impl Blobs {
             return false;
         }
         store.blobs.insert(blob);
-        let known = self.know(reference);
-        let is_distrusted = known.distrusted.contains(&worker);
-        known.remove_holder(worker);
+        let entry = self.know(reference);
+        let is_distrusted = entry.distrusted.contains(&worker);
+        entry.remove_holder(worker);
         if is_distrusted {
-            known.distrusted.insert(worker);
+            entry.distrusted.insert(worker);
         }
         if !whole {
-            return known.part.insert(worker);
+            return entry.part.insert(worker);
         }
-        let is_new = known.whole.insert(worker);
+        let is_new = entry.whole.insert(worker);
         self.locations.forget(worker, blob);
         is_new
     }
@@ -179,16 +179,16 @@ impl Blobs {
             store.blobs.remove(&blob);
         }
         self.locations.forget(worker, blob);
-        self.change(blob, |known| known.remove_holder(worker));
+        self.change(blob, |entry| entry.remove_holder(worker));
     }
 
     /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
     pub(super) fn has(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> u32 {
-        let known = self.known.get(blob);
-        if known.is_some_and(|known| known.whole.contains(&worker)) {
+        let entry = self.directory.get(blob);
+        if entry.is_some_and(|entry| entry.whole.contains(&worker)) {
             return chunks.len();
         }
-        let half = || match known.is_some_and(|known| known.part.contains(&worker)) {
+        let half = || match entry.is_some_and(|entry| entry.part.contains(&worker)) {
             true => chunks.len().div_ceil(2),
             false => 0,
         };
@@ -203,9 +203,9 @@ impl Blobs {
         chunks: ChunkRange,
     ) -> impl Iterator<Item = WorkerId> + '_ {
         const OF_EACH_MAX: usize = 2;
-        let known = self.known.get(&blob);
-        let whole = known.into_iter().flat_map(|known| known.whole.iter().take(OF_EACH_MAX));
-        let part = known.into_iter().flat_map(|known| known.part.iter().take(OF_EACH_MAX));
+        let entry = self.directory.get(&blob);
+        let whole = entry.into_iter().flat_map(|entry| entry.whole.iter().take(OF_EACH_MAX));
+        let part = entry.into_iter().flat_map(|entry| entry.part.iter().take(OF_EACH_MAX));
         let last = self.locations.last_of(blob, chunks).take(OF_EACH_MAX);
         last.chain(whole.chain(part).copied())
     }
@@ -217,14 +217,14 @@ impl Blobs {
         if self.stores.values().any(is_it) {
             self.corruption_reports.entry(node.name.clone()).or_default().insert(by);
         }
-        let Some(known) = self.known.get_mut(&blob) else { return };
-        let holders = known.whole.iter().chain(&known.part);
+        let Some(entry) = self.directory.get_mut(&blob) else { return };
+        let holders = entry.whole.iter().chain(&entry.part);
         let wrong = holders.copied().find(|worker| self.stores.get(worker).is_some_and(is_it));
-        known.distrusted.extend(wrong);
+        entry.distrusted.extend(wrong);
     }
 
     /// Whether a worker may be named for a blob only as a last resort.
-    fn is_distrusted(&self, worker: WorkerId, blob: &KnownBlob) -> bool {
+    fn is_distrusted(&self, worker: WorkerId, blob: &BlobEntry) -> bool {
         let node = self.stores.get(&worker).map(|store| &store.holder.node.name);
         let corruption_reports = node.and_then(|node| self.corruption_reports.get(node));
         blob.distrusted.contains(&worker)
@@ -245,17 +245,17 @@ impl Blobs {
         if let Some(store) = self.stores.get_mut(&worker) {
             store.wants.remove(&blob);
         }
-        self.change(blob, |known| _ = known.wanting.remove(&worker));
+        self.change(blob, |entry| _ = entry.wanting.remove(&worker));
     }
 
     /// Removes a worker with everything that it held and wanted.
     fn remove_worker(&mut self, worker: WorkerId) {
         let Some(store) = self.stores.remove(&worker) else { return };
         for blob in store.blobs {
-            self.change(blob, |known| known.remove_holder(worker));
+            self.change(blob, |entry| entry.remove_holder(worker));
         }
         for blob in store.wants {
-            self.change(blob, |known| _ = known.wanting.remove(&worker));
+            self.change(blob, |entry| _ = entry.wanting.remove(&worker));
         }
         for batch in store.results {
             self.remove_results(worker, batch);
@@ -267,16 +267,16 @@ impl Blobs {
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };
         for blob in offers.blobs {
-            self.change(blob, |known| known.remove_offer(session));
+            self.change(blob, |entry| entry.remove_offer(session));
         }
     }
 
     /// Changes the entry of a blob, and removes it if it becomes empty.
-    fn change(&mut self, blob: BlobId, change: impl FnOnce(&mut KnownBlob)) {
-        let Some(known) = self.known.get_mut(&blob) else { return };
-        change(known);
-        if known.is_empty() {
-            self.known.remove(&blob);
+    fn change(&mut self, blob: BlobId, change: impl FnOnce(&mut BlobEntry)) {
+        let Some(entry) = self.directory.get_mut(&blob) else { return };
+        change(entry);
+        if entry.is_empty() {
+            self.directory.remove(&blob);
         }
     }
 
@@ -324,7 +324,7 @@ impl Blobs {
     }
 }
 
-impl KnownBlob {
+impl BlobEntry {
     fn is_empty(&self) -> bool {
         self.whole.is_empty()
             && self.part.is_empty()
@@ -434,8 +434,8 @@ impl BlobHandler<'_> {
         if !self.blobs.stores.contains_key(&worker) {
             return;
         }
-        let known = self.blobs.known.get(&blob.id);
-        let before = known.and_then(|known| known.wanting.get(&worker).copied());
+        let entry = self.blobs.directory.get(&blob.id);
+        let before = entry.and_then(|entry| entry.wanting.get(&worker).copied());
         let named = self.name_holders(Some(worker), blob.id);
         let told = self.blobs.told(self.clients, blob.id, named.as_ref());
         self.blobs.add_want(worker, blob, told);
@@ -452,13 +452,13 @@ impl BlobHandler<'_> {
 
     /// Notifies the nodes that wait for a blob after a holder has appeared.
     fn serve_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(known) = self.blobs.known.get(&blob) else { return };
+        let Some(entry) = self.blobs.directory.get(&blob) else { return };
         let there = |id: &WorkerId| self.workers.is_present(*id);
         let waiting =
-            known.wanting.iter().filter(|(id, told)| **told != Availability::All && there(id));
+            entry.wanting.iter().filter(|(id, told)| **told != Availability::All && there(id));
         let waiting: Vec<(WorkerId, Availability)> =
             waiting.map(|(id, told)| (*id, *told)).collect();
-        let reference = BlobRef { id: blob, bytes: known.bytes };
+        let reference = BlobRef { id: blob, bytes: entry.bytes };
         for (worker, before) in waiting {
             let Some(named) = self.name_holders(Some(worker), blob) else { continue };
             let told = self.blobs.told(self.clients, blob, Some(&named));
@@ -508,47 +508,47 @@ impl BlobHandler<'_> {
         blob: BlobId,
         only_trusted: bool,
     ) -> Option<NamedHolders> {
-        let nobody = KnownBlob::default();
-        let known = self.blobs.known.get(&blob).unwrap_or(&nobody);
+        let nobody = BlobEntry::default();
+        let entry = self.blobs.directory.get(&blob).unwrap_or(&nobody);
         let can_be_dialled = |id: &WorkerId| {
             self.blobs.stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty())
         };
         let usable = |id: &WorkerId| {
             Some(*id) != worker
-                && !(only_trusted && self.blobs.is_distrusted(*id, known))
+                && !(only_trusted && self.blobs.is_distrusted(*id, entry))
                 && can_be_dialled(id)
                 && self.workers.is_present(*id)
         };
-        let [last_whole, last_part, last_wanting] = known.named;
+        let [last_whole, last_part, last_wanting] = entry.named;
         let keepers: SortedSet<WorkerId> =
             self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
         // A confirmed keeper has the blob, even if its own list of blobs omits it.
         let kept = keepers.iter().copied().filter(usable);
-        let whole = after(last_whole, |range| known.whole.range(range)).filter(usable);
+        let whole = after(last_whole, |range| entry.whole.range(range)).filter(usable);
         let whole = whole.filter(|id| !keepers.contains(id)).chain(kept);
         let whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
         // Clients cannot be dialled, so they are named only to workers that they can dial.
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let mut clients: Vec<SessionId> = Vec::new();
         if whole.len() < WHOLE_ENOUGH && worker.as_ref().is_some_and(can_be_dialled) {
-            clients.extend(known.offered.iter().filter(attached).take(CLIENTS_NAMED_MAX));
+            clients.extend(entry.offered.iter().filter(attached).take(CLIENTS_NAMED_MAX));
         }
         let left = HOLDERS_NAMED_MAX - whole.len() - clients.len();
-        let part = after(last_part, |range| known.part.range(range)).filter(usable);
+        let part = after(last_part, |range| entry.part.range(range)).filter(usable);
         let part = part.filter(|id| !keepers.contains(id));
         let part: Vec<WorkerId> = part.take(left).collect();
         if whole.is_empty() && part.is_empty() && clients.is_empty() {
             return None;
         }
         let holds = |id: &WorkerId| {
-            known.whole.contains(id) || known.part.contains(id) || keepers.contains(id)
+            entry.whole.contains(id) || entry.part.contains(id) || keepers.contains(id)
         };
-        let soon = after(last_wanting, |range| known.wanting.range(range).map(|(id, _)| id));
+        let soon = after(last_wanting, |range| entry.wanting.range(range).map(|(id, _)| id));
         let soon = soon.filter(|id| usable(id) && !holds(id)).take(left - part.len());
         let soon: Vec<WorkerId> = soon.collect();
         let last = [whole.last(), part.last(), soon.last()].map(Option::<&_>::copied);
-        if let Some(known) = self.blobs.known.get_mut(&blob) {
-            known.named = [0, 1, 2].map(|list| last[list].or(known.named[list]));
+        if let Some(entry) = self.blobs.directory.get_mut(&blob) {
+            entry.named = [0, 1, 2].map(|list| last[list].or(entry.named[list]));
         }
         let whole = whole.into_iter().map(|id| (id, true));
         let partly = part.into_iter().chain(soon).map(|id| (id, false));

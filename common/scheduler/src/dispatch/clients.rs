@@ -255,8 +255,8 @@ impl Clients {
 
     /// Queues a notice of a batch's commit progress. `bytes` of arguments were newly committed.
     pub(super) fn tell_appended(&mut self, state: &State, batch: BatchId, bytes: u64) {
-        let known = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
-        let Some(job) = known.and_then(|batch| state.job_of(batch)) else {
+        let batch_state = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
+        let Some(job) = batch_state.and_then(|batch| state.job_of(batch)) else {
             return;
         };
         if let Some(client) = self.by_session.get_mut(&job.session) {
@@ -289,7 +289,7 @@ impl Clients {
             let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.end_is_told());
             let appended: Vec<Appended> = batches
                 .filter(|id| !told(id))
-                .filter_map(|id| state.batches.get(&id).map(|known| appended(id, known)))
+                .filter_map(|id| state.batches.get(&id).map(|batch| appended(id, batch)))
                 .collect();
             if !appended.is_empty() && client.attached {
                 out.push(Action::Tell { session, message: ToClient::Appended(appended) });
@@ -329,8 +329,8 @@ impl Dispatcher {
         }
         client.last_heard = now;
         let mine = |batch: &BatchId| {
-            let known = state.batches.get(batch).and_then(|batch| state.job_of(batch));
-            known.is_none_or(|job| job.session == session)
+            let its_job = state.batches.get(batch).and_then(|batch| state.job_of(batch));
+            its_job.is_none_or(|job| job.session == session)
         };
         let command = match message {
             FromClient::Attach { .. }
@@ -351,13 +351,13 @@ impl Dispatcher {
             FromClient::Read(batches) => return self.clients.read(state, session, batches, out),
             FromClient::LookAtJob(job) => return self.look_at_job(state, session, job, out),
             FromClient::CancelJob { job, reason } => {
-                if state.jobs.get(&job).is_none_or(|known| known.session != session) {
+                if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
                     return;
                 }
                 Command::StopJob { job, rest: cancelled(reason) }
             }
             FromClient::CancelGroup { group } => {
-                let jobs = state.jobs.iter().filter(|(_, known)| known.session == session);
+                let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
                 for (job, _) in jobs {
                     let failed = cancelled("its group was cancelled".into());
                     let (job, group) = (*job, group.clone());
@@ -376,7 +376,7 @@ impl Dispatcher {
                 segment,
                 sealed,
                 kept,
-                mentions,
+                dependencies,
             } => {
                 if let Some(reason) = refusal(&spec) {
                     self.blobs.needs.forget(batch);
@@ -395,11 +395,11 @@ impl Dispatcher {
                     segment,
                     sealed,
                     kept,
-                    mentions,
+                    dependencies,
                 }
             }
-            FromClient::Append { batch, first, tasks, segment, mentions } if mine(&batch) => {
-                Command::Append { batch, first, tasks, segment, mentions }
+            FromClient::Append { batch, first, tasks, segment, dependencies } if mine(&batch) => {
+                Command::Append { batch, first, tasks, segment, dependencies }
             }
             FromClient::Seal { batch, tasks } if mine(&batch) => Command::Seal { batch, tasks },
             FromClient::Acknowledge(mut batches) => {
@@ -452,10 +452,10 @@ impl Dispatcher {
             }
             FromClient::LetGo { blobs } => return self.blob_handler().let_go(session, &blobs),
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
-                return self.blobs.needs_said(state, session, batch, first, needs);
+                return self.blobs.set_needs(state, session, batch, first, needs);
             }
             FromClient::Needs { .. } => return,
-            FromClient::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
+            FromClient::Persist { job, blobs } => Command::Persist { session, job, blobs },
             FromClient::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
             FromClient::Lease(ms) => Command::Lease { session, ms },
             FromClient::Detach => Command::CloseSession { session },
@@ -471,12 +471,12 @@ impl Dispatcher {
         client: ClientEntry,
         out: &mut Vec<Action>,
     ) {
-        let known = state.sessions.get(&session);
-        if known.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
+        let session_state = state.sessions.get(&session);
+        if session_state.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
             out.push(Action::Tell { session, message: ToClient::SessionExpired });
             return;
         }
-        if known.is_some_and(|known| known.owner != owner) {
+        if session_state.is_some_and(|session_state| session_state.owner != owner) {
             let reason = "this session belongs to another identity".to_string();
             let message = ToClient::Refused { batch: None, request: None, reason };
             out.push(Action::Tell { session, message });
@@ -489,7 +489,7 @@ impl Dispatcher {
         self.blobs.remove_session(session);
         self.graph.forget_awaited(session);
         self.blobs.unconfirm_claims(session);
-        if known.is_none() {
+        if session_state.is_none() {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
         }
@@ -511,10 +511,10 @@ impl Dispatcher {
 }
 
 /// The commit progress of a batch. A stopped batch counts as fully committed, so that its client drops what it would append.
-fn appended(batch: BatchId, known: &Batch) -> Appended {
-    let stopped = known.stopped().is_some();
-    let tasks = if stopped { u32::MAX } else { known.tasks };
-    Appended { batch, tasks, sealed: known.sealed || stopped }
+fn appended(batch: BatchId, batch_state: &Batch) -> Appended {
+    let stopped = batch_state.stopped().is_some();
+    let tasks = if stopped { u32::MAX } else { batch_state.tasks };
+    Appended { batch, tasks, sealed: batch_state.sealed || stopped }
 }
 
 /// The reason why a batch with this specification is refused, if it is.

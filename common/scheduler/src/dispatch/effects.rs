@@ -72,7 +72,7 @@ impl Dispatcher {
             Effect::Appended { batch, range } => self.appended(state, batch, range),
             Effect::Sealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
-                let tasks = state.batches.get(&batch).map_or(0, |known| known.tasks);
+                let tasks = state.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
                 self.task_handler(state).release(batch, TaskRange::new(tasks, u32::MAX));
                 self.clients.tell_appended(state, batch, 0);
                 self.task_handler(state).requeue(batch);
@@ -126,8 +126,8 @@ impl Dispatcher {
             Effect::JobBlobs { job, blobs } => {
                 self.blob_handler().claim_for_job(state, job, &blobs)
             }
-            Effect::Entrusted { session, job, blobs } => {
-                self.blob_handler().entrusted(state, session, job, &blobs, out);
+            Effect::Persisted { session, job, blobs } => {
+                self.blob_handler().persisted(state, session, job, &blobs, out);
             }
             Effect::Roster { worker, present } => {
                 self.roster_changed(now, worker, present, out);

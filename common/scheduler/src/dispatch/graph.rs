@@ -18,7 +18,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use allhands_common::bulk::Bulk;
-use allhands_common::execution::{Awaited, Given, Need, STRETCHES};
+use allhands_common::execution::{Awaited, Given, Need, SEGMENT_IDS_START};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::AWAITED_MAX;
@@ -236,7 +236,7 @@ impl Graph {
     }
 
     fn answer_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
-        let owner = state.sessions.get(&session).map(|known| known.owner.as_str());
+        let owner = state.sessions.get(&session).map(|session_state| session_state.owner.as_str());
         self.advance(state, awaited);
         if let Some((end, unheard)) = self.wait_at(state, owner, awaited) {
             let watcher = Watcher::Session(session, awaited);
@@ -329,8 +329,8 @@ impl Graph {
     ) {
         for (TaskId { batch, index }, cause) in core::mem::take(&mut self.hopeless) {
             let range = TaskRange::new(index, index + 1);
-            if let Some(known) = state.batches.get(&batch) {
-                records.not_run(batch, known, range, End::Hopeless, QueuedFor::Slot);
+            if let Some(batch_state) = state.batches.get(&batch) {
+                records.not_run(batch, batch_state, range, End::Hopeless, QueuedFor::Slot);
             }
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
@@ -379,7 +379,7 @@ impl TaskHandler<'_> {
     /// Makes the tasks of `range` wait for their unfinished dependencies.
     pub(super) fn depend(&mut self, id: BatchId, range: TaskRange) {
         let Some(links) = self.state.batches.get(&id).and_then(Batch::links) else { return };
-        for (index, named) in links.mentions.range(range.start..range.end) {
+        for (index, named) in links.dependencies.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
             let needs: SortedSet<&(TaskId, Need)> =
                 named.iter().filter(|(_, need)| need.waits()).collect();
@@ -421,9 +421,10 @@ impl TaskHandler<'_> {
     /// Checks the waiters of tasks that have ended or can no longer exist.
     pub(super) fn release(&mut self, batch: BatchId, range: TaskRange) {
         let at = |index| TaskId { batch, index };
-        let ended = self.graph.watchers.range(at(range.start)..at(range.end.min(STRETCHES)));
-        let stretches = self.graph.watchers.range(at(STRETCHES)..=at(u32::MAX));
-        let ended: Vec<TaskId> = ended.chain(stretches).map(|(task, _)| *task).collect();
+        let ended =
+            self.graph.watchers.range(at(range.start)..at(range.end.min(SEGMENT_IDS_START)));
+        let segments = self.graph.watchers.range(at(SEGMENT_IDS_START)..=at(u32::MAX));
+        let ended: Vec<TaskId> = ended.chain(segments).map(|(task, _)| *task).collect();
         let mut changed = SortedSet::new();
         for end in ended {
             for watcher in self.graph.watchers.remove(&end).unwrap_or_default() {
@@ -481,8 +482,8 @@ impl TaskHandler<'_> {
             }
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
-        let known = self.graph.blocked.get(&task).filter(|known| known.on == on);
-        let (new, stuck) = (known.is_none(), known.is_some_and(|known| known.stuck));
+        let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
+        let (new, stuck) = (blocked.is_none(), blocked.is_some_and(|blocked| blocked.stuck));
         self.graph.blocked.insert(task, Waits { on, stuck });
         if stuck || new && self.stays_stuck(task) {
             self.graph.tell_stuck(self.workers, self.state, worker, task);
@@ -500,10 +501,10 @@ pub(super) fn unfilled(of: Awaited) -> Given {
     Given { of, first: 0, outcome: Bulk::default() }
 }
 
-/// Approximate size of a kept task's outcome, or of a stretch.
+/// Approximate size of a kept task's outcome, or of a segment.
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
-    if task.stretch().is_some() {
-        return state.stretch_of(task).map_or(0, |all| all.bytes as usize);
+    if task.segment_number().is_some() {
+        return state.outcome_segment_of(task).map_or(0, |all| all.bytes as usize);
     }
     let (end, _) = state.follow(task);
     state.outcome_of(end).map_or(0, |outcome| (outcome.bytes / outcome.tasks.len().max(1)) as usize)

@@ -27,8 +27,8 @@ impl Dispatcher {
             || state.batches.iter().filter_map(|(id, it)| Some((*id, it, run_of(state, it)?)));
         let mut newest = BTreeMap::new();
         for (_, batch, (job, name)) in runs() {
-            let known = newest.entry((&job.owner, name)).or_insert(batch.job);
-            *known = batch.job.max(*known);
+            let newest_job = newest.entry((&job.owner, name)).or_insert(batch.job);
+            *newest_job = batch.job.max(*newest_job);
         }
         for (id, batch, (job, name)) in runs() {
             let is_replaced = newest.get(&(&job.owner, name)) > Some(&batch.job);

@@ -115,8 +115,10 @@ impl Placer<'_> {
         let to_roomy = (Choice::Give(roomy, ANY), None);
         let Some(class) = self.workers.class(class_id) else { return to_roomy };
         let Some(active) = self.backlog.get(&id) else { return to_roomy };
-        let roomy_is_idle =
-            self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need, Some(job)));
+        let roomy_is_idle = self
+            .workers
+            .get(&roomy)
+            .is_some_and(|worker_state| worker_state.is_idle_for(&class.need, Some(job)));
         let since = self.blobs.needs.waits_since(id);
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
@@ -142,10 +144,10 @@ impl Placer<'_> {
                 (Choice::Give(worker, if fixed.is_some() { all } else { alike() }), None)
             };
             let holder = self.holder(class, roomy, parts);
-            let Some(known) = self.workers.get(&holder).filter(|_| holder != roomy) else {
+            let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != roomy) else {
                 return give(roomy);
             };
-            if known.is_idle_for(&class.need, Some(job)) {
+            if worker_state.is_idle_for(&class.need, Some(job)) {
                 return give(holder);
             }
             let travels = self.lacks(roomy, parts) - self.lacks(holder, parts);
@@ -154,7 +156,7 @@ impl Placer<'_> {
             let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
             if roomy_is_idle && (is_late || busy.is_none_or(|busy| busy > travel)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
-            } else if known.has_room(&class.need, Some(job), short) {
+            } else if worker_state.has_room(&class.need, Some(job), short) {
                 return give(holder);
             } else if roomy_is_idle {
                 let at = since.unwrap_or(self.now) + travel;
@@ -177,7 +179,10 @@ impl Placer<'_> {
                 break;
             }
             if worker != best
-                && self.workers.get(&worker).is_some_and(|known| is_able(class, known))
+                && self
+                    .workers
+                    .get(&worker)
+                    .is_some_and(|worker_state| is_able(class, worker_state))
             {
                 let lacks = self.lacks(worker, parts);
                 if lacks < lacking {

@@ -370,8 +370,8 @@ impl TaskHandler<'_> {
         active.pending.insert(range);
         self.depend(id, range);
         self.apply_delay(id, range);
-        let known = self.state.batches.get(&id);
-        if known.is_some_and(|known| known.spec.policy.queue_timeout_ms.is_some()) {
+        let batch = self.state.batches.get(&id);
+        if batch.is_some_and(|batch| batch.spec.policy.queue_timeout_ms.is_some()) {
             (range.start..range.end).for_each(|index| self.note_ready(id, index));
         }
     }

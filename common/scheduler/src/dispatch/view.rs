@@ -27,20 +27,24 @@ impl Dispatcher {
     /// The cluster at a glance; the shell adds the coordinators.
     pub fn status(&self, now: Instant, state: &State) -> Status {
         let held = |worker: &_| -> u64 {
-            let theirs = self.workers.get(worker).into_iter().flat_map(|known| &known.attempts);
+            let theirs = self
+                .workers
+                .get(worker)
+                .into_iter()
+                .flat_map(|worker_state| &worker_state.attempts);
             let open = theirs.filter_map(|id| self.attempts.get(id));
             open.map(|attempt| u64::from(attempt.open.len())).sum()
         };
         let workers = state.workers.iter().map(|(id, record)| {
-            let known = self.workers.get(id);
+            let worker_state = self.workers.get(id);
             WorkerView {
                 worker: *id,
                 name: record.name.clone(),
-                present: known.is_some_and(|worker| worker.present),
-                draining: known.is_some_and(|worker| worker.draining),
+                present: worker_state.is_some_and(|worker| worker.present),
+                draining: worker_state.is_some_and(|worker| worker.draining),
                 resources: record.resources.clone(),
                 tasks: held(id),
-                refuses: known
+                refuses: worker_state
                     .and_then(|worker| worker.refused.values().next())
                     .map(|refusal| shown(&refusal.cause.to_string())),
                 lost: None,

@@ -284,35 +284,35 @@ impl Workers {
 
     /// The boot ids of a worker's daemon before `boot`, and whether `boot` is another than the last.
     fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
-        let Some(known) = self.get(&id) else { return (Vec::new(), false) };
-        let (mut earlier, has_restarted) = (known.earlier.clone(), known.boot != boot);
+        let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
+        let (mut earlier, has_restarted) = (worker.earlier.clone(), worker.boot != boot);
         if has_restarted {
             if earlier.len() == EARLIER_MAX {
                 earlier.remove(0);
             }
-            earlier.push(known.boot);
+            earlier.push(worker.boot);
         }
         (earlier, has_restarted)
     }
 
     pub(super) fn is_usable(&self, worker: WorkerId) -> bool {
-        self.get(&worker).is_some_and(|known| known.usable())
+        self.get(&worker).is_some_and(|worker_state| worker_state.usable())
     }
 
     pub(super) fn is_draining(&self, worker: WorkerId) -> bool {
-        self.get(&worker).is_some_and(|known| known.present && known.draining)
+        self.get(&worker).is_some_and(|worker_state| worker_state.present && worker_state.draining)
     }
 
     /// Replaces what is known of a worker, but for its attempts.
     fn register(&mut self, now: Instant, new: &Registration, earlier: Vec<BootId>) {
         let id = new.worker;
         // A worker that has lost its directory comes back with a new id and the same name.
-        self.lost.retain(|known, lost| *known != id && lost.name != new.name);
+        self.lost.retain(|worker, lost| *worker != id && lost.name != new.name);
         let (held, long, attempts) = match self.get(&id) {
-            Some(known) => (known.held.clone(), known.long, known.attempts.clone()),
+            Some(worker) => (worker.held.clone(), worker.long, worker.attempts.clone()),
             None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
-        self.change(id, |known| known.present = false);
+        self.change(id, |worker| worker.present = false);
         self.forget_batches_sent(id);
         self.forget_starting(id);
         self.leaving.remove(&id);
@@ -345,7 +345,7 @@ impl Workers {
                 orders_due: None,
             }),
         );
-        self.change(id, |known| known.present = true);
+        self.change(id, |worker| worker.present = true);
     }
 
     /// Changes a worker, and updates the slot counts and its entries in the classes.
@@ -506,7 +506,7 @@ impl Dispatcher {
                 }
             }
             FromWorker::CannotKeep { blob, why } => self.blob_handler().cannot_keep(id, blob, why),
-            FromWorker::Said(notes) => self.handle_notes(now, state, id, notes, out),
+            FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => {
                 self.records.note_observation(&self.attempts, id, attempt, what)
             }
@@ -522,7 +522,7 @@ impl Dispatcher {
     /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
     /// two daemons share an identity.
     pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
-        self.workers.get(&worker).is_some_and(|known| known.earlier.contains(&boot))
+        self.workers.get(&worker).is_some_and(|worker_state| worker_state.earlier.contains(&boot))
     }
 
     /// Handles a worker's first or repeated registration.
@@ -546,8 +546,8 @@ impl Dispatcher {
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
         self.blob_handler().register_store(state, id, *new.store_info, out);
-        if let Some(known) = self.workers.get(&id) {
-            self.attempts.registered(known);
+        if let Some(worker) = self.workers.get(&id) {
+            self.attempts.registered(worker);
         }
         self.attempt_handler(now, state).adopt(id, &new.held);
         self.attempt_handler(now, state).reconcile(id, 0, &new.held, out);
@@ -612,12 +612,12 @@ impl Dispatcher {
                 self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
             }
             // It came back while its `LeaveWorker` entry was being committed.
-            Some(known) if !present && !known.given_up => {
+            Some(worker_state) if !present && !worker_state.given_up => {
                 out.push(Action::Propose(Command::JoinWorker {
                     worker,
-                    boot: known.boot,
-                    name: known.name.clone(),
-                    resources: known.total.clone(),
+                    boot: worker_state.boot,
+                    name: worker_state.name.clone(),
+                    resources: worker_state.total.clone(),
                 }));
             }
             Some(_) | None => {}

@@ -19,8 +19,8 @@ proptest! {
                 16..28 => prop_assert_eq!(map.remove(&key), model.remove(&key)),
                 28..31 => prop_assert_eq!(map.pop_first(), model.pop_first()),
                 _ => {
-                    map.retain(|known, _| !(key..other).contains(known));
-                    model.retain(|known, _| !(key..other).contains(known));
+                    map.retain(|existing, _| !(key..other).contains(existing));
+                    model.retain(|existing, _| !(key..other).contains(existing));
                 }
             }
             prop_assert_eq!((map.len(), map.get(&other)), (model.len(), model.get(&other)));

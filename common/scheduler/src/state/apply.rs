@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::id::{AttemptId, BatchId, JobId, RequestId, SegmentId, SessionId};
 use allhands_common::limit::SESSION_REPLIES_MAX;
 use allhands_common::policy::BatchSpec;
@@ -46,7 +46,7 @@ pub(super) struct FirstTasks<'a> {
     /// Their argument segment.
     pub(super) bytes: Bytes,
     pub(super) sealed: bool,
-    pub(super) mentions: &'a [Mention],
+    pub(super) dependencies: &'a [Dependency],
 }
 
 impl State {
@@ -69,16 +69,16 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let NewJob { program, name, detached } = new;
-        let Some(known) = self.sessions.get_mut(&session) else { return };
-        known.replies = known.replies.split_off(&low);
-        if let Some(job) = known.replies.get(&request) {
+        let Some(session_state) = self.sessions.get_mut(&session) else { return };
+        session_state.replies = session_state.replies.split_off(&low);
+        if let Some(job) = session_state.replies.get(&request) {
             out.push(Effect::JobOpened { session, request, job: *job });
             return;
         }
         if request < low {
             return;
         }
-        if known.replies.len() >= SESSION_REPLIES_MAX {
+        if session_state.replies.len() >= SESSION_REPLIES_MAX {
             let reason = alloc::format!(
                 "{SESSION_REPLIES_MAX} jobs of this client are open: wait for one to end"
             );
@@ -87,8 +87,8 @@ impl State {
         }
         let job = self.next_job;
         self.next_job.0 += 1;
-        known.replies.insert(request, job);
-        let owner = known.owner.clone();
+        session_state.replies.insert(request, job);
+        let owner = session_state.owner.clone();
         let (specs, equals, detached) = (Vec::new(), BTreeMap::new(), detached.map(Detached::new));
         let cancelled = None;
         let opened =
@@ -107,8 +107,8 @@ impl State {
         out: &mut Vec<Effect>,
     ) -> bool {
         let NewBatch { sequence, call, job, spec, kept, context } = new;
-        let Some(known) = self.sessions.get_mut(&session) else { return false };
-        if known.opened.contains(sequence) && !crate::planted("batch_opened_twice") {
+        let Some(session_state) = self.sessions.get_mut(&session) else { return false };
+        if session_state.opened.contains(sequence) && !crate::planted("batch_opened_twice") {
             out.push(Effect::Repeated { batch });
             return false;
         }
@@ -125,8 +125,8 @@ impl State {
             return false;
         }
         // A client that opens a batch has received its job's id, so that reply can go.
-        known.replies.remove(&owner.request);
-        known.opened.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
+        session_state.replies.remove(&owner.request);
+        session_state.opened.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
         let spec = owner.share_spec(spec);
         let kept = kept || owner.detached.is_some();
         owner.count_batch(true);
@@ -159,23 +159,23 @@ impl State {
         first: FirstTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
-        let FirstTasks { tasks, bytes, sealed, mentions } = first;
+        let FirstTasks { tasks, bytes, sealed, dependencies } = first;
         let segment = self.next_segment;
-        let Some(known) = self.batches.get_mut(&batch) else { return };
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if tasks > 0 {
-            known.grow(segment, TaskRange::new(0, tasks), bytes.len(), 0);
+            batch_state.grow(segment, TaskRange::new(0, tasks), bytes.len(), 0);
             self.next_segment.0 += 1;
             out.push(Effect::Keep { segment, bytes: bytes.clone() });
         }
-        known.sealed = sealed;
-        let over = known.over();
-        self.link(batch, TaskRange::new(0, tasks), mentions);
+        batch_state.sealed = sealed;
+        let over = batch_state.over();
+        self.link(batch, TaskRange::new(0, tasks), dependencies);
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::BatchOpened { batch, tasks });
         if over {
             self.end_batch(batch, out);
         }
-        let job = self.batches.get(&batch).and_then(|known| self.job_of(known));
+        let job = self.batches.get(&batch).and_then(|batch_state| self.job_of(batch_state));
         match job.and_then(|job| job.cancelled.clone()) {
             Some(rest) => self.stop(batch, rest, out),
             None => self.merge_equal_calls(batch, TaskRange::new(0, tasks), bytes, out),
@@ -190,13 +190,13 @@ impl State {
         first: FirstTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
-        let FirstTasks { tasks, bytes, sealed, mentions } = first;
-        let job = self.batches.get(&batch).and_then(|known| self.job_of(known));
+        let FirstTasks { tasks, bytes, sealed, dependencies } = first;
+        let job = self.batches.get(&batch).and_then(|batch_state| self.job_of(batch_state));
         if job.is_none_or(|job| job.session != session) {
             return;
         }
         if tasks > 0 {
-            self.append(batch, 0, tasks, bytes, mentions, out);
+            self.append(batch, 0, tasks, bytes, dependencies, out);
         }
         if sealed {
             self.seal(batch, tasks, out);
@@ -209,20 +209,20 @@ impl State {
         first: u32,
         tasks: u32,
         bytes: Bytes,
-        mentions: &[Mention],
+        dependencies: &[Dependency],
         out: &mut Vec<Effect>,
     ) {
         let (at, segment) = (self.at, self.next_segment);
-        let Some(known) = self.batches.get_mut(&batch) else { return };
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let Some(end) = first.checked_add(tasks).filter(|_| tasks > 0) else { return };
-        if known.tasks != first || known.sealed || known.stopped().is_some() {
+        if batch_state.tasks != first || batch_state.sealed || batch_state.stopped().is_some() {
             out.push(Effect::Repeated { batch });
             return;
         }
         let range = TaskRange::new(first, end);
-        known.grow(segment, range, Stub::real_bytes(&bytes), at.0 - known.opened.0);
+        batch_state.grow(segment, range, Stub::real_bytes(&bytes), at.0 - batch_state.opened.0);
         self.next_segment.0 += 1;
-        self.link(batch, range, mentions);
+        self.link(batch, range, dependencies);
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::Keep { segment, bytes: bytes.clone() });
         out.push(Effect::Appended { batch, range });
@@ -230,13 +230,13 @@ impl State {
     }
 
     pub(super) fn seal(&mut self, batch: BatchId, tasks: u32, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if known.sealed || known.tasks != tasks {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if batch_state.sealed || batch_state.tasks != tasks {
             out.push(Effect::Repeated { batch });
             return;
         }
-        known.sealed = true;
-        let (stopped, over) = (known.stopped().is_some(), known.over());
+        batch_state.sealed = true;
+        let (stopped, over) = (batch_state.stopped().is_some(), batch_state.over());
         out.push(Effect::Sealed { batch });
         if over && !stopped {
             self.end_batch(batch, out);
@@ -252,11 +252,14 @@ impl State {
         not_before: ClusterTime,
         out: &mut Vec<Effect>,
     ) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if index >= known.tasks || known.has_ended(index) || known.stopped().is_some() {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if index >= batch_state.tasks
+            || batch_state.has_ended(index)
+            || batch_state.stopped().is_some()
+        {
             return;
         }
-        let exception = known.progress_mut().exceptions.entry(index).or_default();
+        let exception = batch_state.progress_mut().exceptions.entry(index).or_default();
         let news = attempt > exception.charged;
         match charge {
             Charge::Return => {}
@@ -272,7 +275,7 @@ impl State {
             exception.charged = exception.charged.max(attempt);
         }
         exception.not_before = exception.not_before.max(not_before);
-        known.unstart(index);
+        batch_state.unstart(index);
         if charge == Charge::Round && news {
             // The calls of this round are not those of the next.
             let one = TaskRange::new(index, index + 1);
@@ -285,11 +288,11 @@ impl State {
     }
 
     pub(super) fn start(&mut self, batch: BatchId, started: Started, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if known.stopped().is_some() || known.unfinished(started.range).is_empty() {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if batch_state.stopped().is_some() || batch_state.unfinished(started.range).is_empty() {
             return;
         }
-        known.progress_mut().started.push(started);
+        batch_state.progress_mut().started.push(started);
         let Started { attempt, worker, range } = started;
         out.push(Effect::Started { batch, attempt, worker, range });
     }
@@ -298,7 +301,7 @@ impl State {
 impl Job {
     /// Interns `spec`: returns an equal recent specification, or remembers this one.
     pub(super) fn share_spec(&mut self, spec: Arc<BatchSpec>) -> Arc<BatchSpec> {
-        if let Some(equal) = self.specs.iter().find(|known| **known == spec) {
+        if let Some(equal) = self.specs.iter().find(|other| **other == spec) {
             return equal.clone();
         }
         if self.specs.len() >= SPECS_REMEMBERED {

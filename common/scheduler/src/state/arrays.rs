@@ -25,7 +25,9 @@ impl State {
         mut arrays: Vec<(BlobRef, bool)>,
         out: &mut Vec<Effect>,
     ) {
-        let Some(known) = self.batches.get_mut(&batch).filter(|known| !known.over()) else {
+        let Some(batch_state) =
+            self.batches.get_mut(&batch).filter(|batch_state| !batch_state.over())
+        else {
             return;
         };
         if arrays.is_empty() {
@@ -34,21 +36,23 @@ impl State {
         arrays.sort_unstable();
         arrays.dedup_by_key(|(blob, _)| blob.id);
         if new {
-            *known.links_mut().arrays = arrays.iter().map(|(blob, _)| *blob).collect();
+            *batch_state.links_mut().arrays = arrays.iter().map(|(blob, _)| *blob).collect();
         }
-        let holder = self.batches.get(&batch).and_then(|known| self.holder_for(known.job));
+        let holder =
+            self.batches.get(&batch).and_then(|batch_state| self.holder_for(batch_state.job));
         out.push(Effect::CalledWith { holder, worker, arrays, new });
     }
 
     /// Releases the arrays of a call that is over.
     pub(super) fn release_arrays(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if known.links().is_none_or(|links| links.arrays.is_empty()) {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if batch_state.links().is_none_or(|links| links.arrays.is_empty()) {
             return;
         }
-        let arrays = core::mem::take(&mut known.links_mut().arrays);
+        let arrays = core::mem::take(&mut batch_state.links_mut().arrays);
         let arrays = arrays.iter().map(|blob| blob.id).collect();
-        let holder = self.batches.get(&batch).and_then(|known| self.holder_for(known.job));
+        let holder =
+            self.batches.get(&batch).and_then(|batch_state| self.holder_for(batch_state.job));
         out.push(Effect::CallsEnded { holder, arrays });
     }
 

@@ -233,13 +233,13 @@ impl Batch {
     }
 
     /// Its outcome segment with this number, unless that is dropped or does not exist yet.
-    pub fn stretch(&self, number: u32) -> Option<&OutcomeSegment> {
+    pub fn outcome_segment(&self, number: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
         progress.outcomes.get(number.checked_sub(progress.dropped)? as usize)
     }
 
-    /// Whether a task called it with several tasks at once. Such a batch is read by outcome segment (*stretch*), not by task.
-    pub fn is_read_in_stretches(&self) -> bool {
+    /// Whether a task called it with several tasks at once. Such a batch is read by outcome segment, not by task.
+    pub fn is_read_in_segments(&self) -> bool {
         self.tasks > 1 && self.depth() > 0
     }
 

@@ -77,8 +77,8 @@ impl Batches {
 
     /// Adds a batch. One of the same id is replaced.
     pub(super) fn insert(&mut self, id: BatchId, batch: Batch) {
-        if let Some(known) = self.get_mut(&id) {
-            *known = batch;
+        if let Some(batch_state) = self.get_mut(&id) {
+            *batch_state = batch;
             return;
         }
         let Self { list, table } = self;

@@ -4,7 +4,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::caching::CacheSelection;
-use allhands_common::execution::{Mention, Need};
+use allhands_common::execution::{Dependency, Need};
 use allhands_common::id::{AttemptId, BatchId};
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
@@ -28,25 +28,25 @@ impl State {
         batch: BatchId,
         range: TaskRange,
         outcomes: &Bytes,
-        mentions: &[Mention],
+        dependencies: &[Dependency],
         run: RunInfo,
         out: &mut Vec<Effect>,
     ) {
         let RunInfo { attempt, task_us, at_ms } = run;
-        let Some(known) = self.batches.get(&batch) else { return };
-        if known.spec.policy.caching.is_none() || known.stopped().is_some() {
+        let Some(batch_state) = self.batches.get(&batch) else { return };
+        if batch_state.spec.policy.caching.is_none() || batch_state.stopped().is_some() {
             return;
         }
-        let stale = known.progress().map_or(0, |progress| progress.unpublished);
-        let counts = known.valid_prefix(batch, range, mentions, attempt);
-        let fresh = counts.intersection(TaskRange::new(stale, known.tasks));
-        let mut results = known.unfinished(fresh);
+        let stale = batch_state.progress().map_or(0, |progress| progress.unpublished);
+        let counts = batch_state.valid_prefix(batch, range, dependencies, attempt);
+        let fresh = counts.intersection(TaskRange::new(stale, batch_state.tasks));
+        let mut results = batch_state.unfinished(fresh);
         // Results with handles on executions are not cached: a handle is only valid while its execution exists.
-        for one in mentions.iter().filter(|one| one.need == Need::Handle) {
+        for one in dependencies.iter().filter(|one| one.need == Need::Handle) {
             results.remove(TaskRange::new(one.index, one.index.saturating_add(1)));
         }
         for part in results.iter() {
-            for argument in known.arguments_of(part) {
+            for argument in batch_state.arguments_of(part) {
                 out.push(Effect::Publish {
                     batch,
                     tasks: argument.tasks.intersection(part),

@@ -23,7 +23,7 @@ impl State {
             context,
             tasks,
             segment,
-            mentions,
+            dependencies,
             arrays,
         } = child;
         let mut called = Effect::Called { batch, attempt, worker, new: false };
@@ -37,8 +37,8 @@ impl State {
         let sequence = self.next_segment.0 as u32;
         let above = caller.links().and_then(|links| links.parent).map_or(0, |above| above.depth);
         let depth = above.saturating_add(1);
-        if let Some(known) = self.batches.get_mut(&batch) {
-            let newest = known.links_mut().parent.as_mut().filter(|known| known.task == parent);
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            let newest = batch_state.links_mut().parent.as_mut().filter(|link| link.task == parent);
             if let Some(newest) = newest {
                 newest.attempt = newest.attempt.max(attempt);
             }
@@ -79,7 +79,7 @@ impl State {
         if let Some(caller) = self.batches.get_mut(&parent.batch) {
             caller.links_mut().children.entry(parent.index).or_default().push(batch);
         }
-        self.link(batch, range, &mentions);
+        self.link(batch, range, &dependencies);
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
         // This must precede `Called`: once its worker has that confirmation, the caller may end.
         self.call_with(batch, true, worker, arrays, out);

@@ -20,9 +20,9 @@ impl State {
         failed: &Failed,
         out: &mut Vec<Effect>,
     ) {
-        let Some(known) = self.batches.get(&batch) else { return };
+        let Some(batch_state) = self.batches.get(&batch) else { return };
         // A deadline belongs to the call itself, and ends it for all callers.
-        let links = known.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
+        let links = batch_state.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
         let apart: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
             let led = links.forwards.range(range.start..range.end).map(|(index, _)| *index);
             led.chain(links.wanted.range(range.start..range.end).map(|(index, _)| *index)).collect()

@@ -72,7 +72,7 @@ impl State {
 
     /// A batch's links belong to its unfinished tasks or, if it is kept, to its outcomes.
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
-        let named = links.mentions.keys().chain(links.children.keys());
+        let named = links.dependencies.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
             **index < batch.tasks && !batch.has_ended(**index) && batch.stopped().is_none()
         };
@@ -131,27 +131,30 @@ impl State {
     fn check_pins(&self) -> Result<(), Violation> {
         let mut pins: BTreeMap<BatchId, u32> = BTreeMap::new();
         for links in self.batches.values().filter_map(Batch::links) {
-            let mentions = links.mentions.values().flatten().map(|(task, _)| task.batch);
+            let dependencies = links.dependencies.values().flatten().map(|(task, _)| task.batch);
             let children = links.children.values().flatten().copied();
-            for named in mentions.chain(children).chain(links.holds.iter().copied()) {
+            for named in dependencies.chain(children).chain(links.holds.iter().copied()) {
                 *pins.entry(named).or_default() += 1;
             }
         }
         for (id, batch) in &self.batches {
-            let said = batch.links().map_or(0, |links| links.pins);
+            let recorded = batch.links().map_or(0, |links| links.pins);
             let named = pins.remove(id).unwrap_or(0);
-            if named != said {
-                return broken("pins are those who name it", format!("{id}: {named}, not {said}"));
+            if named != recorded {
+                return broken(
+                    "pins are those who name it",
+                    format!("{id}: {named}, not {recorded}"),
+                );
             }
         }
-        for (id, said) in self.ended_calls.pins() {
+        for (id, recorded) in self.ended_calls.pins() {
             // References to a call that awaits removal count as early pins.
-            let named = if said > 0 { pins.remove(id).unwrap_or(0) } else { 0 };
-            let goes = said > 0 || self.ended_calls.goes(id);
-            if named != said || !goes || self.batches.contains_key(id) {
+            let named = if recorded > 0 { pins.remove(id).unwrap_or(0) } else { 0 };
+            let goes = recorded > 0 || self.ended_calls.goes(id);
+            if named != recorded || !goes || self.batches.contains_key(id) {
                 return broken(
                     "a call that has shrunk is named",
-                    format!("{id}: {named}, not {said}"),
+                    format!("{id}: {named}, not {recorded}"),
                 );
             }
         }

@@ -104,21 +104,22 @@ impl State {
             let request = Some(request);
             out.push(Effect::Refused { session, batch: None, request, reason });
         };
-        let lets_in =
-            |known: &&mut Job| known.owner == who.owner || crate::planted("any_owner_attaches");
-        let Some(known) = self.jobs.get_mut(&job).filter(lets_in) else {
+        let lets_in = |job_state: &&mut Job| {
+            job_state.owner == who.owner || crate::planted("any_owner_attaches")
+        };
+        let Some(job_state) = self.jobs.get_mut(&job).filter(lets_in) else {
             let what = if job < self.next_job { "is over and forgotten" } else { "does not exist" };
             return refuse(alloc::format!(
                 "job {job} {what}, or belongs to another identity: `allhands jobs` lists the jobs"
             ));
         };
-        if known.detached.is_none() {
+        if job_state.detached.is_none() {
             return refuse(alloc::format!(
                 "job {job} is not detached: only a detached job can be attached to"
             ));
         }
         who.replies.insert(request, job);
-        let before = known.session;
+        let before = job_state.session;
         if before != session && self.sessions.contains_key(&before) {
             if let Some(who) = self.sessions.get_mut(&session) {
                 who.replies.remove(&request);
@@ -128,9 +129,9 @@ impl State {
                  times out after 15 s)"
             ));
         }
-        if let Some(known) = self.jobs.get_mut(&job) {
-            (known.session, known.request) = (session, request);
-            if let Some(detached) = &mut known.detached {
+        if let Some(job_state) = self.jobs.get_mut(&job) {
+            (job_state.session, job_state.request) = (session, request);
+            if let Some(detached) = &mut job_state.detached {
                 detached.was_attached = true;
             }
         }
@@ -139,11 +140,11 @@ impl State {
 
     /// Removes a detached job whose retention has passed.
     pub(super) fn expire_job(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        let Some(known) = self.jobs.get(&job) else { return };
-        let expires = known.detached.as_ref().and_then(Detached::expires_at);
+        let Some(job_state) = self.jobs.get(&job) else { return };
+        let expires = job_state.detached.as_ref().and_then(Detached::expires_at);
         // A client may have attached and left since the command was proposed.
         let late = |at| at <= self.at || crate::planted("attached_job_expires");
-        if !expires.is_some_and(late) || self.is_attached(known) {
+        if !expires.is_some_and(late) || self.is_attached(job_state) {
             return;
         }
         self.close_summary(job, out);

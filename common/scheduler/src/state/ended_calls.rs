@@ -140,16 +140,16 @@ impl State {
         self.ended_calls.shrunk.values().map(|record| record.job)
     }
 
-    /// The job of `task`, if it is the only task, or the only stretch, of a shrunk call.
+    /// The job of `task`, if it is the only task, or the only segment, of a shrunk call.
     pub fn shrunk_job(&self, task: TaskId) -> Option<JobId> {
-        let is_it = task.stretch().unwrap_or(task.index) == 0;
+        let is_it = task.segment_number().unwrap_or(task.index) == 0;
         self.ended_calls.job_of(&task.batch).filter(|_| is_it)
     }
 
     /// Queues a task's call for shrinking, if it has ended with a plain value. It stays whole until enough others have ended,
     /// so that the handlers of its end and the views still find it.
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
-        let is_call = |known: &Batch| known.tasks == 1 && known.depth() > 0;
+        let is_call = |batch_state: &Batch| batch_state.tasks == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)
             && outcomes.runs().all(|(tag, _)| tag == DONE)
             && outcomes.naming().next().is_none()

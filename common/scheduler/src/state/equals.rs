@@ -10,7 +10,7 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Mention, Need};
+use allhands_common::execution::{Dependency, Need};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::FORWARDS_MAX;
 use allhands_common::policy::{BatchSpec, EqualCalls};
@@ -68,15 +68,18 @@ impl State {
         arguments: Bytes,
         out: &mut Vec<Effect>,
     ) {
-        let Some(known) = self.batches.get(&batch).filter(|known| known.kept) else { return };
-        let (spec, job) = (known.spec.clone(), known.job);
+        let Some(batch_state) = self.batches.get(&batch).filter(|batch_state| batch_state.kept)
+        else {
+            return;
+        };
+        let (spec, job) = (batch_state.spec.clone(), batch_state.job);
         let Some(how) = &spec.policy.equal_calls else { return };
         let Ok(segment) = Segment::parse(arguments) else { return };
         for index in range.start..range.end {
             let task = TaskId { batch, index };
             let Some(key) = CallKey::of(&spec, how, &segment, index - range.start) else { return };
-            let known = self.jobs.get(&job).and_then(|job| job.equals.get(&key)).copied();
-            let first = known.filter(|first| {
+            let existing = self.jobs.get(&job).and_then(|job| job.equals.get(&key)).copied();
+            let first = existing.filter(|first| {
                 let (_, fate) = self.follow(*first);
                 *how == EqualCalls::Memo && matches!(fate, Fate::Unfinished | Fate::Value)
             });
@@ -87,10 +90,10 @@ impl State {
             if let Some(job) = self.jobs.get_mut(&job) {
                 job.equals.insert(key, task);
             }
-            if let Some(known) = self.batches.get_mut(&batch) {
-                known.links_mut().keys.insert(index, key);
+            if let Some(batch_state) = self.batches.get_mut(&batch) {
+                batch_state.links_mut().keys.insert(index, key);
             }
-            let older = known.filter(|older| self.fate(*older) == Fate::Unfinished);
+            let older = batch_state.filter(|older| self.fate(*older) == Fate::Unfinished);
             if let Some(older) = older {
                 out.push(Effect::Superseded { task: older });
             }
@@ -123,18 +126,19 @@ impl State {
     fn make_same(&mut self, task: TaskId, as_: TaskId, out: &mut Vec<Effect>) {
         let as_ = self.same_as(as_);
         let TaskId { batch, index } = task;
-        if let Some(known) = self.batches.get_mut(&as_.batch)
-            && !known.has_ended(as_.index)
+        if let Some(batch_state) = self.batches.get_mut(&as_.batch)
+            && !batch_state.has_ended(as_.index)
         {
-            let wanted = &mut known.links_mut().wanted;
+            let wanted = &mut batch_state.links_mut().wanted;
             wanted.entry(as_.index).or_insert_with(|| [as_].into()).insert(task);
         }
         // Tasks that were merged into `task` are now merged into `as_`.
         let theirs = self.batches.get_mut(&batch);
-        let theirs = theirs
-            .and_then(|known| known.links_mut().wanted.change(|wanted| wanted.remove(&index)));
-        if let (Some(theirs), Some(known)) = (theirs, self.batches.get_mut(&as_.batch))
-            && let Some(wanted) = known.links_mut().wanted.get_mut(&as_.index)
+        let theirs = theirs.and_then(|batch_state| {
+            batch_state.links_mut().wanted.change(|wanted| wanted.remove(&index))
+        });
+        if let (Some(theirs), Some(batch_state)) = (theirs, self.batches.get_mut(&as_.batch))
+            && let Some(wanted) = batch_state.links_mut().wanted.get_mut(&as_.index)
         {
             // `task` stays wanted only if its own caller has not cancelled it.
             if !theirs.contains(&task) {
@@ -144,8 +148,8 @@ impl State {
         }
         let one = TaskRange::new(index, index + 1);
         let outcome = SegmentBuilder::repeated(0, SAME, &[&as_.to_bytes()], 1);
-        let mention = Mention { index, on: as_, need: Need::Handle };
-        self.finish(batch, one, outcome, &[mention], Callees::All, out);
+        let dependency = Dependency { index, on: as_, need: Need::Handle };
+        self.finish(batch, one, outcome, &[dependency], Callees::All, out);
     }
 
     /// The task that `task` was merged into. Usually `task` itself.
@@ -173,9 +177,12 @@ impl State {
             let task = TaskId { batch, index };
             let (end, Fate::Unfinished) = self.follow(task) else { continue };
             let is_its = self.is_call_of(end, task);
-            let known = self.batches.get_mut(&end.batch).filter(|known| end.index < known.tasks);
-            let Some(known) = known else { continue };
-            let wanted = &mut known.links_mut().wanted;
+            let batch_state = self
+                .batches
+                .get_mut(&end.batch)
+                .filter(|batch_state| end.index < batch_state.tasks);
+            let Some(batch_state) = batch_state else { continue };
+            let wanted = &mut batch_state.links_mut().wanted;
             let wanted = wanted.entry(end.index).or_insert_with(|| [end].into());
             if is_its {
                 wanted.remove(&end);

@@ -12,7 +12,7 @@ use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::names::blobs_of;
 use allhands_common::range::RangeSet;
 use allhands_common::segment::{ARITY_MAX, Segment};
-use allhands_common::wire::client::Entrusted;
+use allhands_common::wire::client::PersistRequest;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
@@ -32,7 +32,7 @@ pub struct JobBlobs {
 pub struct JobBlob {
     /// Its length.
     pub bytes: u64,
-    /// The replicas that the client asked for when it entrusted the blob. 0 if it did not.
+    /// The replicas that the client asked for when it persisted the blob. 0 if it did not.
     given: u8,
     /// The number of batches with an outcome that refers to it.
     batches: u32,
@@ -117,23 +117,23 @@ impl JobBlobs {
 
 impl State {
     /// Records inputs that a detached job's client asks workers to keep.
-    pub(super) fn entrust(
+    pub(super) fn persist(
         &mut self,
         session: SessionId,
         job: JobId,
-        blobs: Vec<Entrusted>,
+        blobs: Vec<PersistRequest>,
         out: &mut Vec<Effect>,
     ) {
-        let known = self.jobs.get_mut(&job).filter(|known| known.session == session);
-        let detached = known.and_then(|known| known.detached.as_mut());
+        let job_state = self.jobs.get_mut(&job).filter(|job_state| job_state.session == session);
+        let detached = job_state.and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached.filter(|detached| !detached.was_attached) else { return };
-        for Entrusted { blob, replicas } in &blobs {
+        for PersistRequest { blob, replicas } in &blobs {
             if let Some(needed) = detached.blobs.enter(*blob) {
                 needed.given = needed.given.max(*replicas).max(1);
             }
         }
-        let blobs = blobs.into_iter().map(|entrusted| entrusted.blob.id).collect();
-        out.push(Effect::Entrusted { session, job, blobs });
+        let blobs = blobs.into_iter().map(|persisted| persisted.blob.id).collect();
+        out.push(Effect::Persisted { session, job, blobs });
     }
 
     /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep them.
@@ -145,8 +145,8 @@ impl State {
         outcomes: &Segment,
         out: &mut Vec<Effect>,
     ) {
-        let Some(job) = self.batches.get(&batch).map(|known| known.job) else { return };
-        let detached = self.jobs.get_mut(&job).and_then(|known| known.detached.as_mut());
+        let Some(job) = self.batches.get(&batch).map(|batch_state| batch_state.job) else { return };
+        let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached else { return };
         let mut blobs = Vec::new();
         let rows = outcomes.naming().flat_map(|rows| rows.start..rows.end);
@@ -164,16 +164,17 @@ impl State {
 
     /// Releases the blobs of a forgotten batch's outcomes.
     pub(super) fn release_outcomes(&mut self, job: JobId, batch: &BatchId, out: &mut Vec<Effect>) {
-        let known = self.jobs.get_mut(&job).and_then(|known| known.detached.as_mut());
-        let blobs = known.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
+        let detached_state =
+            self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
+        let blobs = detached_state.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
         blobs_changed(job, blobs, out);
     }
 
     /// Releases a detached job's inputs, if no batch is open and no client can submit more.
     pub(super) fn release_inputs_if_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        let Some(known) = self.jobs.get(&job) else { return };
-        let can_grow = self.is_attached(known) && !known.was_attached();
-        let detached = self.jobs.get_mut(&job).and_then(|known| known.detached.as_mut());
+        let Some(job_state) = self.jobs.get(&job) else { return };
+        let can_grow = self.is_attached(job_state) && !job_state.was_attached();
+        let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached.filter(|detached| detached.open == 0 && !can_grow) else {
             return;
         };

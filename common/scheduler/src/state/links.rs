@@ -1,6 +1,6 @@
-//! References between tasks (mentions, parents and children, forwards), and how long they keep an outcome alive.
+//! References between tasks (dependencies, parents and children, forwards), and how long they keep an outcome alive.
 //!
-//! Three things *pin* a batch: an unfinished task that mentions one of its tasks, an outcome that does so (until its own batch
+//! Three things *pin* a batch: an unfinished task that refers to one of its tasks, an outcome that does so (until its own batch
 //! is forgotten), and the unfinished parent that called it. A kept batch is removed once its client is done with it and nothing
 //! pins it. A batch called by a task has no client.
 //!
@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
-use allhands_common::execution::{Mention, Need};
+use allhands_common::execution::{Dependency, Need};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::FORWARDS_MAX;
@@ -38,7 +38,7 @@ pub struct Links {
     /// Batches that its unfinished tasks have called.
     pub children: Rare<BTreeMap<u32, Vec<BatchId>>>,
     /// The tasks that its unfinished tasks refer to.
-    pub mentions: Rare<BTreeMap<u32, Vec<(TaskId, Need)>>>,
+    pub dependencies: Rare<BTreeMap<u32, Vec<(TaskId, Need)>>>,
     /// How many unfinished tasks, outcomes and parents pin it.
     pub pins: u32,
     /// Batches that its outcomes pin.
@@ -132,7 +132,7 @@ impl Links {
             pins: _,
             arrays,
             children,
-            mentions,
+            dependencies,
             holds,
             places,
             faults,
@@ -142,7 +142,7 @@ impl Links {
             wanted,
         } = self;
         let named =
-            children.is_empty() && mentions.is_empty() && holds.is_empty() && arrays.is_empty();
+            children.is_empty() && dependencies.is_empty() && holds.is_empty() && arrays.is_empty();
         let outcomes =
             places.is_empty() && faults.is_empty() && forwards.is_empty() && same.is_empty();
         parent.is_some() && named && outcomes && keys.is_empty() && wanted.is_empty()
@@ -192,8 +192,10 @@ impl Batch {
                 let one = TaskRange::new(task, task + 1);
                 let text = outcomes.value(task - first).map_or(&[][..], |(_, text)| text);
                 match tag {
-                    ERROR => links.note_fault(one, failed(text, outcomes.said(task - first))),
-                    FAILED => links.note_fault(one, returned(outcomes.said(task - first))),
+                    ERROR => {
+                        links.note_fault(one, failed(text, outcomes.description(task - first)))
+                    }
+                    FAILED => links.note_fault(one, returned(outcomes.description(task - first))),
                     FORWARDED | SAME => {
                         if tag == SAME {
                             links.same.insert(task);
@@ -210,8 +212,9 @@ impl Batch {
 }
 
 /// The fault that dependants see when a task's function returned an error.
-fn returned(said: Option<&str>) -> FaultKind {
-    let Some((call, error)) = said.and_then(|said| said.split_once('\n')) else {
+fn returned(description: Option<&str>) -> FaultKind {
+    let Some((call, error)) = description.and_then(|description| description.split_once('\n'))
+    else {
         return FaultKind::Returned;
     };
     FaultKind::ReturnedErr(shortened(format!("returned Err({error}). It was the call {call}")))
@@ -223,10 +226,10 @@ fn shortened(mut message: String) -> String {
 }
 
 /// The fault that dependants see when a task failed.
-fn failed(text: &[u8], said: Option<&str>) -> FaultKind {
+fn failed(text: &[u8], description: Option<&str>) -> FaultKind {
     let (root, message) = match codec::decode::<Failed>(text).map(|failed| failed.cause) {
         Ok(Cause::DependencyFailed { root, message }) => (Some(root), message),
-        Ok(cause) => match said {
+        Ok(cause) => match description {
             Some(call) => (None, format!("{cause}. It was the call {call}")),
             None => (None, cause.to_string()),
         },
@@ -236,13 +239,13 @@ fn failed(text: &[u8], said: Option<&str>) -> FaultKind {
 }
 
 impl State {
-    /// The fate of a task, or of a stretch (a numbered outcome segment) of a batch.
+    /// The fate of a task, or of a numbered outcome segment of a batch.
     pub fn fate(&self, task: TaskId) -> Fate<'_> {
         let Some(batch) = self.batches.get(&task.batch) else {
             let has_value = self.shrunk_job(task).is_some();
             return if has_value { Fate::Value } else { Fate::Unknown };
         };
-        if let Some(number) = task.stretch() {
+        if let Some(number) = task.segment_number() {
             return match batch.stopped() {
                 _ if number < batch.outcome_segments() => Fate::Value,
                 Some(stop) => Fate::Stopped(&stop.rest),
@@ -280,31 +283,33 @@ impl State {
         (end, Fate::Unknown)
     }
 
-    /// Records the mentions of the new tasks in `range`, and pins the mentioned batches.
-    pub(super) fn link(&mut self, batch: BatchId, range: TaskRange, mentions: &[Mention]) {
-        for mention in mentions.iter().filter(|mention| range.contains(mention.index)) {
-            self.pin(mention.on.batch);
-            if let Some(known) = self.batches.get_mut(&batch) {
-                let named = known.links_mut().mentions.entry(mention.index).or_default();
-                named.push((mention.on, mention.need));
+    /// Records the dependencies of the new tasks in `range`, and pins the batches that they refer to.
+    pub(super) fn link(&mut self, batch: BatchId, range: TaskRange, dependencies: &[Dependency]) {
+        for dependency in dependencies.iter().filter(|dependency| range.contains(dependency.index))
+        {
+            self.pin(dependency.on.batch);
+            if let Some(batch_state) = self.batches.get_mut(&batch) {
+                let named =
+                    batch_state.links_mut().dependencies.entry(dependency.index).or_default();
+                named.push((dependency.on, dependency.need));
             }
         }
     }
 
     /// Adds a pin to `batch`, which may not be opened yet.
     pub(super) fn pin(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.links_mut().pins += 1;
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            batch_state.links_mut().pins += 1;
         } else if !self.ended_calls.pin(&batch) {
             *self.early_pins.entry(batch).or_insert(0) += 1;
         }
     }
 
     pub(super) fn unpin(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get_mut(&batch) {
-            let links = known.links_mut();
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            let links = batch_state.links_mut();
             links.pins = links.pins.saturating_sub(1);
-            if links.pins == 0 || known.is_done() {
+            if links.pins == 0 || batch_state.is_done() {
                 self.loose.push(batch);
             }
         } else if !self.ended_calls.unpin(&batch)
@@ -320,23 +325,24 @@ impl State {
     /// Moves early pins to a batch that was just opened.
     pub(super) fn take_early_pins(&mut self, batch: BatchId) {
         if let Some(pins) = self.early_pins.remove(&batch)
-            && let Some(known) = self.batches.get_mut(&batch)
+            && let Some(batch_state) = self.batches.get_mut(&batch)
         {
-            known.links_mut().pins += pins;
+            batch_state.links_mut().pins += pins;
         }
     }
 
-    /// Drops the mentions and children of ended tasks. `by` selects the children that go on running.
+    /// Drops the dependencies and children of ended tasks. `by` selects the children that go on running.
     pub(super) fn unlink(&mut self, batch: BatchId, ended: TaskRange, by: Callees) {
-        let Some(known) = self.batches.get_mut(&batch).filter(|known| known.links().is_some())
+        let Some(batch_state) =
+            self.batches.get_mut(&batch).filter(|batch_state| batch_state.links().is_some())
         else {
             return;
         };
-        let links = known.links_mut();
-        let mentions = take_range(&mut links.mentions, ended);
+        let links = batch_state.links_mut();
+        let dependencies = take_range(&mut links.dependencies, ended);
         take_range(&mut links.wanted, ended);
-        for (on, _) in mentions.into_iter().flatten() {
-            if !crate::planted("mention_pins_for_ever") {
+        for (on, _) in dependencies.into_iter().flatten() {
+            if !crate::planted("dependency_pins_for_ever") {
                 self.unpin(on.batch);
             }
         }
@@ -345,15 +351,18 @@ impl State {
 
     /// Releases the children of tasks that have ended or finished a round. Those not selected by `by` are cancelled.
     pub(super) fn release_children(&mut self, batch: BatchId, of: TaskRange, by: Callees) {
-        let Some(known) = self.batches.get_mut(&batch).filter(|known| known.links().is_some())
+        let Some(batch_state) =
+            self.batches.get_mut(&batch).filter(|batch_state| batch_state.links().is_some())
         else {
             return;
         };
-        let children = take_range(&mut known.links_mut().children, of);
+        let children = take_range(&mut batch_state.links_mut().children, of);
         for child in children.into_iter().flatten() {
-            let known = self.batches.get_mut(&child);
-            let detached = known.as_ref().is_some_and(|known| known.spec.policy.detached);
-            let parent = known.and_then(|known| known.links_mut().parent.as_mut());
+            let batch_state = self.batches.get_mut(&child);
+            let detached =
+                batch_state.as_ref().is_some_and(|batch_state| batch_state.spec.policy.detached);
+            let parent =
+                batch_state.and_then(|batch_state| batch_state.links_mut().parent.as_mut());
             let parent = parent.map(|parent| {
                 parent.let_go = true;
                 *parent
@@ -374,15 +383,20 @@ impl State {
         }
     }
 
-    /// Pins the batches that accepted outcomes mention, for as long as `batch` exists.
-    pub(super) fn hold(&mut self, batch: BatchId, accepted: TaskRange, mentions: &[Mention]) {
+    /// Pins the batches that accepted outcomes refer to, for as long as `batch` exists.
+    pub(super) fn hold(
+        &mut self,
+        batch: BatchId,
+        accepted: TaskRange,
+        dependencies: &[Dependency],
+    ) {
         // A batch that its own outcomes pin would stay for ever.
-        let others = |mention: &&Mention| mention.on.batch != batch;
-        let named = mentions.iter().filter(|mention| accepted.contains(mention.index));
-        for mention in named.filter(others) {
-            self.pin(mention.on.batch);
-            if let Some(known) = self.batches.get_mut(&batch) {
-                known.links_mut().holds.push(mention.on.batch);
+        let others = |dependency: &&Dependency| dependency.on.batch != batch;
+        let named = dependencies.iter().filter(|dependency| accepted.contains(dependency.index));
+        for dependency in named.filter(others) {
+            self.pin(dependency.on.batch);
+            if let Some(batch_state) = self.batches.get_mut(&batch) {
+                batch_state.links_mut().holds.push(dependency.on.batch);
             }
         }
     }
@@ -399,8 +413,8 @@ impl State {
             .collect();
         let forwarded: Vec<u32> = forwarded.map(|(index, _)| *index).collect();
         for index in circles {
-            if let Some(known) = self.batches.get_mut(&batch) {
-                let links = known.links_mut();
+            if let Some(batch_state) = self.batches.get_mut(&batch) {
+                let links = batch_state.links_mut();
                 links.forwards.change(|forwards| forwards.remove(&index));
                 links.note_fault(TaskRange::new(index, index + 1), FaultKind::Cycle);
             }
@@ -414,8 +428,8 @@ impl State {
         let (end, _) = self.follow(from);
         let mut next = from;
         while next != end {
-            let known = self.batches.get_mut(&next.batch).filter(|known| known.links().is_some());
-            let Some(links) = known.map(Batch::links_mut) else { return };
+            let batch = self.batches.get_mut(&next.batch).filter(|batch| batch.links().is_some());
+            let Some(links) = batch.map(Batch::links_mut) else { return };
             let is_same = links.same.contains(&next.index);
             let Some(to) = links.forwards.get_mut(&next.index) else { return };
             next = if is_same { *to } else { core::mem::replace(to, end) };

@@ -15,7 +15,7 @@ use super::{Fate, FaultKind, OutcomeSegment, State};
 pub enum Located {
     /// In a row of a segment.
     Row { segment: SegmentId, row: u32 },
-    /// In these rows of a segment, because a stretch (a whole outcome segment) was asked for.
+    /// In these rows of a segment, because a whole outcome segment was asked for.
     Rows {
         segment: SegmentId,
         rows: TaskRange,
@@ -35,11 +35,11 @@ impl State {
         }
     }
 
-    /// The outcome segment that `task` stands for, if it is a stretch id and the segment exists.
-    pub fn stretch_of(&self, task: TaskId) -> Option<OutcomeSegment> {
-        let number = task.stretch()?;
+    /// The outcome segment that `task` stands for, if it is a segment id and the segment exists.
+    pub fn outcome_segment_of(&self, task: TaskId) -> Option<OutcomeSegment> {
+        let number = task.segment_number()?;
         match self.batches.get(&task.batch) {
-            Some(batch) => batch.stretch(number).copied(),
+            Some(batch) => batch.outcome_segment(number).copied(),
             None => self.ended_calls.outcome_of(&task.batch).filter(|_| number == 0),
         }
     }
@@ -58,7 +58,7 @@ impl State {
             let message = alloc::format!("execution {task} belongs to a job of another identity");
             return failed(Cause::Expired { message });
         }
-        if let Some(OutcomeSegment { segment, first, tasks, .. }) = self.stretch_of(task) {
+        if let Some(OutcomeSegment { segment, first, tasks, .. }) = self.outcome_segment_of(task) {
             let rows = TaskRange::new(tasks.start - first, tasks.end - first);
             return Located::Rows { segment, rows, first: tasks.start };
         }
@@ -82,7 +82,7 @@ impl State {
 
 /// The failure for an unfinished task, which is located only if the asker would wait for itself.
 fn circle(task: TaskId) -> Located {
-    let what = match task.stretch() {
+    let what = match task.segment_number() {
         Some(_) => alloc::format!("each task that is left of batch {}", task.batch),
         None => alloc::format!("execution {task}"),
     };

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use allhands_common::codec;
-use allhands_common::execution::Mention;
+use allhands_common::execution::Dependency;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
@@ -24,13 +24,13 @@ impl State {
         batch: BatchId,
         range: TaskRange,
         bytes: Bytes,
-        mentions: &[Mention],
+        dependencies: &[Dependency],
         by: Callees,
         out: &mut Vec<Effect>,
     ) {
         let segment = self.next_segment;
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if known.stopped().is_some() || range.end > known.tasks {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if batch_state.stopped().is_some() || range.end > batch_state.tasks {
             return;
         }
         let Ok(outcomes) = Segment::parse(bytes.clone()) else { return };
@@ -41,25 +41,25 @@ impl State {
             Callees::Of(attempt) => attempt,
             Callees::All | Callees::None => AttemptId::default(),
         };
-        let range = known.valid_prefix(batch, range, mentions, attempt);
+        let range = batch_state.valid_prefix(batch, range, dependencies, attempt);
         let accepted = match crate::planted("outcome_accepted_twice") {
             true => RangeSet::of(range),
-            false => known.unfinished(range),
+            false => batch_state.unfinished(range),
         };
         if accepted.is_empty() {
             return;
         }
         // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are read on request.
-        let goes_on = self.jobs.get(&known.job).is_some_and(|job| job.detached.is_some());
-        let is_read = !goes_on && known.depth() == 0;
-        known.record(segment, attempt, range, &accepted, &outcomes, is_read);
+        let goes_on = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
+        let is_read = !goes_on && batch_state.depth() == 0;
+        batch_state.record(segment, attempt, range, &accepted, &outcomes, is_read);
         self.next_segment.0 += 1;
         out.push(Effect::Keep { segment, bytes });
-        let kept = known.kept;
+        let kept = batch_state.kept;
         self.count_outcomes(batch, range.start, &accepted, &outcomes);
         for part in accepted.iter() {
             if kept {
-                self.hold(batch, part, mentions);
+                self.hold(batch, part, dependencies);
                 self.break_cycles(batch, part);
                 self.pass_on_wanted(batch, part);
             }
@@ -86,9 +86,9 @@ impl State {
         if codec::encode(failed, &mut text).is_err() {
             return;
         }
-        let Some(known) = self.batches.get(&batch) else { return };
-        let range = range.intersection(TaskRange::new(0, known.tasks));
-        let parts: Vec<TaskRange> = known.unfinished(range).iter().collect();
+        let Some(batch_state) = self.batches.get(&batch) else { return };
+        let range = range.intersection(TaskRange::new(0, batch_state.tasks));
+        let parts: Vec<TaskRange> = batch_state.unfinished(range).iter().collect();
         for part in parts {
             let outcomes = SegmentBuilder::repeated(0, ERROR, &[&text], part.len());
             self.finish(batch, part, outcomes, &[], callees(&failed.cause), out);
@@ -108,11 +108,11 @@ impl State {
     }
 
     pub(super) fn stop(&mut self, batch: BatchId, rest: Failed, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if known.over() {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if batch_state.over() {
             return;
         }
-        let progress = known.progress_mut();
+        let progress = batch_state.progress_mut();
         progress.stopped = Some(Box::new(Stop { rest }));
         self.end_batch(batch, out);
     }
@@ -135,9 +135,9 @@ impl State {
 
     /// Cancels a batch on behalf of its caller. Tasks that other callers want go on.
     fn call_off(&mut self, batch: BatchId, failed: Failed, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get(&batch) else { return };
-        if known.links().is_some_and(|links| !links.wanted.is_empty()) {
-            self.cancel_tasks(batch, TaskRange::new(0, known.tasks), &failed, out);
+        let Some(batch_state) = self.batches.get(&batch) else { return };
+        if batch_state.links().is_some_and(|links| !links.wanted.is_empty()) {
+            self.cancel_tasks(batch, TaskRange::new(0, batch_state.tasks), &failed, out);
         } else {
             self.stop_and_follow(batch, failed, out);
         }
@@ -151,15 +151,17 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         self.stop(batch, failed.clone(), out);
-        if let Some(known) = self.batches.get(&batch).filter(|known| known.has_forwards()) {
-            self.cancel_tasks(batch, TaskRange::new(0, known.tasks), &failed, out);
+        if let Some(batch_state) =
+            self.batches.get(&batch).filter(|batch_state| batch_state.has_forwards())
+        {
+            self.cancel_tasks(batch, TaskRange::new(0, batch_state.tasks), &failed, out);
         }
     }
 
     /// Stops all batches of a job, including future ones.
     pub(super) fn stop_job(&mut self, job: JobId, rest: &Failed, out: &mut Vec<Effect>) {
-        let Some(known) = self.jobs.get_mut(&job) else { return };
-        known.cancelled.get_or_insert_with(|| rest.clone());
+        let Some(job_state) = self.jobs.get_mut(&job) else { return };
+        job_state.cancelled.get_or_insert_with(|| rest.clone());
         let batches: Vec<BatchId> = self.batches_of(job).map(|(id, _)| *id).collect();
         batches.into_iter().for_each(|batch| self.stop(batch, rest.clone(), out));
     }
@@ -188,10 +190,10 @@ impl State {
 
     /// Stops a batch that has had too many failures, and ends one that has had all outcomes.
     fn end_batch_if_over(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        let limit = known.spec.policy.fail_after;
-        let over = known.over();
-        let progress = known.progress_mut();
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        let limit = batch_state.spec.policy.fail_after;
+        let over = batch_state.over();
+        let progress = batch_state.progress_mut();
         let failed = limit.is_some_and(|limit| progress.counted >= limit.max(1));
         if failed && !over {
             let rest = Failed {
@@ -211,11 +213,11 @@ impl State {
 
     /// Cleans up a batch that is over: drops its arguments, and the batch itself if its client is done with it.
     pub(super) fn end_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        for argument in known.arguments.drain(..) {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        for argument in batch_state.arguments.drain(..) {
             out.push(Effect::Drop { segment: argument.segment });
         }
-        if let Some(progress) = known.progress.as_deref_mut() {
+        if let Some(progress) = batch_state.progress.as_deref_mut() {
             if let Some(segment) = progress.context.take() {
                 out.push(Effect::Drop { segment });
             }
@@ -224,13 +226,13 @@ impl State {
             // The batch may stay for long.
             progress.outcomes.shrink_to_fit();
         }
-        let tasks = TaskRange::new(0, known.tasks);
-        let done = known.progress().is_some_and(|progress| progress.done);
-        let (job, at) = (known.job, self.at);
-        if let Some(known) = self.jobs.get_mut(&job) {
-            known.count_batch(false);
-            known.note_end(at);
-            if known.detached.is_some() {
+        let tasks = TaskRange::new(0, batch_state.tasks);
+        let done = batch_state.progress().is_some_and(|progress| progress.done);
+        let (job, at) = (batch_state.job, self.at);
+        if let Some(job_state) = self.jobs.get_mut(&job) {
+            job_state.count_batch(false);
+            job_state.note_end(at);
+            if job_state.detached.is_some() {
                 self.release_inputs_if_over(job, out);
             }
         }
@@ -246,13 +248,13 @@ impl State {
 
     /// Drops the argument segments of which `ended` were the last unfinished tasks.
     fn release_arguments(&mut self, batch: BatchId, ended: &RangeSet, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        let Some(progress) = known.progress.as_deref() else { return };
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        let Some(progress) = batch_state.progress.as_deref() else { return };
         let (Some(first), Some(last)) = (ended.iter().next(), ended.iter().next_back()) else {
             return;
         };
         let span = TaskRange::new(first.start, last.end);
-        known.arguments.retain(|argument| {
+        batch_state.arguments.retain(|argument| {
             let touched = !argument.tasks.intersection(span).is_empty();
             let live = !touched || !progress.ended.covers(argument.tasks);
             if !live {
@@ -270,14 +272,14 @@ impl Batch {
         &self,
         id: BatchId,
         range: TaskRange,
-        mentions: &[Mention],
+        dependencies: &[Dependency],
         attempt: AttemptId,
     ) -> TaskRange {
         let is_there = |index: u32| match self.has_ended(index) {
             true => self.outcome_of(index).is_some_and(|outcome| outcome.attempt == attempt),
             false => range.contains(index),
         };
-        let taken = mentions.iter().filter(|one| one.need.takes() && one.on.batch == id);
+        let taken = dependencies.iter().filter(|one| one.need.takes() && one.on.batch == id);
         let unfounded = taken.filter(|one| !is_there(one.on.index)).map(|one| one.index).min();
         match unfounded.filter(|_| !crate::planted("chain_without_its_first")) {
             Some(end) => range.intersection(TaskRange::new(0, end)),
@@ -329,7 +331,7 @@ impl Batch {
         }
         let progress = self.progress_mut();
         let ended = &progress.ended;
-        progress.started.change(|started| started.retain(|known| !ended.covers(known.range)));
+        progress.started.change(|started| started.retain(|start| !ended.covers(start.range)));
     }
 }
 

@@ -17,8 +17,8 @@ const CIRCLE_BATCHES_MAX: usize = 64;
 
 impl State {
     pub(super) fn acknowledge(&mut self, batch: BatchId, segments: u32, out: &mut Vec<Effect>) {
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        if let Some(progress) = known.progress.as_deref_mut() {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if let Some(progress) = batch_state.progress.as_deref_mut() {
             let from = progress.acknowledged - progress.dropped;
             let count = segments.saturating_sub(progress.acknowledged) as usize;
             let count = count.min(progress.outcomes.len() - from as usize);
@@ -26,7 +26,7 @@ impl State {
             let bytes: u64 = read.map(|outcome| u64::from(outcome.bytes)).sum();
             progress.unread_bytes -= bytes.min(progress.unread_bytes);
             progress.acknowledged += count as u32;
-            if !known.kept {
+            if !batch_state.kept {
                 for outcome in progress.outcomes.drain(..count).filter(|outcome| outcome.last) {
                     out.push(Effect::Drop { segment: outcome.segment });
                 }
@@ -34,11 +34,11 @@ impl State {
             }
             out.push(Effect::Acknowledged { batch });
         }
-        if segments == DONE_WITH_BATCH && known.over() {
-            let job = self.jobs.get(&known.job);
+        if segments == DONE_WITH_BATCH && batch_state.over() {
+            let job = self.jobs.get(&batch_state.job);
             // A detached job keeps all outcomes until it expires.
             if job.is_none_or(|job| job.detached.is_none()) {
-                known.progress_mut().done = true;
+                batch_state.progress_mut().done = true;
                 self.forget_if_done(batch, out);
             }
         }
@@ -94,7 +94,7 @@ impl State {
 
     /// Takes a batch out of the state.
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let tasks = self.batches.get(&batch).map_or(0, |known| known.tasks);
+        let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
         self.unlink(batch, TaskRange::new(0, tasks), Callees::None);
         self.release_arrays(batch, out);
         let Some(gone) = self.batches.remove(&batch) else { return };

@@ -36,12 +36,12 @@ pub(super) struct Summaries {
 impl State {
     /// A job's counts. A detached job whose program has left counts as ended with its last task.
     pub fn summary(&self, job: JobId) -> Option<Summary> {
-        let ((summary, changed_ms), known) =
+        let ((summary, changed_ms), job_state) =
             self.summaries.jobs.get(&job).zip(self.jobs.get(&job))?;
-        let is_left = known.detached.as_ref().is_some_and(|detached| {
-            detached.open == 0 && (detached.was_attached || !self.is_attached(known))
+        let is_left = job_state.detached.as_ref().is_some_and(|detached| {
+            detached.open == 0 && (detached.was_attached || !self.is_attached(job_state))
         });
-        let is_cancelled = known.cancelled.is_some();
+        let is_cancelled = job_state.cancelled.is_some();
         let ended_ms = (is_left || is_cancelled).then_some(*changed_ms);
         Some(Summary { ended_ms, is_cancelled, ..summary.clone() })
     }
@@ -77,9 +77,9 @@ impl State {
     }
 
     pub(super) fn open_summary(&mut self, job: JobId) {
-        let Some((started_ms, known)) = self.now_ms().zip(self.jobs.get(&job)) else { return };
+        let Some((started_ms, job_state)) = self.now_ms().zip(self.jobs.get(&job)) else { return };
         let [name, program, owner] =
-            [&known.name, &known.program.name, &known.owner].map(|text| shown(text));
+            [&job_state.name, &job_state.program.name, &job_state.owner].map(|text| shown(text));
         let summary = Summary { job, name, program, owner, started_ms, ..Summary::default() };
         self.summaries.jobs.insert(job, (summary, started_ms));
     }
@@ -133,12 +133,15 @@ impl State {
 
     /// Counts the tasks of a batch that was stopped before they ended.
     pub(super) fn count_stopped(&mut self, batch: BatchId) {
-        let Some(known) = self.now_ms().and_then(|_| self.batches.get(&batch)) else { return };
-        let first = || known.unfinished(TaskRange::new(0, known.tasks)).iter().next();
-        let Some((stop, first)) = known.stopped().and_then(|stop| Some((stop, first()?))) else {
+        let Some(batch_state) = self.now_ms().and_then(|_| self.batches.get(&batch)) else {
             return;
         };
-        let (tasks, cause) = (u64::from(cancelled(known)), stop.rest.cause.clone());
+        let first = || batch_state.unfinished(TaskRange::new(0, batch_state.tasks)).iter().next();
+        let Some((stop, first)) = batch_state.stopped().and_then(|stop| Some((stop, first()?)))
+        else {
+            return;
+        };
+        let (tasks, cause) = (u64::from(cancelled(batch_state)), stop.rest.cause.clone());
         if matches!(cause, Cause::Cancelled { .. }) {
             return self.count(batch, |counts| counts.cancelled += tasks);
         }
@@ -167,7 +170,7 @@ impl State {
         let (summary, changed_ms) = self.summaries.jobs.get_mut(&batch.job)?;
         *changed_ms = now_ms;
         let (functions, label) = (&mut summary.functions, batch.spec.label());
-        let place = functions.iter().position(|(known, _)| known == label).unwrap_or_else(|| {
+        let place = functions.iter().position(|(other, _)| other == label).unwrap_or_else(|| {
             if functions.len() <= FUNCTIONS_MAX {
                 let name = if functions.len() < FUNCTIONS_MAX { label } else { "other functions" };
                 functions.push((name.into(), Counts::default()));
@@ -194,8 +197,8 @@ fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
 
 /// The history's description of a row of `outcomes` that is not a value.
 pub(crate) fn error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
-    let said = outcomes.said(row).unwrap_or(function);
-    let (call, returned) = said.split_once('\n').unwrap_or((said, ""));
+    let description = outcomes.description(row).unwrap_or(function);
+    let (call, returned) = description.split_once('\n').unwrap_or((description, ""));
     let cause: String = match cause(outcomes, row) {
         Some(cause) => cause.to_string(),
         None if returned.is_empty() => "returned an error, whose text was not kept".into(),

@@ -51,8 +51,8 @@ impl Trust {
                 if token.role != issued.role {
                     return Err(TrustError::OtherRole { theirs: token.role, ours: issued.role });
                 }
-                let known = self.identities.get(name).filter(|known| known.until > *at);
-                if known.is_some_and(|known| known.serial == issued.serial) {
+                let existing = self.identities.get(name).filter(|existing| existing.until > *at);
+                if existing.is_some_and(|existing| existing.serial == issued.serial) {
                     // A repeated request: the answer was lost.
                     return Ok(());
                 }
@@ -64,8 +64,10 @@ impl Trust {
                 }
                 // A worker's name may be reissued, for a reinstalled machine. A program's may not: it gives
                 // access to jobs and results.
-                let may_follow = |known: &&Issued| [known.role, issued.role] == [Role::Worker; 2];
-                if let Some(Issued { role, .. }) = known.filter(|known| !may_follow(known)) {
+                let may_follow =
+                    |existing: &&Issued| [existing.role, issued.role] == [Role::Worker; 2];
+                if let Some(Issued { role, .. }) = existing.filter(|existing| !may_follow(existing))
+                {
                     return Err(TrustError::Taken { name: name.clone(), role: *role });
                 }
                 room(self.identities.len(), IDENTITIES_MAX, "identities")
@@ -79,12 +81,12 @@ impl Trust {
         self.check(change)?;
         match change {
             Change::AddToken { id, token, at } => {
-                self.tokens.retain(|_, known| known.until > *at);
+                self.tokens.retain(|_, entry| entry.until > *at);
                 self.tokens.entry(*id).or_insert_with(|| token.clone());
             }
             Change::RemoveToken { id } => _ = self.tokens.remove(id),
             Change::Issue { id, name, issued, at } => {
-                self.identities.retain(|_, known| known.until > *at);
+                self.identities.retain(|_, entry| entry.until > *at);
                 let former = self.identities.insert(name.clone(), issued.clone());
                 let is_new = former.is_none_or(|former| former.serial != issued.serial);
                 if let Some(token) = self.tokens.get_mut(id).filter(|_| is_new) {

@@ -21,7 +21,7 @@ fn submit_with_affinity(leader: &mut Leader, sequence: u32) -> Vec<Action> {
         segment: arguments(range(0, 1)).into(),
         sealed: true,
         kept: false,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     })
 }
 

@@ -1,7 +1,7 @@
 //! Calls whose results are cached: the cache is asked first, and what it lacks is computed once a key.
 
 use allhands_common::caching::{CacheKey, CacheLimits, CacheSelection, Caching};
-use allhands_common::execution::{Mention, Need};
+use allhands_common::execution::{Dependency, Need};
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::policy::Policy;
@@ -204,7 +204,11 @@ fn published(leader: &mut Leader, tasks: TaskRange) -> Vec<TaskRange> {
     published_with(leader, tasks, Vec::new())
 }
 
-fn published_with(leader: &mut Leader, tasks: TaskRange, mentions: Vec<Mention>) -> Vec<TaskRange> {
+fn published_with(
+    leader: &mut Leader,
+    tasks: TaskRange,
+    dependencies: Vec<Dependency>,
+) -> Vec<TaskRange> {
     let segment = outcomes(tasks, &[]).into();
     let (attempt, worker) = (attempt(0), allhands_common::id::WorkerId(1));
     let finish = Command::Finish {
@@ -213,7 +217,7 @@ fn published_with(leader: &mut Leader, tasks: TaskRange, mentions: Vec<Mention>)
         worker,
         range: tasks,
         segment,
-        mentions,
+        dependencies,
         task_us: 5,
         at_ms: 7,
         is_held: true,
@@ -268,8 +272,8 @@ fn a_result_that_holds_executions_is_not_published() {
     leader.open_job(0);
     leader.open(JobId(0), 0, cached());
     leader.append(0, range(0, 3));
-    let mentions = vec![names(1, task(7, 0), Need::Handle)];
-    let published = published_with(&mut leader, range(0, 3), mentions);
+    let dependencies = vec![names(1, task(7, 0), Need::Handle)];
+    let published = published_with(&mut leader, range(0, 3), dependencies);
     assert_eq!(published, [range(0, 1), range(2, 3)]);
 }
 

@@ -182,8 +182,8 @@ fn resubmitting_a_batch_is_idempotent() {
     leader.append(0, range(7, 9));
     assert_eq!(leader.state.batches, before);
     leader.append(0, range(0, 3));
-    let known = Appended { batch: batch(0), tasks: 3, sealed: true };
-    assert_eq!(told(&leader.wait(5)), [ToClient::Appended(vec![known])]);
+    let appended = Appended { batch: batch(0), tasks: 3, sealed: true };
+    assert_eq!(told(&leader.wait(5)), [ToClient::Appended(vec![appended])]);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn batch_id_of_another_client_is_rejected() {
         segment: Bytes::new().into(),
         sealed: false,
         kept: false,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     }));
     let refused = |message: &ToClient| matches!(message, ToClient::Refused { batch: Some(id), .. } if *id == batch(0));
     assert!(told(&actions).iter().any(refused), "{actions:?}");
@@ -412,7 +412,7 @@ fn repeated_batch_open_with_more_tasks_is_accepted() {
         segment: arguments(range(0, tasks)).into(),
         sealed,
         kept: false,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     };
     leader.client(again(2, false));
     assert_eq!(leader.state.batches[&batch(0)].tasks, 2);

@@ -45,9 +45,9 @@ fn leaves(leader: &mut Leader) {
     leader.client(FromClient::Detach);
 }
 
-fn refusal(said: &[ToClient]) -> &str {
-    let [ToClient::Refused { batch: None, request: Some(_), reason }] = said else {
-        panic!("{said:?}")
+fn refusal(replies: &[ToClient]) -> &str {
+    let [ToClient::Refused { batch: None, request: Some(_), reason }] = replies else {
+        panic!("{replies:?}")
     };
     reason
 }
@@ -61,10 +61,10 @@ fn detached_job_keeps_running_and_is_read_after_attach() {
     let more = leader.done(1, attempt(1), task(0, 1));
     assert_eq!(delivered(&more), [], "nobody is there");
     comes(&mut leader, 7, "ann");
-    let said = attaches(&mut leader, 7, "ann", JOB);
-    let [ToClient::JobAttached { job: JOB, name, batches, more: false, .. }] = said.as_slice()
+    let replies = attaches(&mut leader, 7, "ann", JOB);
+    let [ToClient::JobAttached { job: JOB, name, batches, more: false, .. }] = replies.as_slice()
     else {
-        panic!("{said:?}")
+        panic!("{replies:?}")
     };
     let tasks: Vec<_> = batches.iter().map(|named| (named.batch, named.tasks)).collect();
     assert_eq!((name.as_str(), tasks), ("nightly", vec![(batch(0), 4), (batch(1), 1)]));
@@ -168,7 +168,7 @@ fn unread_results_do_not_block_a_detached_job() {
         let how = RangeEnd::Ran {
             segment: value_of(range, &long).into(),
             run_us: 1_000_000,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         given.extend(runs(&leader.end(worker, attempt, 0, range, how)));
         made += 1;

@@ -154,8 +154,11 @@ fn non_idempotent_task_unclaimed_after_failover_is_abandoned() {
     let actions =
         leader.register(1, resources, vec![held(attempt(0), batch(0), &[range(0, 1)], &[])]);
     assert_eq!(runs(&actions), []);
-    let known = &leader.state.batches[&batch(0)];
-    assert!(known.has_ended(1) && !known.has_ended(0), "only the one that is with nobody");
+    let batch_state = &leader.state.batches[&batch(0)];
+    assert!(
+        batch_state.has_ended(1) && !batch_state.has_ended(0),
+        "only the one that is with nobody"
+    );
 }
 
 #[test]

@@ -135,7 +135,7 @@ fn outcomes_of_another_identity_are_inaccessible() {
         segment: arguments(range(0, 1)).into(),
         sealed: true,
         kept: true,
-        mentions: vec![value(0, task(0, 0))],
+        dependencies: vec![value(0, task(0, 0))],
     };
     bob(&mut leader, open);
     leader.done(1, attempt(0), task(0, 0));
@@ -220,8 +220,8 @@ fn outcomes_that_reference_each_other_are_removed_together() {
     let RangeEnd::Ran { segment, run_us, .. } = ran(values(range(0, 1)), range(0, 1)) else {
         panic!()
     };
-    let mentions = vec![names(0, task(0, 0), Need::Handle)];
-    leader.tell(1, attempt(2), task(1, 0), RangeEnd::Ran { segment, run_us, mentions });
+    let dependencies = vec![names(0, task(0, 0), Need::Handle)];
+    leader.tell(1, attempt(2), task(1, 0), RangeEnd::Ran { segment, run_us, dependencies });
     leader.acknowledge(0, DONE_WITH_BATCH);
     assert_eq!(leader.state.batches.len(), 2);
     leader.acknowledge(1, DONE_WITH_BATCH);

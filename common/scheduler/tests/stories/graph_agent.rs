@@ -81,8 +81,8 @@ fn hear(worker: &mut TestWorker, event: ExecutorEvent) {
 
 fn outcome(index: u32) -> ExecutorEvent {
     let (attempt, range) = (attempt(0), range(index, index + 1));
-    let (segment, mentions) = (values(range), Vec::new());
-    ExecutorEvent::Outcomes { attempt, range, segment, run_us: 1, mentions }
+    let (segment, dependencies) = (values(range), Vec::new());
+    ExecutorEvent::Outcomes { attempt, range, segment, run_us: 1, dependencies }
 }
 
 /// A task waits for its first call; what is behind it in its range comes back.
@@ -108,8 +108,8 @@ fn reported(worker: &mut TestWorker) -> Vec<Ended> {
     reports.flatten().collect()
 }
 
-/// The calls among what it has said.
-fn said(worker: &TestWorker) -> Vec<ChildCall> {
+/// The calls among the messages that it has sent.
+fn sent_calls(worker: &TestWorker) -> Vec<ChildCall> {
     let calls = worker.sent.iter().filter_map(|message| match message {
         FromWorker::Submit(calls) => Some(calls.clone()),
         _ => None,
@@ -123,7 +123,7 @@ fn an_outcome_waits_until_its_calls_are_committed() {
     let parent = task(0, 0);
     let calls: Vec<ChildCall> = (0..2).map(|number| call(parent, attempt(0), number)).collect();
     calls.iter().for_each(|one| hear(&mut worker, ExecutorEvent::Called(one.clone())));
-    assert_eq!(said(&worker), calls);
+    assert_eq!(sent_calls(&worker), calls);
     hear(&mut worker, outcome(0));
     hear(&mut worker, outcome(1));
     let mut ended: Vec<_> = reported(&mut worker).into_iter().map(|ended| ended.range).collect();
@@ -201,15 +201,15 @@ fn call_is_resent_until_answered() {
     worker.sent.clear();
     let mut now = Instant(0);
     let mut silent = 0;
-    while said(&worker).is_empty() {
+    while sent_calls(&worker).is_empty() {
         now = now + Duration::from_millis(250);
         worker.step(now, AgentEvent::Tick);
         silent += 1;
     }
-    assert_eq!((silent, said(&worker)), (4, vec![one.clone()]), "heartbeats");
+    assert_eq!((silent, sent_calls(&worker)), (4, vec![one.clone()]), "heartbeats");
     register(&mut worker, 2);
     worker.step(now, AgentEvent::Leader(ToWorker::Registered { term: Term(2) }));
-    assert_eq!(said(&worker), [one], "at once to a new leader");
+    assert_eq!(sent_calls(&worker), [one], "at once to a new leader");
 }
 
 #[test]
@@ -376,12 +376,12 @@ fn large_reports_and_calls_are_split_into_several_messages() {
     let named = |index| vec![names(index, task(9, u32::MAX), Need::Handle); 14_000];
     let calls = (0..4).map(|number| {
         let one = call(task(0, 3), attempt(0), number);
-        ExecutorEvent::Called(ChildCall { mentions: named(0), ..one })
+        ExecutorEvent::Called(ChildCall { dependencies: named(0), ..one })
     });
     let outcomes = (0..3).map(|index| match outcome(index) {
         ExecutorEvent::Outcomes { attempt, range, segment, run_us, .. } => {
-            let mentions = named(index);
-            ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions }
+            let dependencies = named(index);
+            ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies }
         }
         other => other,
     });
@@ -395,7 +395,7 @@ fn large_reports_and_calls_are_split_into_several_messages() {
     worker.sent.extend(sent);
     let longest = worker.sent.iter().map(head_bytes).max();
     assert!(longest < Some(1 << 20), "{longest:?}");
-    assert_eq!((said(&worker).len(), reported(&mut worker).len()), (4, 3));
+    assert_eq!((sent_calls(&worker).len(), reported(&mut worker).len()), (4, 3));
 }
 
 /// What the leader is asked to tell when it is there, since this was looked at last.
@@ -431,9 +431,12 @@ fn watched_outcomes_are_requested_until_delivered_or_unneeded() {
     worker.step(Instant(2_000_000), AgentEvent::Tick);
     assert_eq!(watched(&mut worker)[0], all[few.len() + 1], "the next ones");
     let one = range(0, 1);
-    let (segment, run_us, mentions) = (values(one), 1, Vec::new());
+    let (segment, run_us, dependencies) = (values(one), 1, Vec::new());
     let attempt = attempt(0);
-    hear(&mut worker, ExecutorEvent::Outcomes { attempt, range: one, segment, run_us, mentions });
+    hear(
+        &mut worker,
+        ExecutorEvent::Outcomes { attempt, range: one, segment, run_us, dependencies },
+    );
     worker.step(Instant(3_000_000), AgentEvent::Tick);
     assert_eq!(watched(&mut worker), []);
 }
@@ -532,8 +535,9 @@ fn poll_is_answered_across_leader_changes() {
     let other = task(7, 0);
     let looks = |worker: &mut TestWorker| {
         let sent = std::mem::take(&mut worker.sent).into_iter();
-        let is_look =
-            |said: &FromWorker| *said == FromWorker::Look { owner: "ann".into(), of: of(other) };
+        let is_look = |message: &FromWorker| {
+            *message == FromWorker::Look { owner: "ann".into(), of: of(other) }
+        };
         sent.filter(is_look).count()
     };
     worker.step(Instant(0), AgentEvent::Disconnected);

@@ -91,7 +91,11 @@ fn blocked_parent_is_rerun_when_its_worker_is_lost() {
     assert_eq!(leader.state.batches.len(), opened, "what it calls is there");
     leader.done(2, again, parent);
     let stopped = |leader: &Leader, task: TaskId| {
-        leader.state.batches.get(&task.batch).is_none_or(|known| known.stopped().is_some())
+        leader
+            .state
+            .batches
+            .get(&task.batch)
+            .is_none_or(|batch_state| batch_state.stopped().is_some())
     };
     assert!(!stopped(&leader, kept), "the attempt that has ended has called it too");
     assert!(stopped(&leader, dropped), "only the lost one has");
@@ -118,8 +122,8 @@ fn late_outcome_keeps_the_calls_of_its_attempt() {
     let rerun = given_out(&leader.live(&[2], 2100));
     assert!(rerun.iter().any(|(id, ..)| *id == batch(0)));
     leader.done(1, attempt(0), parent);
-    let known = leader.state.batches.get(&child(parent, 0).batch);
-    assert!(known.is_some_and(|known| known.stopped().is_none()));
+    let batch_state = leader.state.batches.get(&child(parent, 0).batch);
+    assert!(batch_state.is_some_and(|batch_state| batch_state.stopped().is_none()));
 }
 
 #[test]
@@ -221,7 +225,7 @@ fn a_call_with_a_dependency_waits_for_it() {
     let (mut leader, parent) = with_parent();
     let (first, second) = (child(parent, 0), child(parent, 1));
     let mut other = call(parent, attempt(0), 1);
-    other.mentions = vec![value(0, first)];
+    other.dependencies = vec![value(0, first)];
     // It is said before the one that it names.
     leader.call(1, vec![other]);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -292,7 +296,7 @@ fn task_is_denied_outcomes_of_another_identity() {
             segment: arguments(range(0, 1)).into(),
             sealed: true,
             kept: true,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         },
     ];
     let mut says = |message| {

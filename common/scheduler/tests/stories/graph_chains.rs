@@ -1,7 +1,7 @@
 //! Tasks that each take the value of the one before them: they are given out together, and their outcomes count
 //! together.
 
-use allhands_common::execution::{Mention, Need};
+use allhands_common::execution::{Dependency, Need};
 use allhands_common::failure::Cause;
 use allhands_common::id::AttemptId;
 use allhands_common::policy::{Backoff, Policy};
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::support::*;
 
 /// What the tasks of a chain of batch 1 name.
-fn links(tasks: TaskRange) -> Vec<Mention> {
+fn links(tasks: TaskRange) -> Vec<Dependency> {
     (tasks.start.max(1)..tasks.end).map(|index| value(index, task(1, index - 1))).collect()
 }
 
@@ -34,7 +34,7 @@ fn chained(policy: Policy) -> (Leader, AttemptId) {
 /// Tasks of a chain ran, as its worker says it: each but the first was made of the one before it.
 fn made(segment: Bytes, tasks: TaskRange) -> RangeEnd {
     let RangeEnd::Ran { segment, run_us, .. } = ran(segment, tasks) else { unreachable!() };
-    RangeEnd::Ran { segment, run_us, mentions: links(tasks) }
+    RangeEnd::Ran { segment, run_us, dependencies: links(tasks) }
 }
 
 fn back(leader: &mut Leader, attempt: AttemptId, tasks: TaskRange) -> Vec<Action> {

@@ -118,7 +118,7 @@ fn parent_waiting_for_a_child_that_needs_its_value_is_a_cycle() {
     let mut leader = running(1);
     let parent = task(0, 0);
     let named = allhands_common::wire::worker::ChildCall {
-        mentions: vec![value(0, parent)],
+        dependencies: vec![value(0, parent)],
         ..call(parent, attempt(0), 0)
     };
     assert_eq!(runs(&leader.call(1, vec![named])), []);

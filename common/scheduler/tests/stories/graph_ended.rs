@@ -1,6 +1,6 @@
 //! Calls that have ended while their caller goes on: a task may have a million of them.
 
-use allhands_common::execution::{Awaited, Mention, Need};
+use allhands_common::execution::{Awaited, Dependency, Need};
 use allhands_common::id::{BatchId, JobId, SegmentId, TaskId};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::RangeEnd;
@@ -46,10 +46,10 @@ fn older_finished_calls_are_compacted_to_their_value_location() {
         let ended = leader.dispatcher.explain(leader.now, &leader.state, on);
         assert!(matches!(ended, Explanation::Ended { fate: Ending::Value, .. }), "{ended:?}");
     }
-    let stretch = leader.state.locate(Awaited::stretch(calls[0].batch, 0), None);
+    let located = leader.state.locate(Awaited::segment(calls[0].batch, 0), None);
     let segment = segment_of(&leader, calls[0]);
-    assert_eq!(stretch, Located::Rows { segment, rows: range(0, 1), first: 0 });
-    assert_eq!(leader.state.fate(Awaited::stretch(calls[0].batch, 1).task), Fate::Unknown);
+    assert_eq!(located, Located::Rows { segment, rows: range(0, 1), first: 0 });
+    assert_eq!(leader.state.fate(Awaited::segment(calls[0].batch, 1).task), Fate::Unknown);
     let job = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
     assert_eq!((job.summary.tasks, job.summary.ended, job.more), (4, 3, 2));
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, blocked(&[calls[0]]))), [(1, calls[0])]);
@@ -66,7 +66,7 @@ fn rerun_caller_finds_its_finished_calls() {
 #[test]
 fn finished_calls_are_removed_with_their_caller_unless_referenced() {
     let (mut leader, parent, calls) = with_ended_calls();
-    let named = Mention { index: 0, on: calls[0], need: Need::Handle };
+    let named = Dependency { index: 0, on: calls[0], need: Need::Handle };
     leader.kept(1, 1, &[named]);
     let value = segment_of(&leader, calls[0]);
     leader.done(1, attempt(0), parent);

@@ -39,7 +39,7 @@ fn waiter_follows_each_forwarding_step_only_once() {
     assert_eq!(runs(&leader.kept(1, 1, &[value(0, task(0, 0))])), []);
     // Without the checks after each step: they look at all tasks.
     let mut tell = |index: u32, how: RangeEnd| {
-        let RangeEnd::Ran { segment, mentions, .. } = how else { panic!() };
+        let RangeEnd::Ran { segment, dependencies, .. } = how else { panic!() };
         let (batch, attempt, worker) = (batch(0), attempt(0), WorkerId(1));
         let finish = Command::Finish {
             batch,
@@ -47,7 +47,7 @@ fn waiter_follows_each_forwarding_step_only_once() {
             worker,
             range: range(index, index + 1),
             segment,
-            mentions,
+            dependencies,
             task_us: 1,
             at_ms: 0,
             is_held: true,

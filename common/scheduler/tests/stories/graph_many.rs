@@ -1,4 +1,4 @@
-//! Tasks that call many others at once, as one batch, and are told of their outcomes stretch by stretch.
+//! Tasks that call many others at once, as one batch, and are told of their outcomes segment by segment.
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
@@ -27,17 +27,17 @@ fn many(parent: TaskId, number: u32, tasks: u32, policy: Policy) -> ChildCall {
     ChildCall { spec: spec(policy).into(), ..call_many(parent, attempt(0), number, tasks) }
 }
 
-/// The task waits for the `number`-th stretch of its `call`-th call.
+/// The task waits for the `number`-th segment of its `call`-th call.
 fn next(parent: TaskId, call: u32, number: u32) -> RangeEnd {
-    let on = vec![Awaited::stretch(child(parent, call).batch, number)];
+    let on = vec![Awaited::segment(child(parent, call).batch, number)];
     RangeEnd::Blocked { on, run_us: None }
 }
 
-fn stretch(parent: TaskId, number: u32) -> TaskId {
-    Awaited::stretch(child(parent, 0).batch, number).task
+fn segment_id(parent: TaskId, number: u32) -> TaskId {
+    Awaited::segment(child(parent, 0).batch, number).task
 }
 
-/// Which tasks are in a stretch.
+/// Which tasks are in a segment.
 fn located(leader: &Leader, of: TaskId) -> TaskRange {
     match leader.state.locate(Awaited { task: of, follow: false }, None) {
         Located::Rows { rows, first, .. } => TaskRange::new(first, first + rows.len()),
@@ -51,15 +51,15 @@ fn caller_receives_batch_outcomes_as_they_finish() {
     let at = |index: usize| TaskId { index: given[index].0.start, ..child(parent, 0) };
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, next(parent, 0, 0))), []);
     let first = leader.done(1, given[2].1, at(2));
-    assert_eq!(gives(&first), [(1, stretch(parent, 0))]);
-    assert_eq!(located(&leader, stretch(parent, 0)), range(2, 3), "whoever is the first");
+    assert_eq!(gives(&first), [(1, segment_id(parent, 0))]);
+    assert_eq!(located(&leader, segment_id(parent, 0)), range(2, 3), "whoever is the first");
     leader.done(1, given[0].1, at(0));
     leader.tell(1, attempt(0), parent, RangeEnd::Resumed);
     let late = leader.tell(1, attempt(0), parent, next(parent, 0, 1));
-    assert_eq!(gives(&late), [(1, stretch(parent, 1))], "it is there");
-    assert_eq!(located(&leader, stretch(parent, 1)), range(0, 1));
+    assert_eq!(gives(&late), [(1, segment_id(parent, 1))], "it is there");
+    assert_eq!(located(&leader, segment_id(parent, 1)), range(0, 1));
     leader.done(1, given[1].1, at(1));
-    assert_eq!(located(&leader, stretch(parent, 2)), range(1, 2));
+    assert_eq!(located(&leader, segment_id(parent, 2)), range(1, 2));
     leader.done(1, attempt(0), parent);
     leader.acknowledge(0, DONE_WITH_BATCH);
     assert!(leader.state.batches.is_empty() && leader.segments.is_empty());
@@ -78,8 +78,8 @@ fn new_leader_resumes_delivery_of_batch_outcomes() {
     let other = held(given[0].1, at(0).batch, &[range(0, 1)], &[]);
     let resources = allhands_common::resources::Resources::cpus(4);
     assert_eq!(gives(&leader.register(1, resources, vec![waits, other])), []);
-    assert_eq!(gives(&leader.done(1, given[0].1, at(0))), [(1, stretch(parent, 1))]);
-    assert_eq!(located(&leader, stretch(parent, 1)), range(0, 1));
+    assert_eq!(gives(&leader.done(1, given[0].1, at(0))), [(1, segment_id(parent, 1))]);
+    assert_eq!(located(&leader, segment_id(parent, 1)), range(0, 1));
 }
 
 #[test]
@@ -89,18 +89,18 @@ fn waiting_for_more_outcomes_than_exist_is_an_error() {
     leader.tell(1, attempt(0), parent, next(parent, 0, 0));
     let first = TaskId { index: 0, ..child(parent, 0) };
     let actions = leader.tell(1, given[0].1, first, ran(error(panic()), range(0, 1)));
-    assert_eq!(gives(&actions), [(1, stretch(parent, 0))]);
+    assert_eq!(gives(&actions), [(1, segment_id(parent, 0))]);
     let next = leader.tell(1, attempt(0), parent, next(parent, 0, 1));
-    assert_eq!(gives(&next), [(1, stretch(parent, 1))]);
-    let why = leader.cause(stretch(parent, 1));
+    assert_eq!(gives(&next), [(1, segment_id(parent, 1))]);
+    let why = leader.cause(segment_id(parent, 1));
     assert!(matches!(why, Some(Cause::Cancelled { .. })), "{why:?}");
 }
 
 #[test]
 fn child_tasks_are_cancelled_together_or_with_their_caller() {
     let open = |leader: &Leader, parent, call| {
-        let known = leader.state.batches.get(&child(parent, call).batch);
-        known.is_some_and(|batch| !batch.over())
+        let batch_state = leader.state.batches.get(&child(parent, call).batch);
+        batch_state.is_some_and(|batch| !batch.over())
     };
     let (mut leader, parent, _) = with_many(8, Policy::default());
     leader.call(1, vec![many(parent, 1, 8, Policy::default())]);
@@ -131,10 +131,10 @@ fn batches_of_one_call_share_its_cap() {
 fn cycle_through_a_child_batch_is_detected() {
     let (mut leader, parent, _) = with_many(1, Policy::default());
     let mut named = many(parent, 1, 2, Policy::default());
-    named.mentions = vec![value(0, parent), value(1, parent)];
+    named.dependencies = vec![value(0, parent), value(1, parent)];
     leader.call(1, vec![named]);
     let actions = leader.tell(1, attempt(0), parent, next(parent, 1, 0));
     assert_eq!(gives(&actions).len(), 1);
-    let why = leader.cause(Awaited::stretch(child(parent, 1).batch, 0).task);
+    let why = leader.cause(Awaited::segment(child(parent, 1).batch, 0).task);
     assert!(matches!(why, Some(Cause::Cycle { .. })), "{why:?}");
 }

@@ -65,7 +65,7 @@ fn bereaved() -> Leader {
         segment: arguments(range(0, 1)).into(),
         sealed: true,
         kept: true,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     });
     leader.done(1, attempt(0), task(9, 0));
     leader.kept(1, 1, &[value(0, task(9, 0))]);

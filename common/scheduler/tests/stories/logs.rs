@@ -16,17 +16,17 @@ fn line(text: &str) -> TaskMessage {
     TaskMessage::Line(Line::new(Level::Info, text, &[]))
 }
 
-const fn note(task: TaskId, attempt: AttemptId, said: TaskMessage) -> Note {
-    Note { task, attempt, said }
+const fn note(task: TaskId, attempt: AttemptId, message: TaskMessage) -> Note {
+    Note { task, attempt, said: message }
 }
 
 /// What `actions` tell the client that its tasks say.
 fn heard(actions: &[Action]) -> Vec<TaskMessage> {
-    let said = told(actions).into_iter().filter_map(|message| match message {
-        ToClient::Said(notes) => Some(notes.into_iter().map(|note| note.said)),
+    let messages = told(actions).into_iter().filter_map(|message| match message {
+        ToClient::Notes(notes) => Some(notes.into_iter().map(|note| note.said)),
         _ => None,
     });
-    said.flatten().collect()
+    messages.flatten().collect()
 }
 
 /// A leader with a task on worker 1.
@@ -36,34 +36,34 @@ fn running() -> Leader {
     leader
 }
 
-fn says(leader: &mut Leader, worker: u64, said: Vec<TaskMessage>) -> Vec<TaskMessage> {
-    let notes = said.into_iter().map(|said| note(task(0, 0), attempt(0), said)).collect();
-    heard(&leader.worker(worker, FromWorker::Said(notes)))
+fn says(leader: &mut Leader, worker: u64, messages: Vec<TaskMessage>) -> Vec<TaskMessage> {
+    let notes = messages.into_iter().map(|message| note(task(0, 0), attempt(0), message)).collect();
+    heard(&leader.worker(worker, FromWorker::Notes(notes)))
 }
 
-fn known(leader: &Leader) -> (Vec<String>, u64, Vec<(TaskId, u64, u64)>) {
-    let said = leader.dispatcher.said(leader.now, &leader.state, JobId(0)).unwrap();
-    let lines = said.lines.into_iter().map(|(_, note)| match note.said {
+fn stored_notes(leader: &Leader) -> (Vec<String>, u64, Vec<(TaskId, u64, u64)>) {
+    let notes = leader.dispatcher.notes(leader.now, &leader.state, JobId(0)).unwrap();
+    let lines = notes.lines.into_iter().map(|(_, note)| match note.said {
         TaskMessage::Line(line) => line.text,
         other => panic!("{other:?}"),
     });
-    (lines.collect(), said.forgotten, said.progress)
+    (lines.collect(), notes.forgotten, notes.progress)
 }
 
 #[test]
 fn log_lines_reach_the_client_and_are_kept_for_queries() {
     let mut leader = running();
     let progress = |done| TaskMessage::Progress { done, total: 9 };
-    let said = vec![line("a"), progress(3), line("b")];
-    assert_eq!(says(&mut leader, 1, said.clone()), said);
+    let messages = vec![line("a"), progress(3), line("b")];
+    assert_eq!(says(&mut leader, 1, messages.clone()), messages);
     assert_eq!(says(&mut leader, 1, vec![progress(4)]), [progress(4)]);
     let lines = vec!["a".to_owned(), "b".to_owned()];
-    assert_eq!(known(&leader), (lines.clone(), 0, vec![(task(0, 0), 4, 9)]));
+    assert_eq!(stored_notes(&leader), (lines.clone(), 0, vec![(task(0, 0), 4, 9)]));
     leader.finish(1, attempt(0), 0, range(0, 1));
-    assert_eq!(known(&leader), (lines.clone(), 0, vec![]), "it is not on its way any more");
+    assert_eq!(stored_notes(&leader), (lines.clone(), 0, vec![]), "it is not on its way any more");
     leader.client(FromClient::Detach);
-    assert_eq!(known(&leader).0, lines, "who looks has often waited for the end");
-    assert!(leader.dispatcher.said(leader.now, &leader.state, JobId(1)).is_none());
+    assert_eq!(stored_notes(&leader).0, lines, "who looks has often waited for the end");
+    assert!(leader.dispatcher.notes(leader.now, &leader.state, JobId(1)).is_none());
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn only_the_worker_running_a_task_may_log_for_it() {
     assert_eq!(says(&mut leader, 2, vec![line("of another's")]), []);
     leader.finish(1, attempt(0), 0, range(0, 1));
     assert_eq!(says(&mut leader, 1, vec![line("too late")]), []);
-    assert_eq!(known(&leader), (vec![], 0, vec![]));
+    assert_eq!(stored_notes(&leader), (vec![], 0, vec![]));
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn excess_log_lines_are_counted() {
     let heard = says(&mut leader, 1, (0..100).map(|_| long()).collect());
     let count = heard.len();
     assert!((50..80).contains(&count), "{count}");
-    let (lines, forgotten, _) = known(&leader);
+    let (lines, forgotten, _) = stored_notes(&leader);
     assert!(lines.len() < 70 && lines.len() as u64 + forgotten == 100, "{}", lines.len());
     let missing = 100 - count as u32;
     let heard = says(&mut leader, 1, vec![long(), TaskMessage::Dropped(5)]);
@@ -92,7 +92,7 @@ fn excess_log_lines_are_counted() {
     let heard = says(&mut leader, 1, vec![line("again")]);
     assert_eq!(heard, [TaskMessage::Dropped(1), line("again")]);
     says(&mut leader, 1, (0..2000).map(|_| line("")).collect());
-    assert_eq!(known(&leader).0.len(), 1024);
+    assert_eq!(stored_notes(&leader).0.len(), 1024);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn disconnected_client_gets_no_log_lines() {
     let mut leader = running();
     leader.step(allhands_scheduler::Event::ClientGone { session: SESSION });
     assert_eq!(says(&mut leader, 1, vec![line("a")]), []);
-    assert_eq!(known(&leader).0, ["a"]);
+    assert_eq!(stored_notes(&leader).0, ["a"]);
 }
 
 #[test]
@@ -109,10 +109,10 @@ fn worker_forwards_log_lines_without_storing_them() {
     let (now, term) = (Instant(0), Term(1));
     worker.step(now, AgentEvent::Connected { term });
     worker.step(now, AgentEvent::Leader(ToWorker::Registered { term }));
-    let said = || ExecutorEvent::Said(vec![note(task(0, 0), attempt(0), line("a"))]);
-    let event = || AgentEvent::Executor(ExecutorId(0), said());
+    let notes = || ExecutorEvent::Notes(vec![note(task(0, 0), attempt(0), line("a"))]);
+    let event = || AgentEvent::Executor(ExecutorId(0), notes());
     let sent = |worker: &TestWorker| {
-        let all = worker.sent.iter().filter(|message| matches!(message, FromWorker::Said(_)));
+        let all = worker.sent.iter().filter(|message| matches!(message, FromWorker::Notes(_)));
         all.count()
     };
     worker.step(now, event());

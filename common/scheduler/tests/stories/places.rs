@@ -63,7 +63,7 @@ fn took(range: TaskRange, ms: u64) -> RangeEnd {
     RangeEnd::Ran {
         segment: values(range).into(),
         run_us: u64::from(range.len()) * ms * 1000,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     }
 }
 
@@ -173,7 +173,7 @@ fn range_is_split_where_data_moves_to_another_holder() {
         id,
         0,
         tasks,
-        RangeEnd::Ran { segment: values(tasks).into(), run_us: 1, mentions: Vec::new() },
+        RangeEnd::Ran { segment: values(tasks).into(), run_us: 1, dependencies: Vec::new() },
     );
     let mut given = runs(&submit(&mut leader, 1, 100, needs()));
     given.sort_by_key(|(_, _, range)| range.start);
@@ -298,7 +298,7 @@ fn retry_avoids_the_worker_that_could_not_get_the_data() {
     let unlent = RangeEnd::Ran {
         segment: error(Cause::Unlent { message: "its disk is full".into() }).into(),
         run_us: 1,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     };
     assert_eq!(runs(&leader.end(first, id, 0, tasks, unlent.clone())), []);
     let (second, id, tasks) = runs(&leader.live(&[1, 2], 600))[0];
@@ -313,7 +313,7 @@ fn retry_avoids_the_worker_that_could_not_get_the_data() {
     let unlent = RangeEnd::Ran {
         segment: error(Cause::Unlent { message: "its disk is full".into() }).into(),
         run_us: 1,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     };
     leader.end(1, id, 0, tasks, unlent);
     assert_eq!(runs(&leader.live(&[1], 600)).len(), 1);
@@ -342,12 +342,12 @@ fn chunk_needs_of_a_client_are_bounded_and_removed_with_it() {
     let far = Run { tasks: u32::MAX, ..whole(1, 1).runs[0].clone() };
     say(&mut leader, 0, Needs { blobs: vec![BLOB], runs: vec![far.clone(), far] });
     // Each twice: over another connection it is said again.
-    let said = (0..3000).flat_map(|sequence| [sequence, sequence]).map(|sequence| {
+    let events = (0..3000).flat_map(|sequence| [sequence, sequence]).map(|sequence| {
         let message = FromClient::Needs { batch: batch(sequence), first: 0, needs: slices(64) };
         Event::Client { session: SESSION, owner: "ann".into(), message }
     });
-    let said: Vec<Event> = said.collect();
-    leader.dispatcher.handle(leader.now, &leader.state, said, &mut Vec::new());
+    let events: Vec<Event> = events.collect();
+    leader.dispatcher.handle(leader.now, &leader.state, events, &mut Vec::new());
     leader.dispatcher.check(&leader.state).unwrap();
     assert_eq!(leader.dispatcher.needs_runs(), 1 << 16);
     leader.client(FromClient::Detach);

@@ -44,8 +44,8 @@ fn ranges(stretches: &[Stretch]) -> Vec<(BatchId, TaskRange, Option<End>)> {
 }
 
 fn ran_for(range: TaskRange, run_us: u64) -> RangeEnd {
-    let RangeEnd::Ran { segment, mentions, .. } = ran(values(range), range) else { panic!() };
-    RangeEnd::Ran { segment, run_us, mentions }
+    let RangeEnd::Ran { segment, dependencies, .. } = ran(values(range), range) else { panic!() };
+    RangeEnd::Ran { segment, run_us, dependencies }
 }
 
 #[test]

@@ -58,14 +58,14 @@ fn command() -> impl Strategy<Value = Command> {
                 segment: arguments(TaskRange::new(0, tasks)).into(),
                 sealed: detail < 15,
                 kept,
-                mentions: named(0),
+                dependencies: named(0),
             },
             4 | 5 => Command::Append {
                 batch: id,
                 first,
                 tasks,
                 segment: arguments(range).into(),
-                mentions: named(first),
+                dependencies: named(first),
             },
             6 => Command::Seal { batch: id, tasks: first },
             7 => Command::Acknowledge(vec![(id, if detail < 60 { u32::MAX } else { tasks })]),
@@ -76,7 +76,7 @@ fn command() -> impl Strategy<Value = Command> {
                 worker,
                 range,
                 segment: outcomes(range, &[first]).into(),
-                mentions: named(first + 1),
+                dependencies: named(first + 1),
                 task_us: first,
                 at_ms: 0,
                 is_held: detail % 2 == 0,
@@ -84,12 +84,12 @@ fn command() -> impl Strategy<Value = Command> {
             12 => {
                 let parent = task(sequence, first);
                 let mut call = call(parent, tried, u32::from(detail % 2));
-                call.mentions = named(0);
+                call.dependencies = named(0);
                 Command::Call { worker, child: call }
             }
             13 => {
                 let of = if detail < 128 { id } else { child(task(1, first), 0).batch };
-                let RangeEnd::Ran { segment, mentions, .. } = forwarded(first, on) else {
+                let RangeEnd::Ran { segment, dependencies, .. } = forwarded(first, on) else {
                     panic!()
                 };
                 let range = TaskRange::new(first, first + 1);
@@ -100,7 +100,7 @@ fn command() -> impl Strategy<Value = Command> {
                     worker,
                     range,
                     segment,
-                    mentions,
+                    dependencies,
                     task_us: 0,
                     at_ms: 0,
                     is_held: true,
@@ -136,16 +136,16 @@ fn apply(log: &[Command]) -> State {
             }
         }
         assert_eq!(state.segments().collect::<std::collections::BTreeSet<_>>(), kept);
-        for known in state.batches.values() {
-            let Some(progress) = known.progress() else { continue };
-            assert!(progress.ended.iter().all(|range| range.end <= known.tasks));
+        for batch in state.batches.values() {
+            let Some(progress) = batch.progress() else { continue };
+            assert!(progress.ended.iter().all(|range| range.end <= batch.tasks));
             let waiting: u32 = progress.outcomes.iter().map(|outcome| outcome.tasks.len()).sum();
             assert!(waiting <= progress.ended.len(), "a task has one outcome");
             assert!(progress.failed <= progress.ended.len());
             let bytes: u64 = progress.outcomes.iter().map(|outcome| u64::from(outcome.bytes)).sum();
             // Of kept outcomes those that were read stay, and those of calls nobody reads.
             assert!(
-                progress.unread_bytes <= bytes && (known.kept || progress.unread_bytes == bytes)
+                progress.unread_bytes <= bytes && (batch.kept || progress.unread_bytes == bytes)
             );
         }
     }
@@ -183,14 +183,14 @@ proptest! {
         let twice: Vec<Command> = once.iter().flat_map(|c| [c.clone(), c.clone()]).collect();
         let (once, twice) = (apply(&once), apply(&twice));
         prop_assert_eq!(once.jobs.len(), twice.jobs.len());
-        for (id, known) in &once.batches {
+        for (id, batch) in &once.batches {
             let Some(other) = twice.batches.get(id) else {
                 prop_assert!(false, "{id} is gone");
                 continue;
             };
-            prop_assert_eq!(known.tasks, other.tasks);
-            prop_assert_eq!(known.ended(), other.ended());
-            prop_assert_eq!(known.stopped(), other.stopped());
+            prop_assert_eq!(batch.tasks, other.tasks);
+            prop_assert_eq!(batch.ended(), other.ended());
+            prop_assert_eq!(batch.stopped(), other.stopped());
         }
     }
 }

@@ -49,8 +49,8 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
     let mut steps = Vec::new();
     for index in 0..6 {
         let (attempt, range) = (attempt(0), range(index, index + 1));
-        let (segment, mentions) = (outcomes(range, &[3]), Vec::new());
-        let ended = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, mentions };
+        let (segment, dependencies) = (outcomes(range, &[3]), Vec::new());
+        let ended = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, dependencies };
         steps.push(reported(machine.step(AgentEvent::Executor(executor, ended))));
         if index == 1 {
             steps.push(reported(machine.wait(HEARTBEAT_MS)));

@@ -136,11 +136,11 @@ fn whole_child_batch_fails_on_a_resource_deadlock() {
     let mut leader = gpus(1);
     let parent = starts(&mut leader, 0, gpu());
     leader.call(1, vec![called(parent, 0, 5000, gpu())]);
-    let stretch = Awaited::stretch(child(parent.0, 0).batch, 0);
-    let waits = RangeEnd::Blocked { on: vec![stretch], run_us: None };
+    let awaited = Awaited::segment(child(parent.0, 0).batch, 0);
+    let waits = RangeEnd::Blocked { on: vec![awaited], run_us: None };
     leader.tell(1, parent.1, parent.0, waits);
     assert_eq!(begun(&leader.live(&[1], LONG_MS)), []);
-    let progress = leader.state.batches[&stretch.task.batch].progress().unwrap();
+    let progress = leader.state.batches[&awaited.task.batch].progress().unwrap();
     assert_eq!(progress.failed, 5000);
 }
 

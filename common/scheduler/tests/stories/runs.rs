@@ -66,7 +66,7 @@ fn a_call_of_one_task_is_one_message_and_one_command() {
         segment: arguments(range(0, 1)).into(),
         sealed: true,
         kept: false,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     });
     assert_eq!((open, leader.proposed.len()), (Vec::new(), 1));
     assert_eq!(runs(&leader.commit()), [(1, attempt(0), range(0, 1))]);
@@ -157,7 +157,13 @@ fn large_assignment_is_split_into_messages() {
         let large = vec![0; 1 << 20];
         (0..3).for_each(|_| builder.push(0, [large.as_slice()].into_iter()));
         let (batch, segment) = (batch(0), builder.finish().into());
-        leader.client(FromClient::Append { batch, first, tasks: 3, segment, mentions: Vec::new() });
+        leader.client(FromClient::Append {
+            batch,
+            first,
+            tasks: 3,
+            segment,
+            dependencies: Vec::new(),
+        });
     }
     // Each task of 1 MiB goes alone, and counts as its whole segment of 3 MiB: one fits, two do not.
     let actions = leader.register(1, Resources::cpus(4), Vec::new());
@@ -185,7 +191,7 @@ fn a_range_of_fixed_length_is_never_longer_than_a_message() {
             first,
             tasks: 10,
             segment,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         }));
     }
     let (_, _, tasks) = runs(&given)[0];
@@ -240,7 +246,7 @@ fn batches_with_large_shared_data_fit_the_message_limit() {
             segment: segment.finish().into(),
             sealed: true,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         });
     }
     let actions = leader.register(1, Resources::cpus(BATCHES), Vec::new());

@@ -30,7 +30,7 @@ fn bob_submits(leader: &mut Leader, job: JobId) -> Vec<Action> {
             segment: arguments(range(0, 10)).into(),
             sealed: true,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         },
     ];
     let say = |message| leader.step(Event::Client { session, owner: "bob".into(), message });

@@ -117,8 +117,9 @@ impl Machine {
 
     fn finish(&mut self, executor: ExecutorId, number: u64) -> Did {
         let (attempt, range) = (attempt(number), range(number as u32, number as u32 + 1));
-        let (segment, mentions) = (values(range), Vec::new());
-        let outcomes = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, mentions };
+        let (segment, dependencies) = (values(range), Vec::new());
+        let outcomes =
+            ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, dependencies };
         self.step(AgentEvent::Executor(executor, outcomes));
         self.step(AgentEvent::Executor(executor, ExecutorEvent::Finished { attempt }))
     }

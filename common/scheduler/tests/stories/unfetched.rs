@@ -43,7 +43,7 @@ fn unfetched_results_throttle_dispatch() {
     // The first is fetched at once: so will the others be.
     let (worker, attempt, first) = given.remove(0);
     let how =
-        RangeEnd::Ran { segment: stored(1, 1).into(), run_us: 1_000_000, mentions: Vec::new() };
+        RangeEnd::Ran { segment: stored(1, 1).into(), run_us: 1_000_000, dependencies: Vec::new() };
     given.extend(runs(&leader.end(worker, attempt, 0, first, how)));
     given.extend(runs(&fetched(&mut leader, first)));
     let each = UNFETCHED_BYTES_MAX / 3;
@@ -52,7 +52,7 @@ fn unfetched_results_throttle_dispatch() {
         let how = RangeEnd::Ran {
             segment: stored(1, each).into(),
             run_us: 1_000_000,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         given.extend(runs(&leader.end(worker, attempt, 0, range, how)));
         made += 1;
@@ -74,7 +74,7 @@ fn results_that_are_never_fetched_do_not_block_the_batch() {
         let how = RangeEnd::Ran {
             segment: stored(1, UNFETCHED_BYTES_MAX).into(),
             run_us: 1_000_000,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         given.extend(runs(&leader.end(worker, attempt, 0, range, how)));
         made += 1;
@@ -92,7 +92,7 @@ fn a_task_that_ran_twice_counts_once() {
         let how = RangeEnd::Ran {
             segment: stored(1, UNFETCHED_BYTES_MAX / 3).into(),
             run_us: 1,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         leader.end(worker, attempt, 0, tasks, how);
     }
@@ -110,7 +110,7 @@ fn batch_pauses_until_its_client_reads_results() {
     let (mut made, mut sent, long) = (0, 0, vec![0; 1 << 20]);
     while let Some((worker, attempt, range)) = given.pop() {
         let segment = value_of(range, &long).into();
-        let how = RangeEnd::Ran { segment, run_us: 1_000_000, mentions: Vec::new() };
+        let how = RangeEnd::Ran { segment, run_us: 1_000_000, dependencies: Vec::new() };
         let actions = leader.end(worker, attempt, 0, range, how);
         given.extend(runs(&actions));
         (made, sent) = (made + 1, sent + delivered(&actions).len() as u32);

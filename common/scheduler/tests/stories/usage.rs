@@ -80,7 +80,7 @@ fn timeout_with_a_stack_is_an_outcome_that_every_release_reads() {
     let outcome = Segment::parse(segment.bytes.clone()).unwrap();
     let failed: Failed = allhands_common::codec::decode(outcome.value(0).unwrap().1).unwrap();
     assert_eq!(failed.cause, cause);
-    assert!(outcome.said(0).unwrap().ends_with("\nhere"));
+    assert!(outcome.description(0).unwrap().ends_with("\nhere"));
 
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..Policy::default() });

@@ -37,7 +37,7 @@ fn open(session: SessionId, job: u64, sequence: u32, tasks: u32) -> Command {
         segment: empty(),
         sealed: tasks == 0,
         kept: false,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     }
 }
 

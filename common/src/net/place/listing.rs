@@ -94,14 +94,14 @@ fn run(command: &str) -> Result<Vec<String>, PlaceError> {
     let ended = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).output();
     let ended = ended.map_err(|error| failed(error.to_string()))?;
     if !ended.status.success() {
-        let said = String::from_utf8_lossy(&ended.stderr);
-        return Err(failed(format!("{}: {}", ended.status, said.trim())));
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        return Err(failed(format!("{}: {}", ended.status, stderr.trim())));
     }
     let printed = String::from_utf8_lossy(&ended.stdout);
     let mut listed: Vec<String> = Vec::new();
     for name in printed.split([',', ' ', '\t', '\r', '\n']).filter(|name| !name.is_empty()) {
         check(name)?;
-        if !listed.iter().any(|known| known == name) {
+        if !listed.iter().any(|other| other == name) {
             listed.push(name.to_owned());
         }
     }

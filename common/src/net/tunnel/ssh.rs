@@ -43,14 +43,17 @@ impl Ssh {
             return Ok(ssh);
         }
         drop(ssh);
-        let said = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
-        let said = said.unwrap_or_else(|| format!("`{} tunnel` does not answer", gateway.command));
+        let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
+        let reason =
+            reason.unwrap_or_else(|| format!("`{} tunnel` does not answer", gateway.command));
         // `allhands up` copies the command, and an idle cluster removes it.
         match gateway.command.contains('/')
-            && (said.contains("No such file") || said.contains("not found"))
+            && (reason.contains("No such file") || reason.contains("not found"))
         {
-            true => Err(format!("{said}; if the cluster has ended, `allhands up` starts it again")),
-            false => Err(said),
+            true => {
+                Err(format!("{reason}; if the cluster has ended, `allhands up` starts it again"))
+            }
+            false => Err(reason),
         }
     }
 

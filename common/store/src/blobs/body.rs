@@ -47,8 +47,8 @@ pub(super) struct Body {
     pub(super) id: BlobId,
     pub(super) manifest: Arc<Manifest>,
     pub(super) paths: Paths,
-    /// Its file comes from elsewhere (`guest.rs`), and there is no entry.
-    pub(super) is_guest: bool,
+    /// Its file comes from elsewhere (`external.rs`), and there is no entry.
+    pub(super) is_external: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
     /// Held while writing to the file. The kernel admits one writer at a time, and makes the others spin.
@@ -107,14 +107,14 @@ impl Body {
             used: Vec::new(),
         });
         let checksums = Checksums::unknown(manifest.chunks().len());
-        let (manifest, is_guest, written) = (Arc::new(manifest), false, Condvar::new());
+        let (manifest, is_external, written) = (Arc::new(manifest), false, Condvar::new());
         let (writing, taking) = (Mutex::new(()), Mutex::new(()));
-        Self { id, manifest, paths, is_guest, disk, checksums, writing, state, written, taking }
+        Self { id, manifest, paths, is_external, disk, checksums, writing, state, written, taking }
     }
 
-    /// Marks it as a guest, which has no entry.
-    pub(super) fn into_guest(self) -> Self {
-        Self { is_guest: true, ..self }
+    /// Marks it as an external blob, which has no entry.
+    pub(super) fn into_external(self) -> Self {
+        Self { is_external: true, ..self }
     }
 
     /// Which chunks are here.
@@ -434,7 +434,7 @@ impl Body {
 
     /// Writes to the entry, if there is one.
     fn note(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        match self.is_guest {
+        match self.is_external {
             true => Ok(()),
             false => self.disk.open(&self.paths.entry, Access::Write)?.write_at(bytes, offset),
         }
@@ -453,7 +453,7 @@ impl Body {
         if state.removed {
             return Err((self.paths.bytes.clone(), io::ErrorKind::NotFound.into()));
         }
-        if self.is_guest {
+        if self.is_external {
             // The caller of `adopt` is responsible for that.
             return Ok(());
         }
@@ -472,7 +472,7 @@ impl Body {
         state.removed = true;
         let file = self.disk.open(&self.paths.bytes, Access::Read).ok();
         // The entry first: bytes without one are an orphan, which the next start collects.
-        let entry = (!self.is_guest).then_some(&self.paths.entry);
+        let entry = (!self.is_external).then_some(&self.paths.entry);
         for path in entry.into_iter().chain([&self.paths.bytes]) {
             if let Err(error) = self.disk.remove(path) {
                 tracing::warn!(?path, %error, "cannot remove a blob's file");

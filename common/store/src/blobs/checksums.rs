@@ -46,14 +46,14 @@ impl Checksums {
 
     /// Records the checksum of a verified chunk.
     pub(super) fn note(&self, index: u32, Checksum(checksum): Checksum) {
-        if let Some(known) = self.0.get(index as usize) {
-            known.store(checksum, Ordering::Relaxed);
+        if let Some(stored) = self.0.get(index as usize) {
+            stored.store(checksum, Ordering::Relaxed);
         }
     }
 
     /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the hash.
     pub(super) fn are_intact(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
-        match self.0.get(index as usize).map_or(UNKNOWN, |known| known.load(Ordering::Relaxed)) {
+        match self.0.get(index as usize).map_or(UNKNOWN, |stored| stored.load(Ordering::Relaxed)) {
             UNKNOWN => {
                 let whole = ChunkId::of(bytes) == *id;
                 if whole {
@@ -61,7 +61,7 @@ impl Checksums {
                 }
                 whole
             }
-            known => Checksum::of(bytes) == Checksum(known),
+            stored => Checksum::of(bytes) == Checksum(stored),
         }
     }
 }

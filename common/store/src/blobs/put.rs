@@ -86,7 +86,7 @@ impl Store {
         manifest: &Manifest,
         checksums: &[Checksum],
     ) -> Result<Blob, PutError> {
-        self.check_guest(&manifest.id());
+        self.check_external(&manifest.id());
         let blob = self.reserve(manifest).map_err(no_space)?;
         let _in_use = blob.reserve(0..manifest.bytes()).map_err(no_space)?;
         let (next, chunks) = (AtomicU32::new(0), manifest.chunks().len() as u32);
@@ -148,8 +148,8 @@ pub(super) fn hash_chunks(bytes: &[u8]) -> Result<(Manifest, Vec<Checksum>), Put
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
             // Checksum first: a change between the two is then detected when the chunk is copied.
             let checksum = Checksum::of(chunk);
-            let known = (ChunkId::of(chunk), checksum);
-            hashed.lock().unwrap_or_else(PoisonError::into_inner)[index as usize] = known;
+            let hashes = (ChunkId::of(chunk), checksum);
+            hashed.lock().unwrap_or_else(PoisonError::into_inner)[index as usize] = hashes;
         }
         Ok(())
     })?;
@@ -310,9 +310,9 @@ impl<'s> Incoming<'s> {
         let bytes = self.lock().bytes;
         let manifest = Manifest::new(bytes, chunks).map_err(|_| PutError::TooLong)?;
         let id = manifest.id();
-        self.store.check_guest(&id);
-        let known = self.store.get(&id);
-        if let Some(blob) = known {
+        self.store.check_external(&id);
+        let existing = self.store.get(&id);
+        if let Some(blob) = existing {
             return self.complete(blob);
         }
         // Space was allocated ahead.

@@ -5,9 +5,9 @@ mod crash;
 
 mod damage;
 mod eviction;
+mod external;
 mod faults;
 mod gather;
-mod guest;
 mod in_use;
 mod lent;
 mod model;

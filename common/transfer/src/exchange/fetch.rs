@@ -32,7 +32,7 @@ pub struct Wanted {
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
     /// What the store already has, if it has the manifest. In that case room for the rest is reserved.
-    pub known: Option<LocalChunks>,
+    pub local: Option<LocalChunks>,
     /// When the want fails as late.
     pub deadline: Instant,
     /// The want replaces a damaged chunk. Askers are not parked for that chunk, because it may have to come from them.

@@ -62,7 +62,7 @@ pub(super) async fn manifest(
 }
 
 /// Opens a blob and reserves room for `bytes`. Returns `None` if the store lacks the manifest.
-pub(super) async fn open_known(
+pub(super) async fn open_existing(
     store: Store,
     blob: BlobId,
     bytes: Option<Range<u64>>,

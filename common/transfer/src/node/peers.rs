@@ -19,7 +19,7 @@ use crate::exchange::Peer;
 const HEARD_OF_MAX: usize = 1 << 14;
 
 #[derive(Debug)]
-struct KnownPeer {
+struct PeerEntry {
     node: Node,
     addresses: Vec<SocketAddr>,
     connection: Option<Connection>,
@@ -32,7 +32,7 @@ pub(super) fn is_client(node: &Node, name: &str) -> bool {
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    known: BTreeMap<Peer, KnownPeer>,
+    entries: BTreeMap<Peer, PeerEntry>,
     by_node: BTreeMap<Node, Peer>,
     next: u32,
 }
@@ -40,7 +40,7 @@ pub(super) struct Peers {
 impl Peers {
     /// Like [`Self::of_holder`] for a holder that a peer has named. Subject to [`HEARD_OF_MAX`].
     pub(super) fn introduced(&mut self, holder: Holder) -> Vec<Peer> {
-        if self.known.len() >= HEARD_OF_MAX && !self.by_node.contains_key(&holder.node) {
+        if self.entries.len() >= HEARD_OF_MAX && !self.by_node.contains_key(&holder.node) {
             return Vec::new();
         }
         self.of_holder(holder)
@@ -56,17 +56,17 @@ impl Peers {
             Role::Coordinator | Role::Worker => {}
             Role::Client | Role::Admin => {
                 let named = self
-                    .known
+                    .entries
                     .iter()
-                    .filter(|(_, known)| is_client(&known.node, &holder.node.name));
+                    .filter(|(_, entry)| is_client(&entry.node, &holder.node.name));
                 return named.map(|(peer, _)| *peer).collect();
             }
         }
         let peer = self.of_node(holder.node);
-        if let Some(known) = self.known.get_mut(&peer)
+        if let Some(entry) = self.entries.get_mut(&peer)
             && !holder.addresses.is_empty()
         {
-            known.addresses = first_of(&holder.addresses);
+            entry.addresses = first_of(&holder.addresses);
         }
         vec![peer]
     }
@@ -79,21 +79,21 @@ impl Peers {
             Role::Coordinator | Role::Worker => self.of_node(node),
             Role::Client | Role::Admin => self.add(node),
         };
-        if let Some(known) = self.known.get_mut(&peer) {
-            known.connection = Some(connection.clone());
+        if let Some(entry) = self.entries.get_mut(&peer) {
+            entry.connection = Some(connection.clone());
         }
         peer
     }
 
     /// The open connection with a worker or a coordinator.
     pub(super) fn connection_with(&self, node: &Node) -> Option<Connection> {
-        let known = self.known.get(self.by_node.get(node)?)?;
-        known.connection.clone().filter(|connection| connection.close_cause().is_none())
+        let entry = self.entries.get(self.by_node.get(node)?)?;
+        entry.connection.clone().filter(|connection| connection.close_cause().is_none())
     }
 
     /// Whether a client of that name is connected.
     pub(super) fn is_there(&self, client: &Node) -> bool {
-        self.known.values().any(|known| is_client(&known.node, &client.name))
+        self.entries.values().any(|entry| is_client(&entry.node, &client.name))
     }
 
     fn of_node(&mut self, node: Node) -> Peer {
@@ -108,20 +108,20 @@ impl Peers {
     fn add(&mut self, node: Node) -> Peer {
         let peer = Peer(self.next);
         self.next += 1;
-        self.known.insert(peer, KnownPeer { node, addresses: Vec::new(), connection: None });
+        self.entries.insert(peer, PeerEntry { node, addresses: Vec::new(), connection: None });
         peer
     }
 
     /// A connection has ended.
     pub(super) fn disconnected(&mut self, peer: Peer) {
-        if let Some(known) = self.known.get_mut(&peer)
-            && known.connection.as_ref().is_some_and(|held| held.close_cause().is_some())
+        if let Some(entry) = self.entries.get_mut(&peer)
+            && entry.connection.as_ref().is_some_and(|held| held.close_cause().is_some())
         {
-            known.connection = None;
-            match known.node.role {
+            entry.connection = None;
+            match entry.node.role {
                 Role::Coordinator | Role::Worker => {}
                 Role::Client | Role::Admin => {
-                    self.known.remove(&peer);
+                    self.entries.remove(&peer);
                 }
             }
         }
@@ -129,8 +129,8 @@ impl Peers {
 
     /// Records the addresses at which `peer` can be dialled.
     pub(super) fn may_be_dialled(&mut self, peer: Peer, addresses: &[SocketAddr]) {
-        if let Some(known) = self.known.get_mut(&peer) {
-            known.addresses = first_of(addresses);
+        if let Some(entry) = self.entries.get_mut(&peer) {
+            entry.addresses = first_of(addresses);
         }
     }
 
@@ -140,20 +140,20 @@ impl Peers {
     }
 
     pub(super) fn node(&self, peer: Peer) -> Option<&Node> {
-        self.known.get(&peer).map(|known| &known.node)
+        self.entries.get(&peer).map(|entry| &entry.node)
     }
 
     /// Describes `peer` as a holder, even without addresses, for passing back to [`Self::of_holder`].
     pub(super) fn named(&self, peer: Peer) -> Option<Holder> {
-        let known = self.known.get(&peer)?;
-        Some(Holder { node: known.node.clone(), addresses: known.addresses.clone() })
+        let entry = self.entries.get(&peer)?;
+        Some(Holder { node: entry.node.clone(), addresses: entry.addresses.clone() })
     }
 
     /// Describes `peer` for other nodes. Returns `None` if it cannot be dialled.
     pub(super) fn holder(&self, peer: Peer) -> Option<Holder> {
-        let known = self.known.get(&peer)?;
-        let addresses = known.addresses.clone();
-        (!addresses.is_empty()).then(|| Holder { node: known.node.clone(), addresses })
+        let entry = self.entries.get(&peer)?;
+        let addresses = entry.addresses.clone();
+        (!addresses.is_empty()).then(|| Holder { node: entry.node.clone(), addresses })
     }
 
     /// The node and addresses of `peer`, and its connection if that is still open.
@@ -161,9 +161,9 @@ impl Peers {
         &self,
         peer: Peer,
     ) -> Option<(Node, Vec<SocketAddr>, Option<Connection>)> {
-        let known = self.known.get(&peer)?;
-        let alive = known.connection.clone().filter(|held| held.close_cause().is_none());
-        Some((known.node.clone(), known.addresses.clone(), alive))
+        let entry = self.entries.get(&peer)?;
+        let alive = entry.connection.clone().filter(|held| held.close_cause().is_none());
+        Some((entry.node.clone(), entry.addresses.clone(), alive))
     }
 }
 
@@ -183,13 +183,13 @@ mod tests {
     #[test]
     fn holders_introduced_by_peers_are_bounded() {
         let mut peers = Peers::default();
-        let known = peers.of_holder(holder("known".into()));
+        let familiar = peers.of_holder(holder("known".into()));
         assert!(peers.introduced(holder("x".repeat(NAME_BYTES_MAX + 1))).is_empty());
         for at in 0..2 * HEARD_OF_MAX {
             peers.introduced(holder(format!("w{at}")));
         }
-        assert_eq!((peers.known.len(), peers.by_node.len()), (HEARD_OF_MAX, HEARD_OF_MAX));
-        assert_eq!(peers.introduced(holder("known".into())), known);
+        assert_eq!((peers.entries.len(), peers.by_node.len()), (HEARD_OF_MAX, HEARD_OF_MAX));
+        assert_eq!(peers.introduced(holder("known".into())), familiar);
         assert_eq!(peers.of_holder(holder("of the leader".into())).len(), 1);
     }
 }

@@ -78,11 +78,11 @@ async fn fetch(
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Some(manifest) = jobs::manifest(Arc::clone(&store), blob).await? else { return Ok(()) };
     let bytes = manifest.range_of(chunk);
-    let known = jobs::open_known(store, blob, bytes.clone()).await?;
+    let local = jobs::open_existing(store, blob, bytes.clone()).await?;
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();
     let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], within: WITHIN };
-    let new = NewWant { want: want_ids.next(), fetch, known, repair: true, trails: false, done };
+    let new = NewWant { want: want_ids.next(), fetch, local, repair: true, trails: false, done };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

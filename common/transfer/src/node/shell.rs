@@ -43,7 +43,7 @@ type Outcome = Result<Fetched, FetchError>;
 pub(super) struct NewWant {
     pub(super) want: Want,
     pub(super) fetch: Fetch,
-    pub(super) known: Option<Opened>,
+    pub(super) local: Option<Opened>,
     /// Whether the want replaces a damaged chunk.
     pub(super) repair: bool,
     /// See [`Transfer::trail`](super::Transfer::trail).

@@ -181,7 +181,7 @@ fn receiver_child_process() {
 
 struct Receiver {
     child: std::process::Child,
-    said: std::io::Lines<BufReader<std::process::ChildStdout>>,
+    stdout: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
 impl Receiver {
@@ -194,14 +194,14 @@ impl Receiver {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let said = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, said }
+        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self { child, stdout }
     }
 
     /// The next thing that it says; the test harness around it says other things.
     fn says(&mut self) -> String {
         loop {
-            let line = self.said.next().expect("it ended without a word").unwrap();
+            let line = self.stdout.next().expect("it ended without a word").unwrap();
             if let Some((_, what)) = line.split_once("says ") {
                 return what.to_owned();
             }

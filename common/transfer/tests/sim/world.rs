@@ -177,7 +177,7 @@ impl World {
             blob: ID,
             bytes,
             holders,
-            known: None,
+            local: None,
             deadline,
             repair: false,
             trails: false,

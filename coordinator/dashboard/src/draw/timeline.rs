@@ -8,8 +8,8 @@ use std::ops::Range;
 use allhands_common::id::WorkerId;
 use allhands_common::wire::history::QueuedFor;
 use allhands_history::Run;
-use allhands_history::lanes::Lanes;
 use allhands_history::phase::{Bar, Phase};
+use allhands_history::tracks::Tracks;
 use allhands_history::words::{count, duration, short};
 use maud::{Markup, html};
 
@@ -28,7 +28,7 @@ const LABELLED: f64 = 0.06;
 
 pub(crate) struct Row<'r, 'a> {
     pub(crate) label: Markup,
-    /// The worker, if the row is one of its lanes.
+    /// The worker, if the row is one of its tracks.
     pub(crate) worker: Option<WorkerId>,
     /// In the order of their starts.
     pub(crate) bars: Cow<'r, [Bar<'a>]>,
@@ -48,12 +48,12 @@ struct Shape<'r, 'a> {
 }
 
 /// A row for each kind of waiting, then one for each slot.
-pub(crate) fn lane_rows<'r, 'a>(run: &Run, lanes: &'r Lanes<'a>) -> Vec<Row<'r, 'a>> {
-    let waits = lanes.waits.iter().filter(|(phase, _)| **phase != Phase::Delayed);
+pub(crate) fn track_rows<'r, 'a>(run: &Run, tracks: &'r Tracks<'a>) -> Vec<Row<'r, 'a>> {
+    let waits = tracks.waits.iter().filter(|(phase, _)| **phase != Phase::Delayed);
     let waits = waits.map(|(phase, bars)| (html! { span.quiet { (phase.text()) } }, None, bars));
-    let slots = lanes.slots.iter().map(|lane| {
-        let label = html! { span { (run.worker_name(lane.worker)) } span.quiet.indent { "slot " (lane.number) } };
-        (label, Some(lane.worker), &lane.bars)
+    let slots = tracks.slots.iter().map(|track| {
+        let label = html! { span { (run.worker_name(track.worker)) } span.quiet.indent { "slot " (track.number) } };
+        (label, Some(track.worker), &track.bars)
     });
     waits
         .chain(slots)
@@ -112,11 +112,11 @@ impl Shape<'_, '_> {
         (self.first.phase == Phase::Runs).then_some(name)
     }
 
-    fn draw(&self, run: &Run, x: &str, width: u64, is_lane: bool) -> Markup {
+    fn draw(&self, run: &Run, x: &str, width: u64, is_track: bool) -> Markup {
         let (Bar { span, phase, .. }, us) = (self.first, self.during.end - self.during.start);
         let (who, what) = match self.is_one {
             true => (run.title(span), self.first.text(run)),
-            false if is_lane => (format!("{} tasks", count(self.tasks)), phase.text().into()),
+            false if is_track => (format!("{} tasks", count(self.tasks)), phase.text().into()),
             false => ("several tasks".into(), phase.text().into()),
         };
         let link = match self.is_one {
@@ -127,7 +127,7 @@ impl Shape<'_, '_> {
             ),
         };
         let share = (us as f64 / width as f64).max(0.001);
-        let is_sparse = is_lane && self.busy < us / 2;
+        let is_sparse = is_track && self.busy < us / 2;
         let partly_failed = *phase == Phase::Runs && self.failed > 0;
         let colour =
             self.function(run).map_or_else(|| class(*phase), |name| Colour::of(run, name).class());
@@ -139,7 +139,7 @@ impl Shape<'_, '_> {
                 @if share >= LABELLED {
                     svg x=(x) width=(percent(share)) {
                         text x="5" y="15" {
-                            @match (is_lane, *phase == Phase::Runs) {
+                            @match (is_track, *phase == Phase::Runs) {
                                 (true, true) => { (who) @if is_sparse { ", mostly idle" } },
                                 (true, false) => { (what) ": " (who) },
                                 (false, _) => { (what) ", " (duration(us)) },

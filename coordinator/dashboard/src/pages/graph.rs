@@ -64,7 +64,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     if let Some(Some(last)) = nodes.last_mut().filter(|_| job.functions.len() > FUNCTIONS_MAX) {
         (last.title, last.text) = ("other functions".into(), String::new());
     }
-    let place = |name: &String| functions.iter().position(|(known, _)| known == name);
+    let place = |name: &String| functions.iter().position(|(other, _)| other == name);
     let places: Vec<_> =
         run.functions.iter().map(|name| place(name).unwrap_or(nodes.len() - 1)).collect();
     let node_of = |span: &Span| places.get(span.function as usize).copied();

@@ -7,8 +7,8 @@ use allhands_common::resources::Size;
 use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
-use allhands_history::lanes::Lanes;
 use allhands_history::neighbour::Neighbour;
+use allhands_history::tracks::Tracks;
 use allhands_history::words::{count, duration, short};
 use axum::Extension;
 use axum::extract::{Path, State};
@@ -17,7 +17,7 @@ use maud::{Markup, html};
 use super::job::frame;
 use super::running;
 use crate::draw::colour::Colour;
-use crate::draw::timeline::{draw, lane_rows};
+use crate::draw::timeline::{draw, track_rows};
 use crate::layout::{Page, Problem, counted, percent, progress, task_link, wrapping_table};
 use crate::neighbours::Neighbours;
 use crate::site::{Site, Viewer};
@@ -42,8 +42,8 @@ pub(super) async fn page(
 }
 
 fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
-    let (job, lanes) = (&run.summary, Lanes::of(run));
-    let rows = lane_rows(run, &lanes);
+    let (job, tracks) = (&run.summary, Tracks::of(run));
+    let rows = track_rows(run, &tracks);
     // Of calls that the program has not sent, only the number is known.
     let total_of = |tasks| {
         job.total()
@@ -59,11 +59,11 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
         @if !run.spans.is_empty() {
             h2 { "Where the time went" small { "of all slots of the cluster; a slot runs one task at a time" } }
             ol.causes {
-                @for (cause, share) in breakdown(run, &lanes, neighbours) { @if share >= SHARE_MIN {
+                @for (cause, share) in breakdown(run, &tracks, neighbours) { @if share >= SHARE_MIN {
                     li {
                         b.number { (format!("{:.0} %", share * 100.0)) }
                         svg.meter aria-hidden="true" { rect.(class(cause)) height="100%" width=(percent(share)) {} }
-                        span { b { (cause.title()) "." } " " span.quiet { (cause.detail(run, &lanes, neighbours)) } }
+                        span { b { (cause.title()) "." } " " span.quiet { (cause.detail(run, &tracks, neighbours)) } }
                     }
                 } }
             }

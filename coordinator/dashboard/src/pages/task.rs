@@ -29,12 +29,12 @@ pub(super) async fn page(
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Page, Problem> {
     let task = task.parse().map_err(|_| unknown())?;
-    let said = site.ask(&viewer, Question::Explain(task)).await;
+    let answer = site.ask(&viewer, Question::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
         // Use the leader's answer only for a task of this job: the viewer may not be allowed to see others.
         let recorded = run.explain(task).ok_or_else(unknown)?;
         let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
-        let explanation = match said {
+        let explanation = match answer {
             Ok(Answer::Explanation(lines)) if is_open => lines,
             _ => recorded,
         };

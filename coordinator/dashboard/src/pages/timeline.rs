@@ -1,4 +1,4 @@
-//! The timeline of a job: the lanes of its workers, or the tree of its calls. A page of rows at a time.
+//! The timeline of a job: the tracks of its workers, or the tree of its calls. A page of rows at a time.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,13 +7,13 @@ use std::ops::Range;
 use allhands_common::id::TaskId;
 use allhands_common::wire::history::Span;
 use allhands_history::Run;
-use allhands_history::lanes::Lanes;
 use allhands_history::phase::bars;
+use allhands_history::tracks::Tracks;
 use allhands_history::words::count;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use crate::draw::timeline::{Row, draw, lane_rows};
+use crate::draw::timeline::{Row, draw, track_rows};
 use crate::layout::{pager, task_link, with};
 
 const ROWS: usize = 100;
@@ -48,8 +48,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let first = params.page.saturating_mul(ROWS);
     let (all, chart) = match params.by {
         By::Workers => {
-            let lanes = Lanes::of(run);
-            let rows = lane_rows(run, &lanes);
+            let tracks = Tracks::of(run);
+            let rows = track_rows(run, &tracks);
             (rows.len(), draw(run, rows.chunks(ROWS).nth(params.page).unwrap_or_default(), &window))
         }
         By::Calls => {

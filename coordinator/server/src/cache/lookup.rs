@@ -23,7 +23,7 @@ pub struct Lookup {
     /// The table, opened on the first lookup, or the reason why that failed.
     table: OnceLock<Result<Arc<Table>, String>>,
     /// Whether that failure was reported.
-    has_said: AtomicBool,
+    has_warned: AtomicBool,
     /// Hits that are not written to the table yet.
     used: Mutex<Changes>,
     /// The hour in which hits were last written. Eviction needs them only by the hour.
@@ -52,7 +52,7 @@ impl Lookup {
             owner,
             local_store,
             table: OnceLock::new(),
-            has_said: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
             used,
             written_h: AtomicU32::new(0),
         }
@@ -87,7 +87,7 @@ impl Lookup {
     /// Why the table cannot be opened. Meant for the user, so it is returned only once.
     pub fn refusal(&self) -> Option<&str> {
         let why = self.table().as_ref().err()?;
-        (!self.has_said.swap(true, Ordering::Relaxed)).then_some(why)
+        (!self.has_warned.swap(true, Ordering::Relaxed)).then_some(why)
     }
 
     /// Counts a use.

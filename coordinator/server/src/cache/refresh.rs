@@ -31,21 +31,21 @@ pub(crate) struct PendingRefresh {
 
 impl PendingRefresh {
     pub(super) fn new(keys: Vec<CacheKey>, known_to: &Arc<Unwritten>) -> Self {
-        let mut known = known_to.keys();
-        keys.iter().for_each(|key| *known.entry(*key).or_default() += 1);
-        drop(known);
+        let mut unwritten = known_to.keys();
+        keys.iter().for_each(|key| *unwritten.entry(*key).or_default() += 1);
+        drop(unwritten);
         Self { keys, known_to: Arc::clone(known_to) }
     }
 }
 
 impl Drop for PendingRefresh {
     fn drop(&mut self) {
-        let mut known = self.known_to.keys();
+        let mut unwritten = self.known_to.keys();
         for key in &self.keys {
-            if let Some(results) = known.get_mut(key) {
+            if let Some(results) = unwritten.get_mut(key) {
                 *results -= 1;
                 if *results == 0 {
-                    known.remove(key);
+                    unwritten.remove(key);
                 }
             }
         }

@@ -382,8 +382,8 @@ impl Service {
                 break;
             }
             let key = whose.key(&key);
-            if let Some(known) = keys.get_mut((index - range.start) as usize) {
-                *known = Some(key);
+            if let Some(slot) = keys.get_mut((index - range.start) as usize) {
+                *slot = Some(key);
             }
             let result = self.find(reader.as_ref(), &pending, &key);
             let result = result

@@ -14,17 +14,17 @@ const KEYS_MAX: usize = 1 << 16;
 pub(super) struct Stale {
     since: HashMap<CacheKey, SegmentId>,
     /// The insertions into `since`, oldest first.
-    said: VecDeque<(CacheKey, SegmentId)>,
+    insertions: VecDeque<(CacheKey, SegmentId)>,
 }
 
 impl Stale {
     /// Marks calls with this key as stale if their arguments are in a segment before `since`.
     pub(super) fn note(&mut self, key: CacheKey, since: SegmentId) {
         self.since.insert(key, since);
-        self.said.push_back((key, since));
-        if self.said.len() > KEYS_MAX
-            && let Some((key, said)) = self.said.pop_front()
-            && self.since.get(&key) == Some(&said)
+        self.insertions.push_back((key, since));
+        if self.insertions.len() > KEYS_MAX
+            && let Some((key, inserted)) = self.insertions.pop_front()
+            && self.since.get(&key) == Some(&inserted)
         {
             self.since.remove(&key);
         }

@@ -211,8 +211,8 @@ impl Table {
         let place = Self::path(&place);
         let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|_, table| table.strong_count() > 0);
-        if let Some(known) = open.get(&place).and_then(Weak::upgrade) {
-            return Ok(known);
+        if let Some(existing) = open.get(&place).and_then(Weak::upgrade) {
+            return Ok(existing);
         }
         // Another thread may still be closing the last handle.
         if let Some(closing) = heed::env_closing_event(&place) {
@@ -351,8 +351,8 @@ impl Table {
     fn need(&self, txn: &mut RwTxn<'_>, needs: Needs) -> Result<Vec<BlobId>, heed::Error> {
         let mut gone = Vec::new();
         for (blob, change) in needs {
-            let known = self.blobs.get(txn, &blob.id.0)?.and_then(<[u8]>::split_first_chunk);
-            let (uses, rest) = match known {
+            let stored = self.blobs.get(txn, &blob.id.0)?.and_then(<[u8]>::split_first_chunk);
+            let (uses, rest) = match stored {
                 Some((uses, rest)) => (u64::from_le_bytes(*uses), rest.to_vec()),
                 None => (0, blob.bytes.to_le_bytes().to_vec()),
             };
@@ -378,8 +378,8 @@ impl Table {
         names: &BTreeMap<u64, CachedFunction>,
     ) -> Result<(), heed::Error> {
         for (id, count) in counts {
-            let known = self.functions.get(txn, &id.to_le_bytes())?.and_then(read_function);
-            let Some(mut function) = known.or_else(|| names.get(&id).cloned()) else { continue };
+            let stored = self.functions.get(txn, &id.to_le_bytes())?.and_then(read_function);
+            let Some(mut function) = stored.or_else(|| names.get(&id).cloned()) else { continue };
             count.apply(&mut function);
             self.put_function(txn, id, &function)?;
         }
@@ -415,9 +415,9 @@ impl Table {
             self.functions.delete(&mut txn, &id.to_le_bytes())?;
             let CachedFunction { owner, namespace, hits, misses, saved_us, used_ms, .. } = function;
             let all = id_of([&owner, &namespace, "", ""]);
-            let known = self.functions.get(&txn, &all.to_le_bytes())?.and_then(read_function);
+            let stored = self.functions.get(&txn, &all.to_le_bytes())?.and_then(read_function);
             let unnamed = || CachedFunction { owner, namespace, ..CachedFunction::default() };
-            let mut gone = known.unwrap_or_else(unnamed);
+            let mut gone = stored.unwrap_or_else(unnamed);
             Count { hits, misses, saved_us, used_ms, ..Count::default() }.apply(&mut gone);
             self.put_function(&mut txn, all, &gone)?;
         }

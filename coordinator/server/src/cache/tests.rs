@@ -107,9 +107,9 @@ fn look_up(
 }
 
 fn ask(cache: &mut Cache, request: impl FnOnce(Responder) -> Request) -> CacheAnswer {
-    let (responder, said) = mpsc::channel();
+    let (responder, answers) = mpsc::channel();
     cache.ask(request(Responder::new(move |answer| responder.send(answer).unwrap())));
-    said.recv().unwrap()
+    answers.recv().unwrap()
 }
 
 fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
@@ -520,8 +520,9 @@ fn fault_fails_only_its_own_request() {
 /// What the cache says next that others have and it has not, if it says so.
 fn lacks(cache: &mut Cache) -> Option<Bound<CacheKey>> {
     functions(cache);
-    let said = std::iter::from_fn(|| cache.answers.try_recv().ok());
-    said.filter_map(|answer| if let Answer::Lacks(from) = answer { Some(from) } else { None })
+    let answers = std::iter::from_fn(|| cache.answers.try_recv().ok());
+    answers
+        .filter_map(|answer| if let Answer::Lacks(from) = answer { Some(from) } else { None })
         .last()
 }
 

@@ -61,7 +61,11 @@ impl Shell {
             }
             Action::PassOn { to, blob, from, clients } => self.pass_on(to, blob, from, clients),
             Action::Give { session, of } => {
-                let owner = self.state.sessions.get(&session).map(|known| known.owner.as_str());
+                let owner = self
+                    .state
+                    .sessions
+                    .get(&session)
+                    .map(|session_state| session_state.owner.as_str());
                 let given = of.into_iter().map(|of| self.given(of, owner)).collect();
                 self.links.send_to_session(session, ToClient::Given(given));
             }
@@ -89,7 +93,8 @@ impl Shell {
     /// Logs that a worker is lost, or has left as it was told to.
     fn log_loss(&self, id: WorkerId) {
         let name = self.state.workers.get(&id).map_or("", |worker| &worker.name);
-        let loss = self.dispatcher.as_ref().and_then(|known| known.loss_of(self.now(), id));
+        let loss =
+            self.dispatcher.as_ref().and_then(|dispatcher| dispatcher.loss_of(self.now(), id));
         match loss {
             Some(Loss { silent: true, .. }) => tracing::warn!(
                 "worker {name} is lost: it is connected but not responding; reassigning its tasks"
@@ -117,16 +122,17 @@ impl Shell {
             }
             Command::Append { batch, .. } => {
                 let reason = reason("the arguments of one message");
-                let known = self.state.batches.get(&batch);
-                let job = known.and_then(|known| self.state.job_of(known));
-                let (Some(known), Some(job)) = (known, job) else {
+                let batch_state = self.state.batches.get(&batch);
+                let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
+                let (Some(batch_state), Some(job)) = (batch_state, job) else {
                     // The batch is still being opened. Stopping it informs its client, and that command is short.
                     let stop = Command::Stop { batch, rest: cancelled(reason) };
                     _ = self.proposals.push(self.now(), stop, true);
                     return;
                 };
                 // Tells the client that the batch exists, so that it can cancel it.
-                let appended = Appended { batch, tasks: known.tasks, sealed: known.sealed };
+                let appended =
+                    Appended { batch, tasks: batch_state.tasks, sealed: batch_state.sealed };
                 self.links.send_to_session(job.session, ToClient::Appended(vec![appended]));
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(job.session, message);

@@ -38,8 +38,8 @@ impl Shell {
                 let now_ms = dispatcher.cluster_time(self.now()).0;
                 explained(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
             }
-            Question::Said(job) => match dispatcher.said(self.now(), state, *job) {
-                Some(said) => Answer::Said(said),
+            Question::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
+                Some(notes) => Answer::Notes(notes),
                 None => self.unknown_job(*job),
             },
             Question::Record { job, from } => {
@@ -176,7 +176,7 @@ impl Shell {
                 return self.batches_like(*prefix, Some(&owner));
             }
             Question::Job(job)
-            | Question::Said(job)
+            | Question::Notes(job)
             | Question::Record { job, .. }
             | Question::Tasks { job, .. }
             | Question::Live(job)

@@ -63,7 +63,8 @@ impl Shell {
     /// table is discarded first.
     pub(crate) fn catch_up(&mut self, missed: bool) {
         let applied = self.state.applied;
-        if let Some(catch_up) = self.catch_up.as_mut().filter(|known| !known.others.ids.is_empty())
+        if let Some(catch_up) =
+            self.catch_up.as_mut().filter(|progress| !progress.others.ids.is_empty())
         {
             catch_up.since = applied;
             self.cache.ask(Request::CatchUp { missed });

@@ -128,8 +128,8 @@ impl Shell {
             FromClient::Arguments(worker, arguments) => session
                 .into_iter()
                 .for_each(|from| self.pass_arguments(from, *worker, arguments.clone())),
-            FromClient::Tree(to, said) => {
-                session.into_iter().for_each(|from| self.tell_workers(from, *to, said))
+            FromClient::Tree(to, received) => {
+                session.into_iter().for_each(|from| self.tell_workers(from, *to, received))
             }
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.want_worker(session))
@@ -159,7 +159,7 @@ impl Shell {
             | FromClient::CancelJob { .. }
             | FromClient::CancelGroup { .. }
             | FromClient::Keep { .. }
-            | FromClient::Entrust { .. }
+            | FromClient::Persist { .. }
             | FromClient::LetGo { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
@@ -200,8 +200,8 @@ impl Shell {
         if let FromWorker::WantArguments(wanted) = message {
             return self.want_arguments(worker, wanted);
         }
-        if let FromWorker::Tree(job, said) = message {
-            return self.tell_program(worker, job, said);
+        if let FromWorker::Tree(job, received) = message {
+            return self.tell_program(worker, job, received);
         }
         if let FromWorker::WantLink { job } = message {
             return self.want_link(worker, job);

@@ -21,10 +21,10 @@ const COMMAND_BYTES: usize = 64;
 const ACKNOWLEDGED_BYTES: usize = 24;
 
 /// Size of a blob that workers must keep: its id, its length and a number.
-const ENTRUSTED_BYTES: usize = 48;
+const PERSIST_REQUEST_BYTES: usize = 48;
 
-/// Size of a mention: two ids and a need.
-const MENTION_BYTES: usize = 32;
+/// Size of a dependency: two ids and a need.
+const DEPENDENCY_BYTES: usize = 32;
 
 /// Size of an opened batch without its strings: ids, policy, counts.
 const SPEC_BYTES: usize = 256;
@@ -145,9 +145,9 @@ pub(crate) struct Oversized {
 fn head_bytes(command: &Command) -> usize {
     match command {
         Command::Acknowledge(batches) => COMMAND_BYTES + ACKNOWLEDGED_BYTES * batches.len(),
-        Command::Entrust { blobs, .. } => COMMAND_BYTES + ENTRUSTED_BYTES * blobs.len(),
-        Command::Append { mentions, .. } | Command::Finish { mentions, .. } => {
-            COMMAND_BYTES + MENTION_BYTES * mentions.len()
+        Command::Persist { blobs, .. } => COMMAND_BYTES + PERSIST_REQUEST_BYTES * blobs.len(),
+        Command::Append { dependencies, .. } | Command::Finish { dependencies, .. } => {
+            COMMAND_BYTES + DEPENDENCY_BYTES * dependencies.len()
         }
         Command::Seal { .. }
         | Command::Charge { .. }
@@ -162,8 +162,8 @@ fn head_bytes(command: &Command) -> usize {
         | Command::Raise { .. }
         | Command::Clock { .. }
         | Command::LeaveWorker { .. } => COMMAND_BYTES,
-        Command::OpenBatch { spec, mentions, .. } => {
-            spec_bytes(spec) + MENTION_BYTES * mentions.len()
+        Command::OpenBatch { spec, dependencies, .. } => {
+            spec_bytes(spec) + DEPENDENCY_BYTES * dependencies.len()
         }
         Command::Call { child, .. } => spec_bytes(&child.spec) + child.named_bytes(),
         Command::OpenSession { .. }
@@ -231,7 +231,7 @@ mod tests {
             first: 0,
             tasks: 1,
             segment,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         }
     }
 
@@ -304,7 +304,7 @@ mod tests {
             segment: Bytes::new().into(),
             sealed: false,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         let mut proposals = Proposals::default();
         for _ in 0..3 {

@@ -49,13 +49,14 @@ impl Shell {
         client: &UnboundedSender<ToClient>,
         all_hits: Arc<AtomicBool>,
     ) {
-        let known = |batch: &BatchId| self.state.batches.get(batch).filter(|known| known.kept);
+        let kept_batch =
+            |batch: &BatchId| self.state.batches.get(batch).filter(|batch_state| batch_state.kept);
         let (batch, first, segment, spec) = match message {
             FromClient::OpenBatch { batch, segment, spec, kept: true, .. } => {
                 (batch, 0, segment, Some(spec))
             }
             FromClient::Append { batch, first, segment, .. } => {
-                (batch, *first, segment, known(batch).map(|known| &known.spec))
+                (batch, *first, segment, kept_batch(batch).map(|batch_state| &batch_state.spec))
             }
             _ => return,
         };
@@ -125,8 +126,9 @@ impl Shell {
             let (keys, found) = (vec![None; range.len() as usize], RangeSet::new());
             return self.events.push(Event::LookedUp { batch, range, keys, found });
         };
-        let known = self.state.batches.get(&batch);
-        let segments = known.into_iter().flat_map(|known| known.arguments_of(range));
+        let batch_state = self.state.batches.get(&batch);
+        let segments =
+            batch_state.into_iter().flat_map(|batch_state| batch_state.arguments_of(range));
         let arguments = segments.filter_map(|argument| {
             let tasks = argument.tasks.intersection(range);
             self.rows(argument.segment, argument.tasks.start, tasks)
@@ -137,9 +139,9 @@ impl Shell {
 
     /// The owner and the cache settings of a batch, if it is cached.
     fn cached(&self, batch: BatchId) -> Option<(String, Caching)> {
-        let known = self.state.batches.get(&batch)?;
-        let caching = known.spec.policy.caching.clone()?;
-        Some((self.state.job_of(known)?.owner.clone(), caching))
+        let batch_state = self.state.batches.get(&batch)?;
+        let caching = batch_state.spec.policy.caching.clone()?;
+        Some((self.state.job_of(batch_state)?.owner.clone(), caching))
     }
 
     pub(crate) fn handle_cache_answer(&mut self, answer: Answer) {
@@ -196,7 +198,8 @@ impl Shell {
             at_ms,
         } = finished;
         let Some((owner, caching)) = self.cached(batch) else { return };
-        let step = self.state.batches.get(&batch).and_then(|known| known.spec.cache_step());
+        let step =
+            self.state.batches.get(&batch).and_then(|batch_state| batch_state.spec.cache_step());
         let task_us = step.and_then(CacheStep::task_us).unwrap_or(task_us);
         let made = arguments;
         let Some(arguments) = self.rows(arguments, of, tasks) else { return };
@@ -239,11 +242,11 @@ impl Shell {
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
         // Do not share a failure with tasks that have retries left, or a timeout with tasks that have a longer one.
         let tries = |task: &mut TaskId| {
-            let known = self.state.batches.get(&task.batch);
-            known.is_some_and(|known| {
-                let Policy { retries, timeout_ms: own_ms, .. } = known.spec.policy;
+            let batch = self.state.batches.get(&task.batch);
+            batch.is_some_and(|batch| {
+                let Policy { retries, timeout_ms: own_ms, .. } = batch.spec.policy;
                 let has_more = |limit_ms| own_ms.is_none_or(|own_ms| own_ms > limit_ms);
-                timeout_ms.is_some_and(has_more) || retries > known.exception(task.index).failures
+                timeout_ms.is_some_and(has_more) || retries > batch.exception(task.index).failures
             })
         };
         let mut others: Vec<TaskId> = match tag {
@@ -290,7 +293,7 @@ impl Shell {
                 worker: WorkerId::default(),
                 range,
                 segment,
-                mentions: Vec::new(),
+                dependencies: Vec::new(),
                 task_us: 0,
                 at_ms: machine_ms(),
                 is_held: true,
@@ -304,14 +307,14 @@ impl Shell {
     /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its worker. `Err(false)`: the
     /// result refers to data that only its program has, and so would the next task's.
     fn shared(&self, of: TaskId) -> Result<(Rows, Option<u64>), bool> {
-        let known = self.state.batches.get(&of.batch);
-        if known.and_then(|known| known.links()).is_some_and(|links| !links.holds.is_empty()) {
+        let batch = self.state.batches.get(&of.batch);
+        if batch.and_then(|batch| batch.links()).is_some_and(|links| !links.holds.is_empty()) {
             // The result may be one of those that hold handles on executions.
             return Err(false);
         }
         let outcome = || {
             // The task has just ended, so search from the back.
-            let outcomes = known.and_then(|known| known.progress()).map(|known| &known.outcomes);
+            let outcomes = batch.and_then(|batch| batch.progress()).map(|batch| &batch.outcomes);
             let has_it = |outcome: &&OutcomeSegment| outcome.tasks.contains(of.index);
             let outcome = outcomes.and_then(|all| all.iter().rev().find(has_it)).copied();
             let outcome = outcome.or_else(|| self.state.outcome_of(of))?;

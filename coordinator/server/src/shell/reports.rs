@@ -42,7 +42,11 @@ impl Reports {
 impl Shell {
     /// Notes what an attached program says about its job.
     pub(super) fn hear_report(&mut self, session: SessionId, owner: &str, message: &FromClient) {
-        let is_own = self.state.sessions.get(&session).is_some_and(|known| known.owner == owner);
+        let is_own = self
+            .state
+            .sessions
+            .get(&session)
+            .is_some_and(|session_state| session_state.owner == owner);
         if !is_own || self.recording.recorder.is_none() {
             return;
         }

@@ -20,8 +20,8 @@ impl Shell {
 
     /// Passes a worker's message to the program of `job`.
     pub(super) fn tell_program(&self, worker: WorkerId, job: JobId, mut message: ToProgram) {
-        let known = self.state.jobs.get(&job).filter(|job| !job.was_attached());
-        let link = known.and_then(|job| self.links.sessions.get(&job.session));
+        let job_state = self.state.jobs.get(&job).filter(|job| !job.was_attached());
+        let link = job_state.and_then(|job| self.links.sessions.get(&job.session));
         let client = link.and_then(|link| self.links.clients.get(link));
         if let ToProgram::Probed { workers, .. } = &mut message {
             *workers = u32::try_from(self.tree_workers().count()).unwrap_or(u32::MAX);
@@ -30,7 +30,7 @@ impl Shell {
             (Some(client), message) => _ = client.out.send(ToClient::Tree(worker, message)),
             // The program of an attached job comes back, or the job ends.
             (None, ToProgram::Want { tree, .. })
-                if known.is_none_or(|job| job.detached.is_some()) =>
+                if job_state.is_none_or(|job| job.detached.is_some()) =>
             {
                 let cause = "the program has left".to_owned();
                 let answer = FromProgram::Unreachable { tree, cause };
@@ -41,10 +41,16 @@ impl Shell {
     }
 
     /// Passes a program's message to one worker, or to all.
-    pub(super) fn tell_workers(&self, from: SessionId, to: Option<WorkerId>, said: &FromProgram) {
+    pub(super) fn tell_workers(
+        &self,
+        from: SessionId,
+        to: Option<WorkerId>,
+        message: &FromProgram,
+    ) {
         let job = self.state.jobs.iter().find(|(_, job)| job.session == from);
         let Some((job, _)) = job else { return };
-        let send = |worker| self.links.send_to_worker(worker, ToWorker::Tree(*job, said.clone()));
+        let send =
+            |worker| self.links.send_to_worker(worker, ToWorker::Tree(*job, message.clone()));
         match to {
             Some(worker) if self.knows_trees(worker) => send(worker),
             Some(_) => {}

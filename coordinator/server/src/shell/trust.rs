@@ -136,13 +136,13 @@ impl Shell {
                 ))
             }
             Change::Revoke { name } => {
-                let known = self.state.trust.identities.contains_key(name)
+                let exists = self.state.trust.identities.contains_key(name)
                     || self.connected().contains_key(name);
                 let machine = self.links.workers.values().find(|link| {
                     let record = link.worker.and_then(|worker| self.state.workers.get(&worker));
                     record.is_some_and(|record| record.name == *name)
                 });
-                if let (false, Some(link)) = (known, machine) {
+                if let (false, Some(link)) = (exists, machine) {
                     return Err(format!(
                         "{name} is a machine's name, and its identity is {0}: use `allhands identity revoke {0}`",
                         link.node
@@ -151,7 +151,7 @@ impl Shell {
                 let unheard = "; no identity of that name is connected, or has joined with a token";
                 Ok(format!(
                     "{name} is revoked: it can no longer connect{}",
-                    if known { "" } else { unheard }
+                    if exists { "" } else { unheard }
                 ))
             }
         }

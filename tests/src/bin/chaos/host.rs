@@ -128,7 +128,7 @@ pub(crate) fn run<T: AsRef<OsStr>>(
 ) -> anyhow::Result<()> {
     let words: Vec<OsString> = arguments.into_iter().map(|word| word.as_ref().into()).collect();
     let output = Command::new(program).args(&words).output().context(program.to_owned())?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {words:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} {words:?}: {stderr}");
     Ok(())
 }

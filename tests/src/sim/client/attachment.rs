@@ -504,8 +504,8 @@ impl World {
             let what = format!("client {number}: {summary:?}");
             return Err(broken("only who is attached looks", what));
         }
-        let known = summary.batches >= there.len() as u64 && summary.tasks >= tasks;
-        if !known || summary.ended > summary.tasks || summary.ended < summary.failed {
+        let is_counted = summary.batches >= there.len() as u64 && summary.tasks >= tasks;
+        if !is_counted || summary.ended > summary.tasks || summary.ended < summary.failed {
             let what = format!("{summary:?}, there are {there:?}");
             return Err(broken("who looks sees all there is", what));
         }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::resources::Resources;
-use allhands_common::wire::client::Entrusted;
+use allhands_common::wire::client::PersistRequest;
 use allhands_scheduler::client::{self as half, Event};
 
 use super::Client;
@@ -76,10 +76,10 @@ impl World {
     }
 
     /// Blobs that workers are to keep for a detached job. No worker has them; each leader must still know them from the state.
-    pub(super) fn entrust(&self) -> Event {
+    pub(super) fn persist(&self) -> Event {
         let one = |blob| BlobRef { id: BlobId([blob; 32]), bytes: u64::from(blob) << 20 };
-        let blobs = (1..4).map(|blob| Entrusted { blob: one(blob), replicas: blob });
-        Event::Entrust { blobs: blobs.collect() }
+        let blobs = (1..4).map(|blob| PersistRequest { blob: one(blob), replicas: blob });
+        Event::Persist { blobs: blobs.collect() }
     }
 
     /// Lets the opener of a detached job leave or die if it is time. Returns whether it did.

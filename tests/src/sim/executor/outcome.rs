@@ -1,7 +1,7 @@
 //! What a simulated task returns, as bytes.
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given, Mention, Need};
+use allhands_common::execution::{Awaited, Dependency, Given, Need};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{TaskId, WorkerId};
 use allhands_common::segment::{AGAIN, DONE, ERROR, FAILED, FORWARDED, SegmentBuilder};
@@ -13,10 +13,10 @@ use crate::sim::workload::Fate;
 
 impl Running {
     /// The task's outcome segment, and the tasks that it names.
-    pub(in crate::sim) fn outcome(&self, worker: WorkerId) -> (Bytes, Vec<Mention>) {
+    pub(in crate::sim) fn outcome(&self, worker: WorkerId) -> (Bytes, Vec<Dependency>) {
         let mut builder = SegmentBuilder::new(1);
         self.write(&mut builder, worker);
-        (builder.finish(), self.mention().into_iter().collect())
+        (builder.finish(), self.dependency().into_iter().collect())
     }
 
     /// The outcome for the next task of a chain. `None` unless it is a plain value.
@@ -27,11 +27,11 @@ impl Running {
         plain.then(|| Given { of, first: self.index, outcome: self.outcome(worker).0.into() })
     }
 
-    pub(super) fn mention(&self) -> Option<Mention> {
+    pub(super) fn dependency(&self) -> Option<Dependency> {
         let (index, need) = (self.index, Need::Handle);
         match (self.fate, self.made) {
             (Fate::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
-                Some(Mention { index, on, need })
+                Some(Dependency { index, on, need })
             }
             _ => None,
         }

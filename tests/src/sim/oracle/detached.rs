@@ -54,8 +54,8 @@ impl Oracle {
 
     /// Records that a client cancels a job.
     pub(in crate::sim) fn job_cancelled(&mut self, job: JobId) {
-        if let Some(known) = self.jobs.of.get_mut(&job) {
-            known.cancelled = true;
+        if let Some(model) = self.jobs.of.get_mut(&job) {
+            model.cancelled = true;
         }
     }
 
@@ -86,18 +86,18 @@ impl Oracle {
 
     /// When a job will be forgotten. `None` if it has an open batch or an attached client, or is forgotten.
     pub(in crate::sim) fn forgets_at(&self, job: JobId) -> Option<ClusterTime> {
-        let known = self.jobs.of.get(&job)?;
-        let over = known.open == 0 && known.attached.is_none() && !known.forgotten;
-        over.then_some(known.quiet.0.after(self.owner_of(job)?.1))
+        let model = self.jobs.of.get(&job)?;
+        let over = model.open == 0 && model.attached.is_none() && !model.forgotten;
+        over.then_some(model.quiet.0.after(self.owner_of(job)?.1))
     }
 
     /// The batches of a job that its client has opened, and how many tasks each has.
     pub(in crate::sim) fn batches_of_job(&self, job: JobId) -> BTreeMap<BatchId, u32> {
         let opener = self.jobs.of.get(&job).map(|job| job.opener);
-        let theirs = self.batches.iter().filter(|(_, known)| {
-            known.opened && known.parent.is_none() && Some(known.call.0) == opener
+        let theirs = self.batches.iter().filter(|(_, model)| {
+            model.opened && model.parent.is_none() && Some(model.call.0) == opener
         });
-        theirs.map(|(id, known)| (*id, known.committed)).collect()
+        theirs.map(|(id, model)| (*id, model.committed)).collect()
     }
 
     /// Records and checks an effect that concerns a detached job.
@@ -161,12 +161,12 @@ impl Oracle {
             return wrong("it is another's");
         }
         match self.jobs.of.get_mut(&job) {
-            Some(known) if known.forgotten => wrong("it is forgotten"),
-            Some(known) if known.attached.is_some_and(|attached| attached != session) => {
+            Some(model) if model.forgotten => wrong("it is forgotten"),
+            Some(model) if model.attached.is_some_and(|attached| attached != session) => {
                 wrong("another client is attached")
             }
-            Some(known) => {
-                known.attached = Some(session);
+            Some(model) => {
+                model.attached = Some(session);
                 Ok(())
             }
             None => wrong("there is none"),
@@ -181,11 +181,11 @@ impl Oracle {
         state: &State,
     ) -> Result<(), Violation> {
         let Some((job, owner)) = self.jobs.attached.get(&session) else { return Ok(()) };
-        let Some(known) = self.jobs.of.get(job) else { return Ok(()) };
+        let Some(model) = self.jobs.of.get(job) else { return Ok(()) };
         let says = match () {
             () if !state.jobs.contains_key(job) => "is over and forgotten",
             () if !self.may_attach(*job, owner) => "belongs to another identity",
-            () if known.attached.is_some_and(|attached| attached != session) => {
+            () if model.attached.is_some_and(|attached| attached != session) => {
                 "is attached to another client"
             }
             () => "nothing: nobody is attached to it",
@@ -224,11 +224,11 @@ impl Oracle {
         else {
             return Ok(());
         };
-        let theirs = self.batches.iter().filter(|(_, known)| known.call.0 == job.opener);
-        for (batch, known) in theirs.filter(|(_, known)| known.opened) {
-            let whole = TaskRange::new(0, known.committed);
-            if !known.over || !known.cut && !known.ended.covers(whole) {
-                let what = format!("{batch} of job {id}: {:?} of {whole}", known.ended);
+        let theirs = self.batches.iter().filter(|(_, model)| model.call.0 == job.opener);
+        for (batch, model) in theirs.filter(|(_, model)| model.opened) {
+            let whole = TaskRange::new(0, model.committed);
+            if !model.over || !model.cut && !model.ended.covers(whole) {
+                let what = format!("{batch} of job {id}: {:?} of {whole}", model.ended);
                 return Err(broken("all tasks of a detached job end", what));
             }
         }

@@ -17,12 +17,12 @@ impl Oracle {
         batch: BatchId,
         plan: &Rc<Plan>,
     ) {
-        let known = self.batches.get(&parent.batch).map(|known| (known.call, known.owner));
-        let Some((call, owner)) = known else { return };
+        let model = self.batches.get(&parent.batch).map(|model| (model.call, model.owner));
+        let Some((call, owner)) = model else { return };
         self.submit(now, batch, plan, call, owner);
         self.claims.insert((attempt, batch));
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.parent = Some(parent);
+        if let Some(model) = self.batches.get_mut(&batch) {
+            model.parent = Some(parent);
         }
     }
 
@@ -33,50 +33,50 @@ impl Oracle {
 
     /// The plan of a batch that was submitted or called.
     pub(in crate::sim) fn plan_of(&self, batch: BatchId) -> Option<Rc<Plan>> {
-        self.batches.get(&batch).map(|known| known.plan.clone())
+        self.batches.get(&batch).map(|model| model.plan.clone())
     }
 
     pub(in crate::sim) fn is_graph(&self, batch: BatchId) -> bool {
-        self.batches.get(&batch).is_some_and(|known| !known.plan.nodes.is_empty())
+        self.batches.get(&batch).is_some_and(|model| !model.plan.nodes.is_empty())
     }
 
     /// Whether a task has called the batch.
     pub(in crate::sim) fn is_child(&self, batch: BatchId) -> bool {
-        self.batches.get(&batch).is_some_and(|known| known.parent.is_some())
+        self.batches.get(&batch).is_some_and(|model| model.parent.is_some())
     }
 
     /// Whether a batch was stopped before all its tasks had ended.
     pub(in crate::sim) fn is_cut(&self, batch: BatchId) -> bool {
-        self.batches.get(&batch).is_some_and(|known| known.cut)
+        self.batches.get(&batch).is_some_and(|model| model.cut)
     }
 
     /// Whether a task's call is not in the log.
     pub(in crate::sim) fn is_unheard(&self, child: BatchId, parent: TaskId) -> bool {
-        let known = self.batches.get(&child);
-        known.is_some_and(|known| known.parent == Some(parent) && known.committed == 0)
+        let model = self.batches.get(&child);
+        model.is_some_and(|model| model.parent == Some(parent) && model.committed == 0)
     }
 
     /// Whether the cluster never heard of a batch, because its deadline had passed before anybody led.
     pub(in crate::sim) fn was_never_there(&self, batch: BatchId) -> bool {
-        let known = self.batches.get(&batch);
-        known.is_some_and(|known| known.cancel_asked && known.committed == 0)
+        let model = self.batches.get(&batch);
+        model.is_some_and(|model| model.cancel_asked && model.committed == 0)
     }
 
     /// How many tasks of a batch are in the log.
     pub(in crate::sim) fn tasks_of(&self, batch: BatchId) -> u32 {
-        self.batches.get(&batch).map_or(0, |known| known.committed)
+        self.batches.get(&batch).map_or(0, |model| model.committed)
     }
 
     /// Whether a planned task will never exist, because its batch was sealed without it.
     pub(in crate::sim) fn never_comes(&self, task: TaskId) -> bool {
-        let known = self.batches.get(&task.batch);
-        known.is_some_and(|known| known.sealed && task.index >= known.committed)
+        let model = self.batches.get(&task.batch);
+        model.is_some_and(|model| model.sealed && task.index >= model.committed)
     }
 
     /// Whether all of a batch is in the log.
     pub(in crate::sim) fn is_whole(&self, batch: BatchId) -> bool {
-        let known = self.batches.get(&batch);
-        known.is_some_and(|known| known.committed == known.plan.tasks())
+        let model = self.batches.get(&batch);
+        model.is_some_and(|model| model.committed == model.plan.tasks())
     }
 
     /// Whether a task's inputs no longer matter: it has ended, or its batch was stopped or forgotten.
@@ -92,22 +92,22 @@ impl Oracle {
 
     /// Whether a task was started once so far.
     pub(in crate::sim) fn is_first(&self, task: TaskId) -> bool {
-        let known = self.batches.get(&task.batch);
-        known.is_some_and(|known| known.tasks[task.index as usize].starts == 1)
+        let model = self.batches.get(&task.batch);
+        model.is_some_and(|model| model.tasks[task.index as usize].starts == 1)
     }
 
     /// Records that a waiting task resumes.
     pub(in crate::sim) fn goes_on(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get_mut(&batch) {
-            known.running += 1;
+        if let Some(model) = self.batches.get_mut(&batch) {
+            model.running += 1;
         }
     }
 
     /// Records that an execution's outcome was lost with its executor.
     pub(in crate::sim) fn lost(&mut self, execution: ExecutionId) {
         let Execution { batch, index, .. } = self.executions[execution.0 as usize];
-        let Some(known) = self.batches.get_mut(&batch) else { return };
-        known.bereaved = true;
-        known.tasks[index as usize].lost += 1;
+        let Some(model) = self.batches.get_mut(&batch) else { return };
+        model.bereaved = true;
+        model.tasks[index as usize].lost += 1;
     }
 }

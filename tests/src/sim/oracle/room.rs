@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use allhands_common::id::BatchId;
 use allhands_common::resources::Resources;
 
-use super::{KnownBatch, Oracle, broken};
+use super::{BatchModel, Oracle, broken};
 use crate::sim::Violation;
 use crate::sim::executor::Executor;
 use crate::sim::worker::Worker;
@@ -16,8 +16,8 @@ impl Oracle {
         let begun = worker.executors.values().flat_map(Executor::begun);
         let attempts: BTreeMap<_, _> = begun.map(|one| (one.attempt, one.batch)).collect();
         let mut used = Resources::cpus(0);
-        for known in attempts.values().filter_map(|batch| self.batches.get(batch)) {
-            let custom = known.plan.spec.policy.resources.custom.clone();
+        for model in attempts.values().filter_map(|batch| self.batches.get(batch)) {
+            let custom = model.plan.spec.policy.resources.custom.clone();
             used.add(&Resources { custom, ..Resources::cpus(0) });
         }
         match used.missing(&worker.resources) {
@@ -40,8 +40,8 @@ impl Oracle {
         }
         for executor in worker.executors.values() {
             let Some(running) = executor.running().next() else { continue };
-            let Some(known) = self.batches.get(&running.batch) else { continue };
-            let need = known.plan.spec.policy.resources.clone();
+            let Some(model) = self.batches.get(&running.batch) else { continue };
+            let need = model.plan.spec.policy.resources.clone();
             used.add(&Resources { cpus: executor.cpus(), ..need });
         }
         match used.missing(&worker.resources) {
@@ -55,9 +55,9 @@ impl Oracle {
 
     /// Checks that a call runs at most `n_jobs` tasks at once. Holds only in a calm climate: a lost worker runs on for a while.
     pub(in crate::sim) fn check_cap(&self, batch: BatchId) -> Result<(), Violation> {
-        let Some(known) = self.batches.get(&batch) else { return Ok(()) };
-        let policy = &known.plan.spec.policy;
-        let same_call = |other: &&KnownBatch| other.call == known.call && !other.stopped;
+        let Some(model) = self.batches.get(&batch) else { return Ok(()) };
+        let policy = &model.plan.spec.policy;
+        let same_call = |other: &&BatchModel| other.call == model.call && !other.stopped;
         let parts = self.batches.values().filter(same_call);
         let running: u32 = parts.map(|part| part.running).sum();
         match u32::try_from(policy.n_jobs) {

@@ -1,6 +1,6 @@
 //! `Parallel` inside a task. Its calls are the task's children, and the task gives up its slot while it waits for them.
 //!
-//! Each segment of calls becomes one batch. The task requests a batch's outcomes one stretch (a run of outcomes) at a time, so
+//! Each segment of calls becomes one batch. The task requests a batch's outcomes one segment at a time, so
 //! there is no message per call. A batch's id derives from its content. Segments are cut by call count alone, never by time, so
 //! that a retried task finds the batches of its earlier try.
 
@@ -14,7 +14,7 @@ use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::{Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, MENTION_BYTES};
+use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, DEPENDENCY_BYTES};
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Failed;
@@ -42,7 +42,7 @@ struct State {
     open: BTreeMap<BatchId, Child>,
     /// The number under which the cluster counts these batches together, for `n_jobs`.
     call: Option<u32>,
-    /// Woken when the next stretch arrives.
+    /// Woken when the next segment arrives.
     waker: Option<Waker>,
 }
 
@@ -68,7 +68,7 @@ struct Child {
     range: TaskRange,
     /// Number of calls without an outcome.
     left: u32,
-    /// The index of the next stretch. `asked` is set once that stretch has been requested.
+    /// The index of the next segment. `asked` is set once that segment has been requested.
     next: u32,
     asked: Option<Awaiting>,
 }
@@ -110,14 +110,14 @@ impl Children {
         let state = self.state();
         let Some(calls) = state.parts.get(&part) else { return Ok(()) };
         let (call, spec, context) = (state.call, calls.spec(), calls.context.clone());
-        // Mentions are indexed from the part's first call; a batch indexes from its own.
-        cut.mentions.iter_mut().for_each(|mention| mention.index -= calls.given);
+        // Dependencies are indexed from the part's first call; a batch indexes from its own.
+        cut.dependencies.iter_mut().for_each(|dependency| dependency.index -= calls.given);
         let range = TaskRange::new(calls.given, calls.given + tasks);
         drop(state);
         let arrays = outbox.arrays_of(range);
         // The worker keeps the arrays until the task has ended, and after that for the task's calls.
         outbox.release(range);
-        let named_bytes = cut.mentions.len() * MENTION_BYTES + arrays.len() * ARRAY_BYTES;
+        let named_bytes = cut.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_BYTES;
         let bytes = context.len() + cut.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
             return Err(End::Refused(format!(
@@ -143,11 +143,11 @@ impl Children {
         std::ptr::from_ref(self).addr()
     }
 
-    /// Requests the next stretch of each open batch. Returns the stretches that the task has to wait for.
+    /// Requests the next segment of each open batch. Returns the segments that the task has to wait for.
     fn ask(self: &Arc<Self>) -> Vec<Awaited> {
         let (mut on, mut new) = (Vec::new(), Vec::new());
         for (batch, child) in &mut self.state().open {
-            let of = Awaited::stretch(*batch, child.next);
+            let of = Awaited::segment(*batch, child.next);
             if child.asked.is_none() {
                 child.asked = Some(tasks::awaiting([of]));
                 new.push(of);
@@ -166,7 +166,7 @@ impl Children {
         on
     }
 
-    /// Handles a stretch of outcomes, or the reason why a batch will have no more.
+    /// Handles a segment of outcomes, or the reason why a batch will have no more.
     fn receive(&self, given: &Given) {
         let Ok(outcomes) = Segment::parse(given.outcome.bytes.clone()) else { return };
         let mut state = self.state();
@@ -218,7 +218,7 @@ impl Children {
         });
     }
 
-    /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the stretches to wait for.
+    /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the segments to wait for.
     fn wants(self: &Arc<Self>, wanted: Wanted, waker: &Waker) -> Option<Vec<Awaited>> {
         // Register before checking, so that a later arrival wakes it.
         self.state().waker = Some(waker.clone());
@@ -279,13 +279,13 @@ impl Caller for Children {
 }
 
 impl State {
-    /// Cancels the open batches of a part. `waiter` is the id under which their stretches were requested.
+    /// Cancels the open batches of a part. `waiter` is the id under which their segments were requested.
     fn cancel(&mut self, part: u32, waiter: usize) {
         let theirs = self.open.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {
             tasks::cancel(batch, TaskRange::new(0, child.range.len()));
             if child.asked.is_some() {
-                tasks::unask(waiter, Awaited::stretch(batch, child.next));
+                tasks::unask(waiter, Awaited::segment(batch, child.next));
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::blob_socket;
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::arrays::task;
 use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::blob::{BlobRef, Content};
@@ -142,7 +142,7 @@ pub(super) fn run(
     out.clear();
     names.clear();
     // Arrays that an earlier task serialized are not part of this result.
-    drop(mention::take());
+    drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
     let (answer, named) = named::gather(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
@@ -238,7 +238,7 @@ pub(super) fn conclude(
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
-    let arrays = mention::take();
+    let arrays = handles::take();
     // The common case. `answer` is large, so inspecting it in place is faster than moving it.
     let is_plain = matches!(answer, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
     if is_plain && out.len() <= RESULT_BYTES_SENT {
@@ -275,7 +275,7 @@ pub(super) fn conclude(
 /// Encodes the list of arrays that a result refers to.
 #[cold]
 fn write_arrays(
-    named: &[mention::NamedArray],
+    named: &[handles::NamedArray],
     status: CallStatus,
     identity: Identity,
     names: &mut Vec<u8>,

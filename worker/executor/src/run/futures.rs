@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::arrays::task::Carried;
 use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::execution::Awaited;
@@ -65,7 +65,7 @@ pub(super) fn begin(
 ) -> Option<Completion> {
     let codec = call.codec;
     // Arrays that an earlier task serialized are not part of this result.
-    drop(mention::take());
+    drop(handles::take());
     match FutureTask::new(current, call, executor) {
         Ok(future) => Box::new(future).drive(current, out, names),
         Err(cause) => Some(conclude(current, codec, Err(cause), Vec::new(), out, names)),

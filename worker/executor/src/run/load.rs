@@ -23,10 +23,10 @@ use super::stubs;
 use super::tasks::{self, Current};
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome};
-use crate::said;
+use crate::last_error;
 
 /// How many errors of a load are formatted if only the history wants them.
-const ERRORS_SAID_MAX: u32 = 256;
+const ERROR_TEXTS_MAX: u32 = 256;
 
 /// Longer arguments are not decoded a second time for the history, unless their task fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
@@ -186,10 +186,10 @@ impl Load {
         &self.batch.env
     }
 
-    /// The readable description of a task that ended with `tag`: see [`Segment::said`].
-    fn said(&self, place: u32, tag: u16) -> String {
+    /// The readable description of a task that ended with `tag`: see [`Segment::description`].
+    fn description(&self, place: u32, tag: u16) -> String {
         let error = match tag {
-            FAILED | FAILED_FOR_GOOD => Some(said::take()),
+            FAILED | FAILED_FOR_GOOD => Some(last_error::take()),
             ERROR | ERROR_FOR_GOOD => None,
             _ => return String::new(),
         };
@@ -198,7 +198,7 @@ impl Load {
             self.batch.functions.text(segment, place - tasks.start, usize::MAX)
         });
         self.errors.fetch_add(1, Ordering::Relaxed);
-        said::want(self.says_errors());
+        last_error::want(self.says_errors());
         match (call, error) {
             (Some(call), Some(error)) => format!("{call}\n{error}"),
             (Some(call), None) => call,
@@ -207,7 +207,7 @@ impl Load {
     }
 
     fn says_errors(&self) -> bool {
-        let is_few = || self.errors.load(Ordering::Relaxed) < ERRORS_SAID_MAX;
+        let is_few = || self.errors.load(Ordering::Relaxed) < ERROR_TEXTS_MAX;
         self.batch.kept || self.batch.recorded && is_few()
     }
 
@@ -235,7 +235,7 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
-        said::want(self.says_errors());
+        last_error::want(self.says_errors());
         executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane);
         crate::stacks::enter(&executor.cell, lane);
@@ -308,8 +308,8 @@ impl Load {
             executor.waiters.forget(current.begun());
             executor.notes.end(executor, current.begun());
             let Completion { tag, named } = ended;
-            let said = self.said(index, tag);
-            let outcome = Outcome { tag, string: out, names: &names, said: &said };
+            let description = self.description(index, tag);
+            let outcome = Outcome { tag, string: out, names: &names, description: &description };
             let is_last = index + 1 == self.range.len();
             if self.chained
                 && !is_last
@@ -340,8 +340,8 @@ impl Load {
         let task = current.begun();
         executor.waiters.forget(task);
         executor.notes.end(executor, task);
-        let said = self.said(task.place, tag);
-        let outcome = Outcome { tag, string: out, names, said: &said };
+        let description = self.description(task.place, tag);
+        let outcome = Outcome { tag, string: out, names, description: &description };
         executor.outcomes.late(task, self.task(task.place).index, codec, outcome, named);
         call::shrink(out);
     }
@@ -354,7 +354,7 @@ impl Load {
         executor: &Executor,
     ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
-        said::want(self.says_errors());
+        last_error::want(self.says_errors());
         let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
         if let Some(ended) = future.resume(&current, &mut out, &mut names) {

@@ -95,9 +95,9 @@ impl Notes {
 
     fn flush(&self, executor: &Executor) {
         let sending = self.sending();
-        let said = self.state().take();
-        if !said.is_empty() {
-            executor.outcomes.say(FromExecutor::Said(said));
+        let messages = self.state().take();
+        if !messages.is_empty() {
+            executor.outcomes.say(FromExecutor::Notes(messages));
         }
         let state = self.state();
         self.any.store(!state.is_empty(), Ordering::Relaxed);
@@ -193,11 +193,11 @@ mod tests {
         state.progress.insert(begun(1), (1, 3));
         state.progress.insert(begun(1), (2, 3));
         state.dropped = Some((begun(2), 7));
-        let said = state.take();
+        let messages = state.take();
         let (line, dropped) =
             (TaskMessage::Line(Line::new(Level::Info, "a", &[])), TaskMessage::Dropped(7));
         let progress = TaskMessage::Progress { done: 2, total: 3 };
-        assert_eq!(said, [(begun(1), line), (begun(2), dropped), (begun(1), progress)]);
-        assert!(state.is_empty() && said.len() <= NOTES_MAX);
+        assert_eq!(messages, [(begun(1), line), (begun(2), dropped), (begun(1), progress)]);
+        assert!(state.is_empty() && messages.len() <= NOTES_MAX);
     }
 }

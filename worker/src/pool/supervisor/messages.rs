@@ -80,15 +80,15 @@ impl Supervisor {
                 self.handle.begun.borrow_mut().remove(&task);
                 self.emit(self.outcomes(batch, attempt, part)).await;
             }
-            FromExecutor::Said(said) => {
-                let fits = |said: &TaskMessage| match said {
+            FromExecutor::Notes(messages) => {
+                let fits = |one: &TaskMessage| match one {
                     TaskMessage::Line(line) => line.fits(),
                     TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => true,
                 };
-                let said = said.into_iter().filter(|(_, said)| fits(said));
-                let notes = said.filter_map(|(task, said)| {
+                let messages = messages.into_iter().filter(|(_, one)| fits(one));
+                let notes = messages.filter_map(|(task, one)| {
                     let StartedTask { attempt, task, .. } = self.handle.find(task)?;
-                    Some(Note { task, attempt, said })
+                    Some(Note { task, attempt, said: one })
                 });
                 send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
                     .await;
@@ -130,7 +130,7 @@ impl Supervisor {
                     context,
                     tasks,
                     segment,
-                    mentions,
+                    dependencies,
                     arrays,
                 } = *submitted;
                 let StartedTask { attempt, task: parent, .. } = self
@@ -153,7 +153,7 @@ impl Supervisor {
                     context,
                     tasks,
                     segment,
-                    mentions,
+                    dependencies,
                     arrays,
                 };
                 self.emit(ExecutorEvent::Called(child)).await;
@@ -173,10 +173,10 @@ impl Supervisor {
             return Err(format!("a task of it names {} outcomes for which it waits", on.len()));
         }
         let why = || format!("the executor reported on task {}, which it does not run", task.place);
-        let known = self.handle.find(task).ok_or_else(why)?;
-        let StartedTask { attempt, task: TaskId { index, .. }, .. } = known;
+        let running = self.handle.find(task).ok_or_else(why)?;
+        let StartedTask { attempt, task: TaskId { index, .. }, .. } = running;
         let mut returned = TaskRange::default();
-        if self.handle.begun.borrow_mut().insert(task, known).is_none() {
+        if self.handle.begun.borrow_mut().insert(task, running).is_none() {
             let mut loads = self.handle.loads.borrow_mut();
             if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
@@ -191,8 +191,8 @@ impl Supervisor {
 
     /// Looks up an unfinished task that has blocked before.
     fn begun(&self, task: Begun) -> Result<StartedTask, String> {
-        let known = self.handle.begun.borrow().get(&task).copied();
-        known.ok_or_else(|| {
+        let running = self.handle.begun.borrow().get(&task).copied();
+        running.ok_or_else(|| {
             format!("the executor reported on task {}, which was not waiting", task.place)
         })
     }
@@ -234,12 +234,12 @@ impl Supervisor {
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
     fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: Part) -> ExecutorEvent {
-        let Part { range, segment, run_us, mentions } = part;
+        let Part { range, segment, run_us, dependencies } = part;
         let segment = segment.bytes;
         if let Ok(outcomes) = Segment::parse(segment.clone()) {
             let first = TaskId { batch, index: range.start };
             self.config.blobs.concluded(attempt, first, &outcomes);
         }
-        ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions }
+        ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies }
     }
 }

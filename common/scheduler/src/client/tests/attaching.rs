@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::limit::READING_MAX;
-use allhands_common::wire::client::{Entrusted, JobBatch, Placement};
+use allhands_common::wire::client::{JobBatch, PersistRequest, Placement};
 
 use super::*;
 use crate::client::AttachedJob;
@@ -27,7 +27,7 @@ fn detached(batches: u8) -> Bench {
     let mut bench = bench(Purpose::Attach(JOB));
     let actions = bench.attach();
     let request = RequestId(0);
-    assert!(said(&actions).contains(&&FromClient::AttachJob { request, job: JOB }));
+    assert!(sent_messages(&actions).contains(&&FromClient::AttachJob { request, job: JOB }));
     let named = |number| JobBatch {
         batch: id(number),
         name: "f".into(),
@@ -52,7 +52,7 @@ fn detached(batches: u8) -> Bench {
 }
 
 fn reads(actions: &[Action]) -> Vec<(BatchId, u32)> {
-    let read = said(actions).into_iter().filter_map(|message| match message {
+    let read = sent_messages(actions).into_iter().filter_map(|message| match message {
         FromClient::Read(batches) => Some(batches.clone()),
         _ => None,
     });
@@ -83,7 +83,7 @@ fn attached_client_reads_and_acknowledges_a_few_batches_at_a_time() {
     bench.hear(outcomes(id(4), 0, TaskRange::new(0, 1)));
     bench.step(Event::Consumed { batch: id(4), segments: 1 });
     let beat = bench.pass(HEARTBEAT);
-    assert!(said(&beat).contains(&&FromClient::Acknowledge(vec![(id(4), 1)])), "{beat:?}");
+    assert!(sent_messages(&beat).contains(&&FromClient::Acknowledge(vec![(id(4), 1)])), "{beat:?}");
 }
 
 #[test]
@@ -99,7 +99,10 @@ fn reading_resumes_after_a_new_leader_or_session() {
     assert!(!expired.iter().any(|action| matches!(action, Action::End { .. })), "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     let request = RequestId(1);
-    assert!(said(&attach).contains(&&FromClient::AttachJob { request, job: JOB }), "{attach:?}");
+    assert!(
+        sent_messages(&attach).contains(&&FromClient::AttachJob { request, job: JOB }),
+        "{attach:?}"
+    );
     let (name, batches, more) = ("nightly".into(), Vec::new(), false);
     let attached = bench.hear(ToClient::JobAttached { request, job: JOB, name, batches, more });
     assert_eq!(reads(&attached), on);
@@ -139,7 +142,7 @@ fn detached_job_opens_at_once_and_reports_an_expired_session() {
     let asked = bench.attach();
     let opens =
         |message: &&&FromClient| matches!(message, FromClient::OpenJob { detached: Some(5), .. });
-    assert_eq!(said(&asked).iter().filter(opens).count(), 1);
+    assert_eq!(sent_messages(&asked).iter().filter(opens).count(), 1);
     let opened = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });
     assert!(matches!(&opened[..], [Action::JobOpen(AttachedJob { job: JOB, .. })]));
     let (batch, _) = bench.open();
@@ -148,7 +151,7 @@ fn detached_job_opens_at_once_and_reports_an_expired_session() {
     let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 continues"));
     assert!(ended && expired.iter().filter(lost).count() == 1, "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
-    assert_eq!(said(&attach).iter().filter(opens).count(), 0, "no second one");
+    assert_eq!(sent_messages(&attach).iter().filter(opens).count(), 0, "no second one");
     let (batch, actions) = bench.open();
     let refused = |action: &Action| matches!(action, Action::End { batch: id, end: End::Refused(_) } if *id == batch);
     assert!(actions.iter().any(refused), "{actions:?}");
@@ -161,19 +164,19 @@ fn request_to_retain_blobs_is_resent_until_confirmed() {
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });
     let one = |number: u8| {
         let blob = BlobRef { id: BlobId([number; 32]), bytes: 9 };
-        Entrusted { blob, replicas: 2 }
+        PersistRequest { blob, replicas: 2 }
     };
-    let entrusted = |actions: &[Action]| {
-        let said = said(actions).into_iter().filter_map(|message| match message {
-            FromClient::Entrust { job: JOB, blobs } => Some(blobs.clone()),
+    let persisted = |actions: &[Action]| {
+        let sent = sent_messages(actions).into_iter().filter_map(|message| match message {
+            FromClient::Persist { job: JOB, blobs } => Some(blobs.clone()),
             _ => None,
         });
-        said.flatten().collect::<Vec<_>>()
+        sent.flatten().collect::<Vec<_>>()
     };
     let both = vec![one(1), one(2)];
-    assert_eq!(entrusted(&bench.step(Event::Entrust { blobs: both.clone() })), both);
+    assert_eq!(persisted(&bench.step(Event::Persist { blobs: both.clone() })), both);
     let news = vec![(one(1).blob.id, Placement::Kept), (one(2).blob.id, Placement::Coming)];
-    assert_eq!(bench.hear(ToClient::Entrusted(news.clone())), [Action::Placed(news)]);
+    assert_eq!(bench.hear(ToClient::Placements(news.clone())), [Action::Placed(news)]);
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
-    assert_eq!(entrusted(&attach), [one(2)]);
+    assert_eq!(persisted(&attach), [one(2)]);
 }

@@ -12,7 +12,7 @@ fn cancelled(actions: &[Action]) -> Vec<FromClient> {
     let is_cancel = |message: &&FromClient| {
         matches!(message, FromClient::CancelTasks { .. } | FromClient::CancelGroup { .. })
     };
-    said(actions).into_iter().filter(is_cancel).cloned().collect()
+    sent_messages(actions).into_iter().filter(is_cancel).cloned().collect()
 }
 
 fn tasks(number: u8) -> (Event, FromClient) {

@@ -31,7 +31,7 @@ fn opened(round_trip_ms: Option<u64>) -> (Bench, BatchId) {
 
 fn append(bench: &mut Bench, batch: BatchId, tasks: u32, task_bytes: usize) -> Vec<Action> {
     let segment = segment(tasks, task_bytes);
-    bench.step(Event::Append { batch, tasks, segment, mentions: Vec::new(), needs: None })
+    bench.step(Event::Append { batch, tasks, segment, dependencies: Vec::new(), needs: None })
 }
 
 /// For each segment that `actions` send, whether it is a stub.
@@ -49,7 +49,7 @@ fn stubs(actions: &[Action]) -> Vec<bool> {
 fn deliver(bench: &mut Bench, batch: BatchId, range: TaskRange, segment: &Bytes) -> bool {
     let segment = segment.clone().into();
     let outcomes = WorkerToClient::Outcomes { attempt: ATTEMPT, batch, range, segment };
-    match bench.step(Event::Worker(LINK, WorkerEvent::Said(outcomes)))[..] {
+    match bench.step(Event::Worker(LINK, WorkerEvent::Received(outcomes)))[..] {
         [Action::Answer { message: ClientToWorker::Received { is_kept, .. }, .. }] => is_kept,
         ref other => panic!("{other:?}"),
     }

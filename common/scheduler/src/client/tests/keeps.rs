@@ -19,7 +19,7 @@ fn keeps(blobs: &[Keep]) -> Event {
     Event::Keep { blobs: blobs.to_vec() }
 }
 
-fn said_keep(blobs: &[Keep], all: bool) -> FromClient {
+fn keep_message(blobs: &[Keep], all: bool) -> FromClient {
     FromClient::Keep { blobs: blobs.to_vec(), all }
 }
 
@@ -36,28 +36,35 @@ fn blob_claim_is_sent_to_each_leader_until_last_handle_drops() {
     let mut bench = Bench::new();
     assert_eq!(bench.step(keeps(&[keep(1, 1)])), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
-    assert_eq!(said(&bench.hear(attached(1))), [&said_keep(&[keep(1, 1)], true)]);
+    assert_eq!(sent_messages(&bench.hear(attached(1))), [&keep_message(&[keep(1, 1)], true)]);
     let both = [keep(1, 1), keep(2, 1)];
-    assert_eq!(said(&bench.step(keeps(&both))), [&said_keep(&[keep(2, 1)], false)]);
-    let more = said_keep(&[keep(2, 3)], false);
-    assert_eq!(said(&bench.step(keeps(&[keep(2, 3)]))), [&more], "more holders are wanted");
-    assert_eq!(said(&bench.hear(attached(2))), [&said_keep(&[keep(1, 1), keep(2, 3)], true)]);
+    assert_eq!(sent_messages(&bench.step(keeps(&both))), [&keep_message(&[keep(2, 1)], false)]);
+    let more = keep_message(&[keep(2, 3)], false);
+    assert_eq!(
+        sent_messages(&bench.step(keeps(&[keep(2, 3)]))),
+        [&more],
+        "more holders are wanted"
+    );
+    assert_eq!(
+        sent_messages(&bench.hear(attached(2))),
+        [&keep_message(&[keep(1, 1), keep(2, 3)], true)]
+    );
 
     assert_eq!(bench.step(let_go(1)), [], "there is another one");
     let gone = FromClient::LetGo { blobs: vec![BlobId([1; 32])] };
-    assert_eq!(said(&bench.step(let_go(1))), [&gone]);
+    assert_eq!(sent_messages(&bench.step(let_go(1))), [&gone]);
     assert_eq!(bench.step(let_go(1)), []);
     bench.step(let_go(2));
     bench.step(let_go(2));
     // What was said on the way to another leader may be lost: it hears that there is none.
-    assert_eq!(said(&bench.hear(attached(3))), [&said_keep(&[], true)]);
+    assert_eq!(sent_messages(&bench.hear(attached(3))), [&keep_message(&[], true)]);
 }
 
 #[test]
 fn session_without_blob_claims_sends_none() {
     let mut bench = Bench::new();
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
-    assert_eq!(said(&bench.hear(attached(1))), Vec::<&FromClient>::new());
+    assert_eq!(sent_messages(&bench.hear(attached(1))), Vec::<&FromClient>::new());
 }
 
 #[test]
@@ -69,8 +76,8 @@ fn fetched_results_are_reported_once_there_is_a_leader() {
     assert_eq!(bench.step(fetched(2, 3)), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let told = |tasks: &[TaskRange]| FromClient::Fetched { batch, tasks: tasks.to_vec() };
-    assert_eq!(said(&bench.hear(attached(1))), [&told(&[TaskRange::new(0, 3)])]);
-    assert_eq!(said(&bench.step(fetched(9, 10))), [&told(&[TaskRange::new(9, 10)])]);
+    assert_eq!(sent_messages(&bench.hear(attached(1))), [&told(&[TaskRange::new(0, 3)])]);
+    assert_eq!(sent_messages(&bench.step(fetched(9, 10))), [&told(&[TaskRange::new(9, 10)])]);
 }
 
 #[test]
@@ -84,7 +91,10 @@ fn lost_blob_is_recomputed_or_reported_unrecoverable() {
     assert_eq!(bench.hear(ToClient::Lost { blob: BlobId([2; 32]) }), [], "it is let go of");
     let remade = |by| Event::Remade { blob, by };
     let moved = Keep { at: Some(WorkerId(5)), ..keep(1, 1) };
-    assert_eq!(said(&bench.step(remade(Some(WorkerId(5))))), [&said_keep(&[moved], false)]);
+    assert_eq!(
+        sent_messages(&bench.step(remade(Some(WorkerId(5))))),
+        [&keep_message(&[moved], false)]
+    );
     let lost = Keep { at: None, again: false, ..keep(1, 1) };
-    assert_eq!(said(&bench.step(remade(None))), [&said_keep(&[lost], false)]);
+    assert_eq!(sent_messages(&bench.step(remade(None))), [&keep_message(&[lost], false)]);
 }

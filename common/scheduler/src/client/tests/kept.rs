@@ -9,9 +9,9 @@ use allhands_common::id::TaskId;
 use super::*;
 
 fn append(bench: &mut Bench, batch: BatchId, names: Option<TaskId>) -> Vec<Action> {
-    let mentions = names.map(|on| Mention { index: 0, on, need: Need::Value });
-    let (segment, mentions) = (Bytes::from_static(b"arg"), mentions.into_iter().collect());
-    bench.step(Event::Append { batch, tasks: 1, segment, mentions, needs: None })
+    let dependencies = names.map(|on| Dependency { index: 0, on, need: Need::Value });
+    let (segment, dependencies) = (Bytes::from_static(b"arg"), dependencies.into_iter().collect());
+    bench.step(Event::Append { batch, tasks: 1, segment, dependencies, needs: None })
 }
 
 fn open(bench: &mut Bench) -> BatchId {
@@ -32,7 +32,7 @@ fn order(actions: &[Action]) -> Vec<(BatchId, bool)> {
         FromClient::Append { batch, .. } => Some((*batch, false)),
         _ => None,
     };
-    said(actions).into_iter().filter_map(about).collect()
+    sent_messages(actions).into_iter().filter_map(about).collect()
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn segments_of_kept_batches_are_sent_in_submission_order() {
         bench.hear(ToClient::Attached { term: Term(3), batches: vec![(a, 1), (b, 1)], slots: 2 });
     assert_eq!(order(&rest), [(a, false), (b, false)]);
     let seal = bench.step(Event::Seal { batch: a });
-    assert!(matches!(said(&seal)[..], [FromClient::Seal { tasks: 2, .. }]));
+    assert!(matches!(sent_messages(&seal)[..], [FromClient::Seal { tasks: 2, .. }]));
 }
 
 #[test]
@@ -70,14 +70,14 @@ fn batch_waits_until_its_dependencies_are_sent() {
         batch: blocked,
         tasks: 1,
         segment: big.clone(),
-        mentions: vec![],
+        dependencies: vec![],
         needs: None,
     });
     bench.step(Event::Append {
         batch: blocked,
         tasks: 1,
         segment: big,
-        mentions: vec![],
+        dependencies: vec![],
         needs: None,
     });
     let actions = append(&mut bench, plain, Some(task(blocked, 1)));
@@ -89,7 +89,7 @@ fn batch_waits_until_its_dependencies_are_sent() {
 #[test]
 fn kept_batch_is_dropped_once_finished_and_released() {
     let done = |actions: &[Action], batch| {
-        said(actions).iter().any(|message| match message {
+        sent_messages(actions).iter().any(|message| match message {
             FromClient::Acknowledge(all) => all.contains(&(batch, DONE_WITH_BATCH)),
             _ => false,
         })
@@ -127,7 +127,7 @@ fn outcome_is_requested_from_each_leader_once_its_task_is_known() {
     let foreign = Awaited { task: task(BatchId([5; 16]), 3), follow: false };
     let of_own = Awaited { task: task(own, 0), follow: true };
     let asked = |actions: &[Action]| -> Vec<Awaited> {
-        let all = said(actions).into_iter().filter_map(|message| match message {
+        let all = sent_messages(actions).into_iter().filter_map(|message| match message {
             FromClient::Await(all) => Some(all.clone()),
             _ => None,
         });
@@ -144,7 +144,7 @@ fn outcome_is_requested_from_each_leader_once_its_task_is_known() {
     // It comes twice after two leaders were asked.
     assert_eq!(bench.hear(ToClient::Given(vec![given])), []);
     let actions = bench.step(Event::Unawait(vec![of_own]));
-    assert!(matches!(said(&actions)[..], [FromClient::Unawait(_)]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Unawait(_)]));
     let again = bench.hear(ToClient::Attached { term: Term(3), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again), []);
 }
@@ -162,7 +162,7 @@ fn outcome_of_a_finished_batch_can_always_be_requested() {
         let mut actions = Vec::new();
         if awaited_first {
             actions = bench.step(Event::Await(vec![of]));
-            assert!(!said(&actions).contains(&&FromClient::Await(vec![of])));
+            assert!(!sent_messages(&actions).contains(&&FromClient::Await(vec![of])));
         }
         // Its last task has ended with the entry that has committed it.
         actions.extend(bench.hear(outcomes(own, 0, TaskRange::new(0, 2))));
@@ -170,7 +170,7 @@ fn outcome_of_a_finished_batch_can_always_be_requested() {
         if !awaited_first {
             actions = bench.step(Event::Await(vec![of]));
         }
-        assert!(said(&actions).contains(&&FromClient::Await(vec![of])), "{actions:?}");
+        assert!(sent_messages(&actions).contains(&&FromClient::Await(vec![of])), "{actions:?}");
     }
 }
 
@@ -185,7 +185,7 @@ fn final_acknowledgements_are_resent_to_a_late_leader() {
     bench.step(Event::LinkDown { peer: LEADER });
     bench.pass(RESEND_WINDOW * 2);
     let acknowledged = FromClient::Acknowledge(vec![(batch, DONE_WITH_BATCH)]);
-    assert!(said(&bench.attach()).contains(&&acknowledged));
+    assert!(sent_messages(&bench.attach()).contains(&&acknowledged));
     bench.pass(RESEND_WINDOW);
-    assert!(!said(&bench.attach()).contains(&&acknowledged), "it has committed them");
+    assert!(!sent_messages(&bench.attach()).contains(&&acknowledged), "it has committed them");
 }

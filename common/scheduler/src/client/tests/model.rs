@@ -178,7 +178,7 @@ impl Model {
                 Action::Committed { .. }
                 | Action::Slots(_)
                 | Action::Workers(_)
-                | Action::Said(_) => {}
+                | Action::Notes(_) => {}
                 Action::Dial { .. }
                 | Action::DialRelay { .. }
                 | Action::Answer { .. }
@@ -240,12 +240,18 @@ impl Model {
                     mine.given += 2;
                     let segment = Bytes::from_static(b"ab");
                     let named = self.last.into_iter();
-                    let mentions = named.map(|on| Mention { index, on, need: Need::Value });
-                    let mentions = mentions.collect();
+                    let dependencies = named.map(|on| Dependency { index, on, need: Need::Value });
+                    let dependencies = dependencies.collect();
                     if kept {
                         self.last = Some(TaskId { batch, index: index + 1 });
                     }
-                    self.client(Event::Append { batch, tasks: 2, segment, mentions, needs: None });
+                    self.client(Event::Append {
+                        batch,
+                        tasks: 2,
+                        segment,
+                        dependencies,
+                        needs: None,
+                    });
                 }
             }
             Step::Seal(which) => {
@@ -291,9 +297,9 @@ impl Model {
             Step::Read(who, twice) => self.read(who, twice),
             Step::Hear(who, twice) => {
                 let queue = &mut self.links[who].from;
-                let said = if twice { queue.front().cloned() } else { queue.pop_front() };
-                if let Some(message) = said {
-                    self.client(Event::Said { peer: Peer(who), message });
+                let received = if twice { queue.front().cloned() } else { queue.pop_front() };
+                if let Some(message) = received {
+                    self.client(Event::Received { peer: Peer(who), message });
                 }
             }
             Step::Run(which) => {
@@ -358,9 +364,9 @@ impl Model {
         match message {
             FromClient::Attach { batches, .. } => {
                 self.attached = true;
-                let known =
+                let task_count =
                     |(id, _): &(BatchId, u32)| self.batches.get(id).map(|batch| (*id, batch.tasks));
-                let view = batches.iter().filter_map(known).collect();
+                let view = batches.iter().filter_map(task_count).collect();
                 self.say(ToClient::Attached { term: self.term, batches: view, slots: 2 });
                 for (id, received) in batches {
                     self.deliver(id, received);
@@ -371,9 +377,9 @@ impl Model {
                 self.job = true;
                 self.say(ToClient::JobOpened { request, job: JobId(1) });
             }
-            FromClient::OpenBatch { batch, sequence, tasks, sealed, mentions, .. } => {
+            FromClient::OpenBatch { batch, sequence, tasks, sealed, dependencies, .. } => {
                 assert!(self.job, "a batch without a job");
-                self.check_mentions(batch, &mentions);
+                self.check_dependencies(batch, &dependencies);
                 if self.opened.insert(sequence) {
                     let sealed = sealed.then_some(tasks);
                     self.batches.insert(batch, Committed { tasks, sealed, ..Committed::default() });
@@ -381,21 +387,21 @@ impl Model {
                 self.tell_appended(batch);
                 self.tell_end(batch);
             }
-            FromClient::Append { batch, first, tasks, mentions, .. } => {
-                self.check_mentions(batch, &mentions);
-                if let Some(known) = self.batches.get_mut(&batch)
-                    && known.tasks == first
-                    && !known.stopped
+            FromClient::Append { batch, first, tasks, dependencies, .. } => {
+                self.check_dependencies(batch, &dependencies);
+                if let Some(batch_state) = self.batches.get_mut(&batch)
+                    && batch_state.tasks == first
+                    && !batch_state.stopped
                 {
-                    known.tasks += tasks;
+                    batch_state.tasks += tasks;
                 }
                 self.tell_appended(batch);
             }
             FromClient::Seal { batch, tasks } => {
-                if let Some(known) = self.batches.get_mut(&batch)
-                    && known.tasks == tasks
+                if let Some(batch_state) = self.batches.get_mut(&batch)
+                    && batch_state.tasks == tasks
                 {
-                    known.sealed = Some(tasks);
+                    batch_state.sealed = Some(tasks);
                 }
                 self.tell_appended(batch);
                 self.tell_end(batch);
@@ -406,14 +412,15 @@ impl Model {
                 }
             }
             FromClient::Cancel { batch, .. } => {
-                if let Some(known) = self.batches.get_mut(&batch) {
-                    known.stopped = true;
+                if let Some(batch_state) = self.batches.get_mut(&batch) {
+                    batch_state.stopped = true;
                 }
                 self.tell_end(batch);
             }
             FromClient::CancelTasks { batch, range } => {
-                let known = self.batches.get(&batch).map_or(0, |known| known.tasks);
-                for task in range.start..range.end.min(known) {
+                let appended_tasks =
+                    self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
+                for task in range.start..range.end.min(appended_tasks) {
                     self.finish(batch, task);
                 }
             }
@@ -433,7 +440,7 @@ impl Model {
             | FromClient::Await(_)
             | FromClient::Unawait(_)
             | FromClient::Keep { .. }
-            | FromClient::Entrust { .. }
+            | FromClient::Persist { .. }
             | FromClient::LetGo { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
@@ -451,56 +458,62 @@ impl Model {
     }
 
     /// Whom tasks name is known before them.
-    fn check_mentions(&self, batch: BatchId, mentions: &[Mention]) {
-        for Mention { on, .. } in mentions {
-            let known = self.batches.get(&on.batch).is_some_and(|known| known.tasks > on.index);
-            assert!(known || on.batch == batch, "{on} is named before it is known");
+    fn check_dependencies(&self, batch: BatchId, dependencies: &[Dependency]) {
+        for Dependency { on, .. } in dependencies {
+            let exists =
+                self.batches.get(&on.batch).is_some_and(|batch_state| batch_state.tasks > on.index);
+            assert!(exists || on.batch == batch, "{on} is named before it is known");
         }
     }
 
     fn acknowledge(&mut self, batch: BatchId, segments: u32) {
         let held = self.mine.iter().any(|(id, mine)| *id == batch && mine.held);
         assert!(segments != DONE_WITH_BATCH || !held, "somebody has executions of it");
-        let Some(known) = self.batches.get_mut(&batch) else {
+        let Some(batch_state) = self.batches.get_mut(&batch) else {
             return;
         };
         let done = segments == DONE_WITH_BATCH;
-        let there = if done { known.is_over() } else { segments as usize <= known.outcomes.len() };
+        let there = if done {
+            batch_state.is_over()
+        } else {
+            segments as usize <= batch_state.outcomes.len()
+        };
         assert!(there, "more than there is");
-        known.acknowledged |= done;
+        batch_state.acknowledged |= done;
     }
 
     fn tell_appended(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get(&batch) {
-            self.say(appended(batch, known.tasks, known.sealed.is_some()));
+        if let Some(batch_state) = self.batches.get(&batch) {
+            self.say(appended(batch, batch_state.tasks, batch_state.sealed.is_some()));
         }
     }
 
     fn deliver(&mut self, batch: BatchId, from: u32) {
-        let Some(known) = self.batches.get(&batch) else {
+        let Some(batch_state) = self.batches.get(&batch) else {
             return;
         };
-        let ranges: Vec<_> = (0u32..).zip(known.outcomes.clone()).skip(from as usize).collect();
+        let ranges: Vec<_> =
+            (0u32..).zip(batch_state.outcomes.clone()).skip(from as usize).collect();
         for (sequence, range) in ranges {
             self.say(outcomes(batch, sequence, range));
         }
     }
 
     fn tell_end(&mut self, batch: BatchId) {
-        if let Some(known) = self.batches.get(&batch)
-            && known.is_over()
+        if let Some(batch_state) = self.batches.get(&batch)
+            && batch_state.is_over()
         {
-            let segments = known.outcomes.len() as u32;
+            let segments = batch_state.outcomes.len() as u32;
             self.say(ToClient::Ended { batch, segments, rest: None });
         }
     }
 
     /// The first task of a batch that can end of itself does.
     fn run(&mut self, batch: BatchId) {
-        let Some(known) = self.batches.get(&batch) else {
+        let Some(batch_state) = self.batches.get(&batch) else {
             return;
         };
-        let gaps = known.ended.gaps(TaskRange::new(0, known.tasks));
+        let gaps = batch_state.ended.gaps(TaskRange::new(0, batch_state.tasks));
         let mut open = gaps.collect::<Vec<_>>().into_iter();
         let unwanted =
             self.mine.iter().find(|(id, _)| *id == batch).map(|(_, mine)| &mine.unwanted);
@@ -512,17 +525,17 @@ impl Model {
     }
 
     fn finish(&mut self, batch: BatchId, task: u32) {
-        let Some(known) = self.batches.get_mut(&batch) else {
+        let Some(batch_state) = self.batches.get_mut(&batch) else {
             return;
         };
-        if known.stopped || known.ended.contains(task) {
+        if batch_state.stopped || batch_state.ended.contains(task) {
             return;
         }
         let range = TaskRange::new(task, task + 1);
-        known.ended.insert(range);
-        known.outcomes.push(range);
-        let sequence = known.outcomes.len() as u32 - 1;
-        let over = known.is_over();
+        batch_state.ended.insert(range);
+        batch_state.outcomes.push(range);
+        let sequence = batch_state.outcomes.len() as u32 - 1;
+        let over = batch_state.is_over();
         if self.attached && self.links[self.leader].up {
             let mut outcomes = outcomes(batch, sequence, range);
             if let ToClient::Outcomes { last, .. } = &mut outcomes {
@@ -579,8 +592,8 @@ impl Model {
             assert!(mine.ended, "{batch} has no end: {:?}", self.batches.get(batch));
         }
         assert!(self.is_done(), "left: {:?}", self.core.batches);
-        for (id, known) in &self.batches {
-            assert!(known.acknowledged, "{id} is not acknowledged: {known:?}");
+        for (id, batch_state) in &self.batches {
+            assert!(batch_state.acknowledged, "{id} is not acknowledged: {batch_state:?}");
         }
         assert_eq!((self.core.queue.sent_bytes, self.core.queue.open_batches), (0, 0));
     }

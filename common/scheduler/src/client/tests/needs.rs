@@ -19,23 +19,23 @@ fn chunk_needs_are_sent_and_resent_ahead_of_their_tasks() {
     };
     let append = |bench: &mut Bench, blob: Option<u8>| {
         let needs = blob.map(|blob| Box::new(needs(blob)));
-        let (segment, mentions) = (Bytes::from_static(b"ab"), Vec::new());
-        bench.step(Event::Append { batch, tasks: 2, segment, mentions, needs })
+        let (segment, dependencies) = (Bytes::from_static(b"ab"), Vec::new());
+        bench.step(Event::Append { batch, tasks: 2, segment, dependencies, needs })
     };
     append(&mut bench, Some(1));
     let said_of = |first, blob| FromClient::Needs { batch, first, needs: needs(blob) };
     let actions = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
-    let [before, FromClient::OpenBatch { tasks: 2, .. }] = said(&actions)[..] else {
+    let [before, FromClient::OpenBatch { tasks: 2, .. }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
     };
     assert_eq!(*before, said_of(0, 1));
     let actions = append(&mut bench, None);
     assert!(
-        matches!(said(&actions)[..], [FromClient::Append { first: 2, .. }]),
+        matches!(sent_messages(&actions)[..], [FromClient::Append { first: 2, .. }]),
         "they map nothing"
     );
     let actions = append(&mut bench, Some(2));
-    let [before, FromClient::Append { first: 4, .. }] = said(&actions)[..] else {
+    let [before, FromClient::Append { first: 4, .. }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
     };
     assert_eq!(*before, said_of(4, 2));
@@ -44,7 +44,7 @@ fn chunk_needs_are_sent_and_resent_ahead_of_their_tasks() {
     let message = ToClient::Attached { term: Term(2), batches: vec![(batch, 2)], slots: 2 };
     let actions = bench.hear(message);
     let [FromClient::Append { first: 2, .. }, before, FromClient::Append { first: 4, .. }] =
-        said(&actions)[..]
+        sent_messages(&actions)[..]
     else {
         panic!("{actions:?}")
     };

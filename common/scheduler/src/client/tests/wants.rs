@@ -18,18 +18,18 @@ fn result_location_is_requested_from_each_leader_while_awaited() {
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     let actions = bench.hear(attached(1));
     assert!(actions.contains(&Action::AskedAnew));
-    assert_eq!(said(&actions), [&want(1)]);
-    assert_eq!(said(&bench.step(wants(2, false))), [&want(2)]);
+    assert_eq!(sent_messages(&actions), [&want(1)]);
+    assert_eq!(sent_messages(&bench.step(wants(2, false))), [&want(2)]);
     let unreached = FromClient::WantBlob { blob: long(2), pass_on: true };
-    assert_eq!(said(&bench.step(wants(2, true))), [&unreached], "and once more");
+    assert_eq!(sent_messages(&bench.step(wants(2, true))), [&unreached], "and once more");
     let holders = |number| ToClient::Holders { blob: blob(number), holders: Vec::new() };
     let heard = Action::Holders { blob: blob(2), holders: Vec::new() };
     assert_eq!(bench.hear(holders(2)), [heard]);
     let unwant = FromClient::UnwantBlob { blob: blob(2) };
-    assert_eq!(said(&bench.step(Event::Unwant { blob: blob(2) })), [&unwant]);
+    assert_eq!(sent_messages(&bench.step(Event::Unwant { blob: blob(2) })), [&unwant]);
     assert_eq!(bench.step(Event::Unwant { blob: blob(2) }), []);
     assert_eq!(bench.hear(holders(2)), [], "too late");
-    assert_eq!(said(&bench.hear(attached(2))), [&want(1)]);
+    assert_eq!(sent_messages(&bench.hear(attached(2))), [&want(1)]);
     bench.step(Event::Unwant { blob: blob(1) });
     assert!(!bench.hear(attached(3)).contains(&Action::AskedAnew));
 }

@@ -31,16 +31,16 @@ impl Attempts {
         let attempts: Vec<AttemptId> = backlog.get(&id)?.attempts.iter().copied().collect();
         let mut again = None;
         for attempt in attempts {
-            let Some(known) = self.by_id.get_mut(&attempt) else { continue };
-            if known.open.iter().all(|open| late.intersection(open).next().is_none()) {
+            let Some(attempt_state) = self.by_id.get_mut(&attempt) else { continue };
+            if attempt_state.open.iter().all(|open| late.intersection(open).next().is_none()) {
                 continue;
             }
-            let ask = known.sent != UNSENT && known.may_retract(now);
+            let ask = attempt_state.sent != UNSENT && attempt_state.may_retract(now);
             if ask {
-                known.retract_sent = Some(now);
+                attempt_state.retract_sent = Some(now);
             }
-            let worker = known.worker;
-            again = again.max(Some(known.next_retract(now)));
+            let worker = attempt_state.worker;
+            again = again.max(Some(attempt_state.next_retract(now)));
             if ask && !crate::planted("late_not_asked_back") {
                 workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
             }
@@ -57,20 +57,20 @@ impl AttemptHandler<'_> {
         }
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
-            let Some(known) = self.attempts.by_id.get_mut(&attempt) else { continue };
-            let parts: Vec<TaskRange> = known.open.intersection(range).collect();
+            let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) else { continue };
+            let parts: Vec<TaskRange> = attempt_state.open.intersection(range).collect();
             if parts.is_empty() {
                 continue;
             }
-            if known.sent != UNSENT {
-                known.called_off = true;
-                known.retract_sent = None;
+            if attempt_state.sent != UNSENT {
+                attempt_state.called_off = true;
+                attempt_state.retract_sent = None;
                 self.stop_called_off(attempt);
                 continue;
             }
             // The attempt's start is still being committed. The rest of its range will not be sent as it is.
-            known.called_off = true;
-            if parts.iter().map(|part| part.len()).sum::<u32>() == known.open.len() {
+            attempt_state.called_off = true;
+            if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {
                     self.withdraw(attempt, part, false);
                     self.task_handler().put_back(id, part);
@@ -93,7 +93,7 @@ impl AttemptHandler<'_> {
             .attempts
             .by_id
             .get_mut(&id)
-            .filter(|known| known.called_off && known.sent != UNSENT)
+            .filter(|attempt_state| attempt_state.called_off && attempt_state.sent != UNSENT)
         else {
             return;
         };
@@ -118,9 +118,9 @@ impl AttemptHandler<'_> {
     pub(in crate::dispatch) fn call_back(&mut self, id: BatchId) {
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
-            let Some(known) = self.attempts.get(&attempt) else { continue };
-            let (worker, open) = (known.worker, known.open.clone());
-            if known.sent == UNSENT {
+            let Some(attempt_state) = self.attempts.get(&attempt) else { continue };
+            let (worker, open) = (attempt_state.worker, attempt_state.open.clone());
+            if attempt_state.sent == UNSENT {
                 open.iter().for_each(|range| self.withdraw(attempt, range, false));
             } else if !open.is_empty() {
                 self.workers.order(worker, Order::Cancel { attempt });

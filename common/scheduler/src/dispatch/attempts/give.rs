@@ -121,8 +121,13 @@ impl AttemptHandler<'_> {
 
     /// Sends the range of an attempt, preceded by the batch's shared part if the worker lacks it.
     fn send_run(&mut self, attempt: AttemptId, range: TaskRange) {
-        let Some(known) = self.attempts.get(&attempt) else { return };
-        let (id, to, threads, chained) = (known.batch, known.worker, known.threads, known.chained);
+        let Some(attempt_state) = self.attempts.get(&attempt) else { return };
+        let (id, to, threads, chained) = (
+            attempt_state.batch,
+            attempt_state.worker,
+            attempt_state.threads,
+            attempt_state.chained,
+        );
         let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
         else {
             return;
@@ -187,11 +192,13 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Origin { attempt, worker, .. } = origin;
-        let Some(known) = self.attempts.get(&attempt).filter(|known| known.sent == UNSENT) else {
+        let Some(attempt_state) =
+            self.attempts.get(&attempt).filter(|attempt_state| attempt_state.sent == UNSENT)
+        else {
             return;
         };
         // The arguments of a task that was cancelled may be gone.
-        let whole = !known.called_off;
+        let whole = !attempt_state.called_off;
         if whole && self.workers.is_present(worker) {
             self.send_run(attempt, range);
         } else {
@@ -207,8 +214,9 @@ fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     let places = range.start..range.end;
     let mut earlier = SortedMap::<u32, (u32, Vec<BatchId>)>::new();
     if batch.spec.policy.recurs.is_some() {
-        let tried = progress.exceptions.range(places.clone()).filter(|(_, known)| known.rounds > 0);
-        earlier.extend(tried.map(|(index, known)| (*index, (known.rounds, Vec::new()))));
+        let tried =
+            progress.exceptions.range(places.clone()).filter(|(_, exception)| exception.rounds > 0);
+        earlier.extend(tried.map(|(index, exception)| (*index, (exception.rounds, Vec::new()))));
     }
     let callers = batch.links().into_iter().flat_map(|links| links.children.range(places.clone()));
     let called = callers.flat_map(|(index, called)| called.iter().map(|id| (*index, *id)));
@@ -217,17 +225,17 @@ fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     for (index, id) in called.filter(in_vain).take(FAILED_CALLS_MAX) {
         earlier.entry(index).or_default().1.push(id);
     }
-    let known = earlier.into_iter().map(|(index, (round, mut failed))| {
+    let retried = earlier.into_iter().map(|(index, (round, mut failed))| {
         failed.sort_unstable();
         Earlier { index, round, failed }
     });
-    known.collect()
+    retried.collect()
 }
 
 /// The tasks whose values those of `range` take.
 fn taken(batch: &Batch, range: TaskRange) -> impl Iterator<Item = TaskId> + '_ {
     let links = batch.links().into_iter();
-    let named = links.flat_map(move |links| links.mentions.range(range.start..range.end));
+    let named = links.flat_map(move |links| links.dependencies.range(range.start..range.end));
     let takes = named.flat_map(|(_, named)| named).filter(|(_, need)| need.takes());
     takes.map(|(task, _)| *task)
 }
@@ -322,7 +330,7 @@ fn cut(
     }
     let most = if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
     range.end = range.end.min(end_within_bytes(batch, range, most));
-    if batch.links().is_some_and(|links| !links.mentions.is_empty()) {
+    if batch.links().is_some_and(|links| !links.dependencies.is_empty()) {
         range.end = end_within_given(state, batch, range, most);
     }
     let chained = range.end > first.end;

@@ -51,7 +51,7 @@ impl AttemptHandler<'_> {
     /// Charges the tasks that will be retried, and proposes the other outcomes.
     pub(in crate::dispatch) fn outcomes(
         &mut self,
-        known: &Batch,
+        batch_state: &Batch,
         origin: Origin,
         range: TaskRange,
         bytes: Bytes,
@@ -66,12 +66,12 @@ impl AttemptHandler<'_> {
             return self.fail(origin, range, Cause::Program { message }, out);
         };
         // Results of kept batches are fetched only on demand, so they are not counted.
-        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !known.kept) {
+        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.kept) {
             active.unfetched.note(range, &segment);
         }
         let (segment, for_good) = strip_for_good_tags(range, segment);
-        let segment = with_tries(known, range, &segment).unwrap_or(segment);
-        self.records.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
+        let segment = with_tries(batch_state, range, &segment).unwrap_or(segment);
+        self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == AGAIN { &mut rounds } else { &mut failed }) += rows.len();
@@ -79,12 +79,12 @@ impl AttemptHandler<'_> {
         if failed + rounds > 0 {
             self.records.without_value(origin.attempt, range, failed, rounds);
         }
-        if known.unfinished(range).is_empty() {
+        if batch_state.unfinished(range).is_empty() {
             self.unsettle(origin, range);
             return self.task_handler().put_back(batch, range);
         }
         let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
-        let again = to_try_again(known, origin, range, &segment, &for_good, is_made_again);
+        let again = to_try_again(batch_state, origin, range, &segment, &for_good, is_made_again);
         if again.is_empty() {
             return propose_finish(origin, range, segment.bytes().clone(), info, out);
         }
@@ -106,8 +106,8 @@ impl AttemptHandler<'_> {
                 self.task_handler().put_back(batch, one);
                 continue;
             }
-            let failures = known.exception(index).failures + 1;
-            let backoff = known.spec.policy.backoff.spread(failures, TaskId { batch, index });
+            let failures = batch_state.exception(index).failures + 1;
+            let backoff = batch_state.spec.policy.backoff.spread(failures, TaskId { batch, index });
             let (charge, wait) = match reason {
                 RetryReason::Failed => (Charge::Failure, backoff),
                 RetryReason::Unlent => {
@@ -118,7 +118,7 @@ impl AttemptHandler<'_> {
                     self.blobs.note_missed(blob);
                     (Charge::Return, LOST_WAIT_MS)
                 }
-                RetryReason::Round => (Charge::Round, known.spec.policy.round_wait_ms()),
+                RetryReason::Round => (Charge::Round, batch_state.spec.policy.round_wait_ms()),
             };
             self.charge(origin, index, charge, wait, out);
         }
@@ -127,8 +127,8 @@ impl AttemptHandler<'_> {
     /// Drops reported outcomes without committing them, and tells the worker that it may do so too.
     fn unsettle(&mut self, origin: Origin, range: TaskRange) {
         let Origin { attempt, worker, .. } = origin;
-        if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
-            known.settling.remove(range);
+        if let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) {
+            attempt_state.settling.remove(range);
         }
         self.forget_if_over(attempt);
         self.workers.order(worker, Order::Committed { attempt, range });
@@ -137,9 +137,9 @@ impl AttemptHandler<'_> {
     /// Handles the commit of an attempt's outcomes. Its worker may drop them.
     pub(in crate::dispatch) fn settled(&mut self, origin: Origin, range: TaskRange) {
         let Origin { batch, attempt, worker } = origin;
-        if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
-            let decided: Vec<TaskRange> = known.settling.intersection(range).collect();
-            known.settling.remove(range);
+        if let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) {
+            let decided: Vec<TaskRange> = attempt_state.settling.intersection(range).collect();
+            attempt_state.settling.remove(range);
             self.records.committed(attempt, range);
             self.forget_if_over(attempt);
             // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
@@ -161,8 +161,8 @@ pub(in crate::dispatch) fn values(
 
 /// Corrects the try counts in the errors of retried tasks, because an executor knows only its own try. `None` if there is
 /// nothing to correct, as is usual.
-fn with_tries(known: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
-    let mut tried = known.progress()?.exceptions.range(range.start..range.end);
+fn with_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
+    let mut tried = batch.progress()?.exceptions.range(range.start..range.end);
     tried.next()?;
     segment.runs().find(|(tag, _)| *tag == ERROR)?;
     let mut builder = SegmentBuilder::new(segment.codec());
@@ -172,7 +172,7 @@ fn with_tries(known: &Batch, range: TaskRange, segment: &Segment) -> Option<Segm
         let failed = (tag == ERROR).then(|| codec::decode::<Failed>(strings[0]).ok()).flatten();
         let mut text = Vec::new();
         if let Some(failed) = failed {
-            let failed = Failed { tries: known.next_try(range.start + row), ..failed };
+            let failed = Failed { tries: batch.next_try(range.start + row), ..failed };
             codec::encode(&failed, &mut text).ok()?;
             strings[0] = &text;
         }
@@ -210,14 +210,14 @@ fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet
 /// The tasks of a segment that are run again. Own failures are retried as the policy says, and `Unlent` at least
 /// [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit.
 fn to_try_again(
-    known: &Batch,
+    batch: &Batch,
     origin: Origin,
     range: TaskRange,
     segment: &Segment,
     for_good: &RangeSet,
     is_made_again: impl Fn(&BlobId) -> bool,
 ) -> Vec<Retry> {
-    let policy = &known.spec.policy;
+    let policy = &batch.spec.policy;
     let mut again = Vec::new();
     let retries_of = |cause: &Cause| match cause {
         Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::Unlent),
@@ -250,9 +250,9 @@ fn to_try_again(
                 }
                 _ => (0, RetryReason::Failed),
             };
-            let exception = known.exception(index);
+            let exception = batch.exception(index);
             let counted = retries > 0 && exception.charged >= origin.attempt;
-            if !known.has_ended(index) && (counted || exception.failures < retries) {
+            if !batch.has_ended(index) && (counted || exception.failures < retries) {
                 again.push(Retry { index, counted, reason });
             }
         }

@@ -33,12 +33,13 @@ impl AttemptHandler<'_> {
         let listed: SortedMap<AttemptId, RangeSet> = list(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
         for attempt in &worker.attempts {
-            let Some(known) = self.attempts.get(attempt).filter(|known| known.sent <= processed)
+            let Some(attempt_state) =
+                self.attempts.get(attempt).filter(|attempt_state| attempt_state.sent <= processed)
             else {
                 continue;
             };
             let there = listed.get(attempt);
-            for range in known.open.iter().chain(known.owed.iter()) {
+            for range in attempt_state.open.iter().chain(attempt_state.owed.iter()) {
                 match there {
                     None => missing.push((*attempt, range)),
                     Some(there) => missing.extend(there.gaps(range).map(|gap| (*attempt, gap))),
@@ -103,7 +104,12 @@ impl AttemptHandler<'_> {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         self.withdraw(attempt, range, false);
         self.workers.forget_batch_sent(worker, batch);
-        if self.state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
+        if self
+            .state
+            .batches
+            .get(&batch)
+            .is_some_and(|batch_state| !batch_state.spec.policy.idempotent)
+        {
             // It may have been started, and there is no way to tell.
             self.fail(Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
@@ -131,7 +137,8 @@ impl AttemptHandler<'_> {
 
     /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
     pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[Held]) {
-        let Some(total) = self.workers.get(&worker).map(|known| known.total.clone()) else {
+        let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.total.clone())
+        else {
             return;
         };
         let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
@@ -153,7 +160,10 @@ impl AttemptHandler<'_> {
             let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
             let (need, class) = (occupied(policy, &total), self.workers.class_of(job, policy));
-            let has_room = self.workers.get(&worker).is_some_and(|known| known.has_custom(&need));
+            let has_room = self
+                .workers
+                .get(&worker)
+                .is_some_and(|worker_state| worker_state.has_custom(&need));
             if !held.open.is_empty() && !has_room {
                 continue;
             }

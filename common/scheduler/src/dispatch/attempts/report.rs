@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::bulk::Bulk;
-use allhands_common::execution::{Awaited, Mention};
+use allhands_common::execution::{Awaited, Dependency};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
 use allhands_common::limit::EXECUTOR_DEATHS_MAX;
@@ -64,18 +64,21 @@ impl AttemptHandler<'_> {
             | RangeEnd::Interrupted
             | RangeEnd::Refused { .. } => {}
         }
-        let is_mine = |known: &&Attempt| known.worker == worker && known.batch == batch;
+        let is_mine = |attempt_state: &&Attempt| {
+            attempt_state.worker == worker && attempt_state.batch == batch
+        };
         let mine = self.attempts.get(&attempt).filter(is_mine);
-        let (is_held, mut news, mut known) = (mine.is_some(), RangeSet::new(), RangeSet::new());
+        let (is_held, mut news, mut duplicates) =
+            (mine.is_some(), RangeSet::new(), RangeSet::new());
         if let Some(mine) = mine {
             let here = mine.open.intersection(range).chain(mine.owed.intersection(range));
             here.for_each(|part| news.insert(part));
             let known_here = news.iter().chain(mine.settling.intersection(range));
-            known_here.for_each(|part| known.insert(part));
+            known_here.for_each(|part| duplicates.insert(part));
         }
-        if let RangeEnd::Ran { segment, mentions, run_us } = &how {
-            let info = RunInfo { is_held, ..RunInfo::new(mentions, *run_us, range) };
-            let late: Vec<TaskRange> = known.gaps(range).collect();
+        if let RangeEnd::Ran { segment, dependencies, run_us } = &how {
+            let info = RunInfo { is_held, ..RunInfo::new(dependencies, *run_us, range) };
+            let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
             late.into_iter().for_each(|part| self.late(origin, report, part, out));
         }
@@ -95,10 +98,13 @@ impl AttemptHandler<'_> {
     ) {
         let Origin { batch, attempt, worker } = origin;
         // Tasks that come back unasked were held up by an earlier task, or the worker does not know their batch.
-        let unasked = |known: &Attempt| known.retract_sent.is_none() && !known.chained;
+        let unasked = |attempt_state: &Attempt| {
+            attempt_state.retract_sent.is_none() && !attempt_state.chained
+        };
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, RangeEnd::Ran { .. });
-        let Some(known) = self.state.batches.get(&batch).filter(|known| known.stopped().is_none())
+        let Some(batch_state) =
+            self.state.batches.get(&batch).filter(|batch_state| batch_state.stopped().is_none())
         else {
             self.withdraw(attempt, range, false);
             if ran {
@@ -109,12 +115,12 @@ impl AttemptHandler<'_> {
         self.note_end(attempt, range, &how);
         self.withdraw(attempt, range, ran);
         match how {
-            RangeEnd::Ran { segment, run_us, mentions } => {
+            RangeEnd::Ran { segment, run_us, dependencies } => {
                 let bytes = Stub::real_bytes(&segment.bytes);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
                 self.blobs.needs_there(worker, batch, range);
-                let info = RunInfo::new(&mentions, run_us, range);
-                self.outcomes(known, origin, range, segment.bytes, info, out);
+                let info = RunInfo::new(&dependencies, run_us, range);
+                self.outcomes(batch_state, origin, range, segment.bytes, info, out);
             }
             // `report` has handled these.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
@@ -128,12 +134,12 @@ impl AttemptHandler<'_> {
                 self.supersede_returned(batch, range, out);
             }
             RangeEnd::Cancelled | RangeEnd::Bystander | RangeEnd::Interrupted
-                if !known.spec.policy.idempotent =>
+                if !batch_state.spec.policy.idempotent =>
             {
                 self.fail(origin, range, Cause::Abandoned, out);
             }
             // Go through the log, so that the task's calls and cancels are committed before its retry.
-            RangeEnd::Interrupted if known.has_called(range) => {
+            RangeEnd::Interrupted if batch_state.has_called(range) => {
                 (range.start..range.end).for_each(|index| {
                     self.charge(origin, index, Charge::Return, 0, out);
                 });
@@ -150,10 +156,10 @@ impl AttemptHandler<'_> {
                     self.records.note_failure(self.state, batch, range, &cause);
                 }
                 for index in range.start..range.end {
-                    self.killed(known, origin, index, cause.clone(), out);
+                    self.killed(batch_state, origin, index, cause.clone(), out);
                 }
             }
-            RangeEnd::Refused { cause } => self.refused(known, origin, range, cause, out),
+            RangeEnd::Refused { cause } => self.refused(batch_state, origin, range, cause, out),
         }
     }
 
@@ -196,9 +202,16 @@ impl AttemptHandler<'_> {
     /// Handles a task that has blocked, which frees its slot.
     fn blocked(&mut self, origin: Origin, index: u32, on: Vec<Awaited>, run_us: Option<u64>) {
         let Origin { batch, attempt, worker } = origin;
-        let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
-        let Some(known) = mine.filter(|known| known.open.contains(index)) else { return };
-        known.blocked.insert(TaskRange::new(index, index + 1));
+        let mine = self
+            .attempts
+            .by_id
+            .get_mut(&attempt)
+            .filter(|attempt_state| attempt_state.worker == worker);
+        let Some(attempt_state) = mine.filter(|attempt_state| attempt_state.open.contains(index))
+        else {
+            return;
+        };
+        attempt_state.blocked.insert(TaskRange::new(index, index + 1));
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.has_blocked = true;
         }
@@ -211,9 +224,13 @@ impl AttemptHandler<'_> {
     fn resumed(&mut self, origin: Origin, index: u32) {
         let Origin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
-        let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
-        let Some(known) = mine else { return };
-        known.blocked.remove(one);
+        let mine = self
+            .attempts
+            .by_id
+            .get_mut(&attempt)
+            .filter(|attempt_state| attempt_state.worker == worker);
+        let Some(attempt_state) = mine else { return };
+        attempt_state.blocked.remove(one);
         self.records.resumed(attempt, index);
         self.graph.unblock(batch, one);
         self.occupy(attempt);
@@ -222,15 +239,19 @@ impl AttemptHandler<'_> {
     /// Handles tasks that have run, and whose outcomes are on their way to the client. That frees their slot.
     fn delivering(&mut self, origin: Origin, range: TaskRange) {
         let Origin { batch, attempt, worker } = origin;
-        let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
-        let Some(known) = mine else { return };
-        for part in known.open.intersection(range).collect::<Vec<_>>() {
-            known.open.remove(part);
-            known.blocked.remove(part);
-            known.owed.insert(part);
+        let mine = self
+            .attempts
+            .by_id
+            .get_mut(&attempt)
+            .filter(|attempt_state| attempt_state.worker == worker);
+        let Some(attempt_state) = mine else { return };
+        for part in attempt_state.open.intersection(range).collect::<Vec<_>>() {
+            attempt_state.open.remove(part);
+            attempt_state.blocked.remove(part);
+            attempt_state.owed.insert(part);
             self.graph.unblock(batch, part);
         }
-        known.retract_sent = None;
+        attempt_state.retract_sent = None;
         self.occupy(attempt);
     }
 
@@ -257,8 +278,9 @@ impl AttemptHandler<'_> {
     ) {
         let LateReport { range, bytes, info } = report;
         let Origin { batch, attempt, worker } = origin;
-        let batch_known = self.state.batches.get(&batch).filter(|known| known.stopped().is_none());
-        let wanted = batch_known.map(|known| known.unfinished(part)).unwrap_or_default();
+        let live_batch =
+            self.state.batches.get(&batch).filter(|batch_state| batch_state.stopped().is_none());
+        let wanted = live_batch.map(|batch_state| batch_state.unfinished(part)).unwrap_or_default();
         let mut kept = RangeSet::new();
         if let Ok(segment) = Segment::parse(bytes.bytes.clone())
             && segment.tasks() == range.len()
@@ -281,14 +303,14 @@ impl AttemptHandler<'_> {
     /// Handles a task that killed its executor, or whose executor had to be killed.
     fn killed(
         &mut self,
-        known: &Batch,
+        batch: &Batch,
         origin: Origin,
         index: u32,
         cause: Cause,
         out: &mut Vec<Action>,
     ) {
-        let policy = &known.spec.policy;
-        let exception = known.exception(index);
+        let policy = &batch.spec.policy;
+        let exception = batch.exception(index);
         let one = TaskRange::new(index, index + 1);
         if cause.is_users() && policy.idempotent && exception.failures < policy.retries {
             let task = TaskId { batch: origin.batch, index };
@@ -314,14 +336,14 @@ impl AttemptHandler<'_> {
     /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits them.
     fn refused(
         &mut self,
-        known: &Batch,
+        batch: &Batch,
         origin: Origin,
         range: TaskRange,
         cause: Cause,
         out: &mut Vec<Action>,
     ) {
-        let Some(job) = self.state.job_of(known) else { return };
-        let (program, need) = (&job.program, &known.spec.policy.resources);
+        let Some(job) = self.state.job_of(batch) else { return };
+        let (program, need) = (&job.program, &batch.spec.policy.resources);
         self.workers.note_refusal(self.now, origin.worker, program.id, cause.clone());
         if self.workers.any_suits(need, program) {
             self.task_handler().put_back(origin.batch, range);
@@ -337,8 +359,8 @@ impl AttemptHandler<'_> {
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let known = self.state.batches.get(&origin.batch);
-        if known.is_some_and(|batch| !batch.spec.policy.idempotent) {
+        let batch_state = self.state.batches.get(&origin.batch);
+        if batch_state.is_some_and(|batch| !batch.spec.policy.idempotent) {
             for index in range.start..range.end {
                 self.charge(origin, index, Charge::Return, 0, out);
             }
@@ -360,7 +382,7 @@ impl AttemptHandler<'_> {
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
         active.held.remove(one);
-        if self.state.batches.get(&batch).is_none_or(|known| known.has_ended(index)) {
+        if self.state.batches.get(&batch).is_none_or(|batch_state| batch_state.has_ended(index)) {
             return;
         }
         active.deciding.insert(one);
@@ -378,31 +400,31 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Origin { batch, attempt, worker } = origin;
-        let Some(known) = self.state.batches.get(&batch) else { return };
+        let Some(batch_state) = self.state.batches.get(&batch) else { return };
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.held.remove(range);
-            known.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
+            batch_state.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
         }
-        let tries = known.next_try(range.start);
+        let tries = batch_state.next_try(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };
         out.push(Action::Propose(Command::Fail { batch, range, failed }));
     }
 
     /// Makes a task pending or delayed after its charge was applied.
     pub(in crate::dispatch) fn charge_applied(&mut self, batch: BatchId, index: u32) {
-        let Some(known) = self.state.batches.get(&batch) else { return };
-        let not_before = known.exception(index).not_before;
+        let Some(batch_state) = self.state.batches.get(&batch) else { return };
+        let not_before = batch_state.exception(index).not_before;
         let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(self.now));
         let at = self.timers.instant_of(not_before);
         let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
-        if !active.deciding.contains(index) || known.has_ended(index) {
+        if !active.deciding.contains(index) || batch_state.has_ended(index) {
             return;
         }
         active.deciding.remove(one);
         if not_before <= time {
             active.pending.insert(one);
             self.task_handler().depend(batch, one);
-            self.timers.check_queue_timeout(known, batch);
+            self.timers.check_queue_timeout(batch_state, batch);
         } else {
             active.delayed.insert(index, not_before);
             self.timers.set(at, Timer::Batch(batch));
@@ -416,7 +438,7 @@ impl AttemptHandler<'_> {
 /// The metadata of reported outcomes.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct RunInfo<'a> {
-    mentions: &'a [Mention],
+    dependencies: &'a [Dependency],
     /// Mean run time of a task, in microseconds.
     task_us: u32,
     /// Whether the leader knows the attempt, on that worker.
@@ -425,10 +447,10 @@ pub(in crate::dispatch) struct RunInfo<'a> {
 
 impl<'a> RunInfo<'a> {
     /// Metadata for tasks that ran for `run_us` together.
-    fn new(mentions: &'a [Mention], run_us: u64, range: TaskRange) -> Self {
+    fn new(dependencies: &'a [Dependency], run_us: u64, range: TaskRange) -> Self {
         let task_us = run_us / u64::from(range.len().max(1));
         let task_us = u32::try_from(task_us).unwrap_or(u32::MAX);
-        Self { mentions, task_us, is_held: true }
+        Self { dependencies, task_us, is_held: true }
     }
 }
 
@@ -436,12 +458,12 @@ pub(in crate::dispatch) fn propose_finish(
     origin: Origin,
     range: TaskRange,
     segment: Bytes,
-    RunInfo { mentions, task_us, is_held }: RunInfo<'_>,
+    RunInfo { dependencies, task_us, is_held }: RunInfo<'_>,
     out: &mut Vec<Action>,
 ) {
     let Origin { batch, attempt, worker } = origin;
     let segment = segment.into();
-    let mentions = mentions.iter().filter(|m| range.contains(m.index)).copied().collect();
+    let dependencies = dependencies.iter().filter(|m| range.contains(m.index)).copied().collect();
     // The shell fills in the wall-clock time.
     let at_ms = 0;
     out.push(Action::Propose(Command::Finish {
@@ -450,7 +472,7 @@ pub(in crate::dispatch) fn propose_finish(
         worker,
         range,
         segment,
-        mentions,
+        dependencies,
         task_us,
         at_ms,
         is_held,
@@ -460,12 +482,12 @@ pub(in crate::dispatch) fn propose_finish(
 /// Restricts a report about `range` to `part`.
 fn part_of(how: &RangeEnd, range: TaskRange, part: TaskRange) -> RangeEnd {
     match how {
-        RangeEnd::Ran { segment, run_us, mentions } if part != range => {
+        RangeEnd::Ran { segment, run_us, dependencies } if part != range => {
             let rows = TaskRange::new(part.start - range.start, part.end - range.start);
             let slice = Segment::parse(segment.bytes.clone()).and_then(|all| all.slice(rows));
             let run_us = run_us * u64::from(part.len()) / u64::from(range.len().max(1));
-            let mentions = mentions.clone();
-            RangeEnd::Ran { segment: slice.unwrap_or_default().into(), run_us, mentions }
+            let dependencies = dependencies.clone();
+            RangeEnd::Ran { segment: slice.unwrap_or_default().into(), run_us, dependencies }
         }
         whole => whole.clone(),
     }

@@ -19,7 +19,7 @@ use crate::{Action, State};
 
 impl Blobs {
     pub(super) fn is_offered_by(&self, session: SessionId, blob: &BlobId) -> bool {
-        self.known.get(blob).is_some_and(|known| known.offered.contains(&session))
+        self.directory.get(blob).is_some_and(|entry| entry.offered.contains(&session))
     }
 
     /// Adds one call's claim on a blob. Returns the number of calls that claim it.
@@ -76,7 +76,7 @@ impl BlobHandler<'_> {
         let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
         let has = |(id, keeper_state): &(&WorkerId, &KeeperState)| {
             **keeper_state == KeeperState::Has
-                && self.workers.get(id).is_some_and(|known| known.usable())
+                && self.workers.get(id).is_some_and(|worker_state| worker_state.usable())
         };
         if kept.keepers.iter().filter(has).count() < wanted && !kept.keepers.contains_key(&worker) {
             kept.unable.remove(&worker);

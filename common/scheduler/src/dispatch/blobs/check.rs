@@ -36,41 +36,41 @@ impl Blobs {
             return wrong("its workers are others".into());
         }
         let (mut held, mut wanted, mut offered, mut awaited) = (0, 0, 0, 0);
-        for (blob, known) in &self.known {
-            if known.is_empty() {
+        for (blob, entry) in &self.directory {
+            if entry.is_empty() {
                 return wrong(format!("nobody has to do with {blob}"));
             }
             let store = |id| self.stores.get(id);
-            let mut holders = known.whole.iter().chain(&known.part);
+            let mut holders = entry.whole.iter().chain(&entry.part);
             if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
                 return wrong(format!("a holder of {blob} does not hold it"));
             }
-            if known.wanting.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
+            if entry.wanting.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
                 return wrong(format!("a worker that wants {blob} does not"));
             }
             let offers = |id| self.offers.get(id);
-            let offering = || known.offered.iter().chain(known.changed.keys());
+            let offering = || entry.offered.iter().chain(entry.changed.keys());
             if offering().any(|id| offers(id).is_none_or(|o| !o.blobs.contains(blob))) {
                 return wrong(format!("a session that offers {blob} does not"));
             }
             let wants = |id| self.session_wants.get(id);
-            if known.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
+            if entry.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
                 return wrong(format!("a session that wants {blob} does not"));
             }
-            if known.changed.keys().any(|id| known.offered.contains(id)) {
+            if entry.changed.keys().any(|id| entry.offered.contains(id)) {
                 return wrong(format!("a session offers {blob}, and has it not any more"));
             }
-            let holds = |id| known.whole.contains(id) || known.part.contains(id);
-            if !known.distrusted.iter().all(holds) {
+            let holds = |id| entry.whole.contains(id) || entry.part.contains(id);
+            if !entry.distrusted.iter().all(holds) {
                 return wrong(format!("one that has nothing of {blob} is distrusted for it"));
             }
-            if known.part.iter().any(|id| known.whole.contains(id)) {
+            if entry.part.iter().any(|id| entry.whole.contains(id)) {
                 return wrong(format!("a worker holds {blob}, and a part of it"));
             }
-            held += known.whole.len() + known.part.len();
-            wanted += known.wanting.len();
+            held += entry.whole.len() + entry.part.len();
+            wanted += entry.wanting.len();
             offered += offering().count();
-            awaited += known.wanting_sessions.len();
+            awaited += entry.wanting_sessions.len();
         }
         let counts = (
             self.stores.values().map(|store| store.blobs.len()).sum::<usize>(),

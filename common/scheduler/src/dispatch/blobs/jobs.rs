@@ -19,14 +19,14 @@ use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
 #[derive(Debug, Default)]
-pub(super) struct Entrusting {
+pub(super) struct Persistence {
     /// The last placement that was sent to each client.
     told: SortedMap<SessionId, Option<Placement>>,
     /// The last reason why a worker could not keep the blob.
     refusal: Option<String>,
 }
 
-impl Entrusting {
+impl Persistence {
     pub(super) fn is_empty(&self) -> bool {
         self.told.is_empty()
     }
@@ -57,7 +57,7 @@ impl BlobHandler<'_> {
         blobs: &[BlobId],
     ) {
         let mut orders = KeepOrders::default();
-        let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
+        let detached = state.jobs.get(&job).and_then(|job_state| job_state.detached.as_ref());
         for blob in blobs {
             let needed = detached.and_then(|detached| detached.blobs.get(blob));
             if let Some(needed) = needed {
@@ -71,8 +71,8 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Handles blobs that a client has entrusted to workers. The client is told about their placement.
-    pub(in crate::dispatch) fn entrusted(
+    /// Handles blobs that a client wants workers to persist. The client is told about their placement.
+    pub(in crate::dispatch) fn persisted(
         &mut self,
         state: &State,
         session: SessionId,
@@ -80,19 +80,19 @@ impl BlobHandler<'_> {
         blobs: &[BlobId],
         out: &mut Vec<Action>,
     ) {
-        let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
+        let detached = state.jobs.get(&job).and_then(|job_state| job_state.detached.as_ref());
         let is_needed = |blob: &BlobId| detached.is_some_and(|d| d.blobs.get(blob).is_some());
         let (needed, beyond): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
         self.claim_for_job(state, job, &needed);
         for blob in needed {
             if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-                kept.entrusting.told.insert(session, None);
+                kept.persistence.told.insert(session, None);
                 self.blobs.replanned.insert(blob);
             }
         }
         if !beyond.is_empty() {
             let beyond = beyond.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
-            self.clients.tell(session, ToClient::Entrusted(beyond), out);
+            self.clients.tell(session, ToClient::Placements(beyond), out);
         }
     }
 
@@ -105,13 +105,13 @@ impl BlobHandler<'_> {
         }
     }
 
-    /// Sends clients the placements of entrusted blobs that changed in this step.
-    pub(in crate::dispatch) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
+    /// Sends clients the placements of persisted blobs that changed in this step.
+    pub(in crate::dispatch) fn tell_placements(&mut self, out: &mut Vec<Action>) {
         let mut news: SortedMap<SessionId, Vec<(BlobId, Placement)>> = SortedMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
             let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
-            kept.entrusting.told.retain(|session, told| {
+            kept.persistence.told.retain(|session, told| {
                 if told.as_ref() != Some(&placement) {
                     *told = Some(placement.clone());
                     news.entry(*session).or_default().push((blob, placement.clone()));
@@ -121,7 +121,7 @@ impl BlobHandler<'_> {
         }
         for (session, news) in news {
             for some in news.chunks(BLOB_NEWS_MAX) {
-                self.clients.tell(session, ToClient::Entrusted(some.to_vec()), out);
+                self.clients.tell(session, ToClient::Placements(some.to_vec()), out);
             }
         }
     }
@@ -137,7 +137,7 @@ impl BlobHandler<'_> {
             let mut stores = self.blobs.stores.iter();
             stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())
         };
-        Some(match &kept.entrusting.refusal {
+        Some(match &kept.persistence.refusal {
             _ if !coming.is_empty() || more_may_come => Placement::Coming,
             _ if !have.is_empty() => Placement::Kept,
             Some(why) => Placement::Refused(why.clone()),

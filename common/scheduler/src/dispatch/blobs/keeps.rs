@@ -19,7 +19,7 @@ use allhands_common::wire::client::{Keep, ToClient};
 use allhands_common::wire::worker::{NeededBy, Order};
 
 use super::claims::{Claim, Owner};
-use super::jobs::Entrusting;
+use super::jobs::Persistence;
 use super::{Blobs, after};
 use crate::Action;
 use crate::dispatch::clients::Clients;
@@ -36,7 +36,7 @@ pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) bytes: u64,
     pub(super) claims: SortedMap<Owner, Claim>,
     /// Clients that wait until the blob is kept for a detached job.
-    pub(super) entrusting: Entrusting,
+    pub(super) persistence: Persistence,
     /// Workers that were told to keep the blob.
     pub(super) keepers: SortedMap<WorkerId, KeeperState>,
     /// Workers that could not keep it.
@@ -69,8 +69,8 @@ impl ClaimedBlob {
     /// An entry without claims.
     pub(super) fn new(bytes: u64) -> Self {
         let (claims, keepers, unable) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
-        let (entrusting, told) = (Entrusting::default(), NeededBy::Session);
-        Self { bytes, claims, entrusting, keepers, unable, told }
+        let (persistence, told) = (Persistence::default(), NeededBy::Session);
+        Self { bytes, claims, persistence, keepers, unable, told }
     }
 
     /// Keepers that have the complete blob, as far as the leader knows.
@@ -156,16 +156,16 @@ impl Blobs {
     pub(in crate::dispatch) fn has_all(&self, workers: &Workers, blobs: &[BlobId]) -> bool {
         let present = |id: &WorkerId| workers.is_present(*id);
         blobs.iter().all(|blob| {
-            let known = self.known.get(blob).into_iter().flat_map(|known| &known.whole);
+            let holders = self.directory.get(blob).into_iter().flat_map(|entry| &entry.whole);
             let kept = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
-            known.copied().chain(kept).any(|id| present(&id))
+            holders.copied().chain(kept).any(|id| present(&id))
         })
     }
 
     /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
         let keeps = self.session_claims.get_mut(&session).into_iter();
-        keeps.flat_map(SortedMap::values_mut).for_each(|said| *said = false);
+        keeps.flat_map(SortedMap::values_mut).for_each(|is_confirmed| *is_confirmed = false);
     }
 
     fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
@@ -197,7 +197,8 @@ impl BlobHandler<'_> {
         }
         if all {
             let stale = self.blobs.session_claims.get(&session).into_iter().flatten();
-            let stale: Vec<BlobId> = stale.filter(|(_, said)| !**said).map(|(id, _)| *id).collect();
+            let stale: Vec<BlobId> =
+                stale.filter(|(_, is_confirmed)| !**is_confirmed).map(|(id, _)| *id).collect();
             self.end_keeps(session, &stale, &mut orders);
         }
         self.send_keep_orders(orders);
@@ -328,7 +329,7 @@ impl BlobHandler<'_> {
         self.blobs.remove_keeper(worker, blob);
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.unable.insert(worker);
-            kept.entrusting.refused(why);
+            kept.persistence.refused(why);
         }
         let mut orders = KeepOrders::default();
         self.plan_keepers(blob, &mut orders);
@@ -359,7 +360,7 @@ impl BlobHandler<'_> {
             false => self.blobs.under_replicated.remove(&blob),
         };
         let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        if !kept.entrusting.is_empty() {
+        if !kept.persistence.is_empty() {
             self.blobs.replanned.insert(blob);
         }
         let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.stays(*id)).collect();
@@ -387,8 +388,8 @@ impl BlobHandler<'_> {
 
     /// A worker that could become another keeper and already has the blob.
     fn has_it_already(&self, blob: &BlobId) -> Option<WorkerId> {
-        let (kept, known) = (self.blobs.claimed.get(blob)?, self.blobs.known.get(blob)?);
-        known.whole.iter().copied().find(|id| self.may_keep(kept, *id))
+        let (kept, entry) = (self.blobs.claimed.get(blob)?, self.blobs.directory.get(blob)?);
+        entry.whole.iter().copied().find(|id| self.may_keep(kept, *id))
     }
 
     /// Chooses another keeper: a worker that already has the blob, or else one that can fetch it.
@@ -397,11 +398,11 @@ impl BlobHandler<'_> {
             return Some((has, KeeperState::Has));
         }
         let kept = self.blobs.claimed.get(&blob)?;
-        let known = self.blobs.known.get(&blob);
+        let entry = self.blobs.directory.get(&blob);
         let present = |id: &WorkerId| self.workers.is_present(*id);
         let attached = |id: &SessionId| self.clients.is_attached(id);
-        let mut whole = known.into_iter().flat_map(|known| &known.whole);
-        let mut offered = known.into_iter().flat_map(|known| &known.offered);
+        let mut whole = entry.into_iter().flat_map(|entry| &entry.whole);
+        let mut offered = entry.into_iter().flat_map(|entry| &entry.offered);
         // A worker that a new leader still waits for may have the blob already.
         let has_source = !self.workers.is_resuming()
             && (kept.holders().any(|id| present(&id))

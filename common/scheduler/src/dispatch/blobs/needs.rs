@@ -96,22 +96,26 @@ impl Needs {
         })
     }
 
-    fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, said: WireNeeds) {
+    fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, wire_needs: WireNeeds) {
         let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
-        let known = self.batches.get(&batch);
-        let next = known.and_then(|wanted| wanted.runs.iter().next_back());
+        let batch_state = self.batches.get(&batch);
+        let next = batch_state.and_then(|wanted| wanted.runs.iter().next_back());
         // A client may repeat itself over another connection.
         let again = next.is_some_and(|(_, run)| run.end > first);
-        let foreign = known.is_some_and(|wanted| wanted.session != session);
-        if again || foreign || runs_of + said.runs.len() > SESSION_RUNS_MAX || !said.is_valid() {
+        let foreign = batch_state.is_some_and(|wanted| wanted.session != session);
+        if again
+            || foreign
+            || runs_of + wire_needs.runs.len() > SESSION_RUNS_MAX
+            || !wire_needs.is_valid()
+        {
             return;
         }
-        let mut runs = Vec::with_capacity(said.runs.len());
+        let mut runs = Vec::with_capacity(wire_needs.runs.len());
         let mut start = first;
-        for run in said.runs {
+        for run in wire_needs.runs {
             let Some(end) = start.checked_add(run.tasks) else { return };
             let part = |part: &WirePart| {
-                let blob = said.blobs.get(usize::from(part.blob)).copied()?;
+                let blob = wire_needs.blobs.get(usize::from(part.blob)).copied()?;
                 Some(MappedChunks { blob, chunks: part.chunks })
             };
             let parts: Box<[MappedChunks]> = run.parts.iter().filter_map(part).collect();
@@ -239,16 +243,16 @@ impl Needs {
 
 impl Blobs {
     /// Stores what a client's tasks from `first` on will map.
-    pub(in crate::dispatch) fn needs_said(
+    pub(in crate::dispatch) fn set_needs(
         &mut self,
         state: &State,
         session: SessionId,
         batch: BatchId,
         first: u32,
-        said: WireNeeds,
+        wire_needs: WireNeeds,
     ) {
-        if state.batches.get(&batch).is_none_or(|known| known.stopped().is_none()) {
-            self.needs.insert(session, batch, first, said);
+        if state.batches.get(&batch).is_none_or(|batch_state| batch_state.stopped().is_none()) {
+            self.needs.insert(session, batch, first, wire_needs);
         }
     }
 
@@ -261,7 +265,7 @@ impl Blobs {
     ) {
         for part in self.needs.pieces(batch, range).flat_map(|(_, parts)| parts) {
             let is_whole =
-                self.known.get(&part.blob).is_some_and(|known| known.whole.contains(&worker));
+                self.directory.get(&part.blob).is_some_and(|entry| entry.whole.contains(&worker));
             if !is_whole && self.stores.contains_key(&worker) {
                 self.locations.send(worker, part.blob, part.chunks);
             }

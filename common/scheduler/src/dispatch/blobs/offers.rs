@@ -26,13 +26,13 @@ impl Blobs {
             return false;
         }
         offers.blobs.insert(*blob);
-        let known = self.know(*reference);
-        known.remove_offer(session);
+        let entry = self.know(*reference);
+        entry.remove_offer(session);
         match changed {
-            None => _ = known.offered.insert(session),
+            None => _ = entry.offered.insert(session),
             Some(path) => {
                 let end = path.floor_char_boundary(CHANGED_PATH_BYTES_MAX);
-                known.changed.insert(session, path[..end].into());
+                entry.changed.insert(session, path[..end].into());
             }
         }
         true
@@ -45,7 +45,7 @@ impl Blobs {
             self.offers.remove(&session);
         }
         for blob in blobs {
-            self.change(*blob, |known| known.remove_offer(session));
+            self.change(*blob, |entry| entry.remove_offer(session));
         }
     }
 
@@ -57,20 +57,20 @@ impl Blobs {
         blob: BlobId,
         out: &mut Vec<Action>,
     ) -> bool {
-        let Some(known) = self.known.get(&blob) else { return false };
+        let Some(entry) = self.directory.get(&blob) else { return false };
         let there = |id: &WorkerId| workers.is_present(*id);
-        if !known.offered.is_empty() || known.whole.iter().any(there) {
+        if !entry.offered.is_empty() || entry.whole.iter().any(there) {
             return false;
         }
-        let Some(path) = known.changed.values().next().cloned() else { return false };
+        let Some(path) = entry.changed.values().next().cloned() else { return false };
         out.push(Action::SourceChanged { worker, blob, path });
         true
     }
 
     /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may wait for the rest.
     fn source_changed(&self, workers: &Workers, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(known) = self.known.get(&blob) else { return };
-        for worker in known.wanting.keys().chain(&known.part) {
+        let Some(entry) = self.directory.get(&blob) else { return };
+        for worker in entry.wanting.keys().chain(&entry.part) {
             if workers.is_present(*worker) {
                 self.tell_source_changed(workers, *worker, blob, out);
             }

@@ -53,7 +53,7 @@ impl BlobHandler<'_> {
             Some((*worker, self.blobs.stores.get(worker)?.holder.clone(), *whole))
         });
         let from: Vec<_> = from.collect();
-        let offered = self.blobs.known.get(&blob.id).map(|known| &known.offered);
+        let offered = self.blobs.directory.get(&blob.id).map(|entry| &entry.offered);
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let holder = |session: &SessionId| {
             let name = self.blobs.offers.get(session)?.owner.clone();

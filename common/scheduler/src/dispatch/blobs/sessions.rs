@@ -31,12 +31,12 @@ impl Blobs {
         if wants.is_empty() {
             self.session_wants.remove(&session);
         }
-        self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
+        self.change(blob, |entry| _ = entry.wanting_sessions.remove(&session));
     }
 
     pub(super) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
-            self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
+            self.change(blob, |entry| _ = entry.wanting_sessions.remove(&session));
         }
     }
 
@@ -64,10 +64,10 @@ impl BlobHandler<'_> {
 
     /// Notifies the sessions that wait for a blob after a holder has appeared.
     pub(super) fn serve_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(known) = self.blobs.known.get(&blob) else { return };
-        let waiting = known.wanting_sessions.iter().filter(|(_, told)| !**told);
+        let Some(entry) = self.blobs.directory.get(&blob) else { return };
+        let waiting = entry.wanting_sessions.iter().filter(|(_, told)| !**told);
         let waiting: Vec<SessionId> = waiting.map(|(session, _)| *session).collect();
-        let reference = BlobRef { id: blob, bytes: known.bytes };
+        let reference = BlobRef { id: blob, bytes: entry.bytes };
         for session in waiting {
             if let Some(named) = self.name_holders(None, blob) {
                 self.blobs.add_session_want(session, reference, true);

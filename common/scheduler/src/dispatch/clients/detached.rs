@@ -60,7 +60,7 @@ impl Clients {
         job: JobId,
         out: &mut Vec<Action>,
     ) {
-        let Some(known) = state.jobs.get(&job) else { return };
+        let Some(job_state) = state.jobs.get(&job) else { return };
         let roots = state.batches_of(job).filter(|(_, batch)| batch.depth() == 0);
         let mut roots: Vec<(BatchId, &Batch)> = roots.map(|(id, batch)| (*id, batch)).collect();
         roots.sort_by_key(|(id, batch)| (batch.opened, batch.sequence, *id));
@@ -79,7 +79,7 @@ impl Clients {
         let mut parts = roots.chunks(BATCHES_NAMED_MAX).peekable();
         loop {
             let batches = parts.next().into_iter().flatten().map(named).collect();
-            let (name, more) = (known.name.clone(), parts.peek().is_some());
+            let (name, more) = (job_state.name.clone(), parts.peek().is_some());
             self.tell(session, ToClient::JobAttached { request, job, name, batches, more }, out);
             if !more {
                 break;

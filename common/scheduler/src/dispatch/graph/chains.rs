@@ -12,7 +12,7 @@ use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::place::size::Cost;
 use crate::state::Batch;
 
-/// Maximum length of a chain. Each task is mentioned in the head of its report, and a head holds 200 reports in 1 MiB.
+/// Maximum length of a chain. Each task is listed in the head of its report, and a head holds 200 reports in 1 MiB.
 const CHAIN_TASKS_MAX: u32 = 128;
 
 impl ActiveBatch {
@@ -32,7 +32,7 @@ impl ActiveBatch {
         };
         let follows = |index: &u32| {
             let before = TaskId { batch: id, index: index - 1 };
-            let named = links.mentions.get(index);
+            let named = links.dependencies.get(index);
             self.waits_for_one(*index)
                 && named
                     .is_some_and(|all| all.iter().any(|(on, need)| *on == before && need.takes()))

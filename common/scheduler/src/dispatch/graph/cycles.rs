@@ -22,8 +22,8 @@ use crate::state::{Batch, Fate};
 /// Maximum number of tasks that one search visits. Longer cycles are not found.
 const CYCLE_TASKS_MAX: usize = 1 << 16;
 
-/// Maximum number of tasks of one batch that a search visits. A search runs whenever a stretch ends.
-const STRETCH_TASKS_MAX: usize = 1 << 10;
+/// Maximum number of tasks of one batch that a search visits. A search runs whenever an outcome segment arrives.
+const VISITED_TASKS_MAX: usize = 1 << 10;
 
 impl Graph {
     /// Answers all waits of a blocked task that is part of a cycle. It gets that error instead of the outcomes.
@@ -34,9 +34,9 @@ impl Graph {
         worker: WorkerId,
         task: TaskId,
     ) {
-        let Some(known) = self.blocked.get_mut(&task) else { return };
-        known.stuck = true;
-        for awaited in known.on.clone() {
+        let Some(blocked) = self.blocked.get_mut(&task) else { return };
+        blocked.stuck = true;
+        for awaited in blocked.on.clone() {
             if !workers.was_given(worker, awaited) {
                 workers.give(state, worker, awaited);
             }
@@ -88,7 +88,7 @@ impl WaitSearch<'_> {
         waits
     }
 
-    /// The waits of a batch's next stretch: any one of the remaining tasks, provided that all of them wait too.
+    /// The waits of a batch's next segment: any one of the remaining tasks, provided that all of them wait too.
     fn waits_of_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
         let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.tasks));
@@ -103,7 +103,7 @@ impl WaitSearch<'_> {
         for task in left.map(|index| TaskId { batch: id, index }) {
             let depends = self.backlog.waits(task);
             let waits = depends || self.graph.blocked.contains_key(&task);
-            if !waits || all.len() >= STRETCH_TASKS_MAX {
+            if !waits || all.len() >= VISITED_TASKS_MAX {
                 return (Vec::new(), 0);
             }
             all.push(task);
@@ -122,7 +122,7 @@ impl WaitSearch<'_> {
                 let end = self.graph.end_of(self.state, Awaited { task, follow: true });
                 (alloc::vec![end], 1)
             }
-            Fate::Unfinished if task.stretch().is_some() => {
+            Fate::Unfinished if task.segment_number().is_some() => {
                 self.waits_of_batch(task.batch, has_no_room(task.batch))
             }
             Fate::Unfinished => match self.graph.blocked.get(&task) {
@@ -139,7 +139,7 @@ impl WaitSearch<'_> {
                 }
                 None if self.backlog.waits(task) => {
                     let links = self.state.batches.get(&task.batch).and_then(Batch::links);
-                    let named = links.and_then(|links| links.mentions.get(&task.index));
+                    let named = links.and_then(|links| links.dependencies.get(&task.index));
                     let waits = named.into_iter().flatten().filter(|(_, need)| need.waits());
                     let on: Vec<TaskId> = waits.map(|(on, _)| *on).collect();
                     let all = on.len();
@@ -173,7 +173,7 @@ impl TaskHandler<'_> {
         if !self.stays_stuck(end) {
             return;
         }
-        let theirs = self.graph.blocked.iter().filter(|(_, known)| known.on.contains(&awaited));
+        let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.on.contains(&awaited));
         let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
         for task in tasks {
             if self.attempts.holds(self.backlog, worker, task) && self.stays_stuck(task) {

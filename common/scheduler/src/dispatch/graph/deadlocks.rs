@@ -87,12 +87,12 @@ impl Dispatcher {
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
         let (mut opened, mut given) = (false, false);
         for (task, class) in needed {
-            let Some(known) = self.workers.class(class) else { continue };
-            let need = Resources { memory_bytes: 0, ..known.need.clone() };
-            let workers = known.able.iter().map(|(_, worker)| *worker);
+            let Some(class_state) = self.workers.class(class) else { continue };
+            let need = Resources { memory_bytes: 0, ..class_state.need.clone() };
+            let workers = class_state.able.iter().map(|(_, worker)| *worker);
             let lacking = |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.kept);
             let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
-            let range = match task.stretch() {
+            let range = match task.segment_number() {
                 Some(_) => ANY,
                 None => TaskRange::new(task.index, task.index + 1),
             };

@@ -17,9 +17,9 @@ pub(in crate::dispatch) struct Failures(VecDeque<(TaskId, String)>);
 impl Failures {
     /// Remembers the failures among tasks that have ended.
     pub(in crate::dispatch) fn note(&mut self, state: &State, batch: BatchId, range: TaskRange) {
-        let known = state.batches.get(&batch);
-        if known.is_none_or(|known| {
-            !known.kept || known.links().is_none_or(|links| links.faults.is_empty())
+        let batch_state = state.batches.get(&batch);
+        if batch_state.is_none_or(|batch_state| {
+            !batch_state.kept || batch_state.links().is_none_or(|links| links.faults.is_empty())
         }) {
             return;
         }

@@ -52,10 +52,12 @@ impl Placer<'_> {
         // overestimated them, so that the total returns to the cap.
         lanes.iter().find_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
-            let known = self.workers.get(worker).filter(|known| known.usable())?;
+            let worker_state =
+                self.workers.get(worker).filter(|worker_state| worker_state.usable())?;
             // Its threads may belong to another batch of the call that needs less.
-            let able = known.suits(&class.need, &class.program);
-            let room = able && threads > 0 && known.has_room(&class.need, Some(batch.job), false);
+            let able = worker_state.suits(&class.need, &class.program);
+            let room =
+                able && threads > 0 && worker_state.has_room(&class.need, Some(batch.job), false);
             room.then_some(assign(*worker, thread_count(threads)))
         })
     }

@@ -252,7 +252,7 @@ impl Dispatcher {
 /// The unfinished dependencies of a task.
 fn waits_for(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
-    let named = links.and_then(|links| links.mentions.get(&task.index)).into_iter().flatten();
+    let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
     let ends = named.filter(|(_, need)| need.waits()).map(|(on, _)| state.follow(*on));
     ends.filter(|(_, fate)| !fate.is_final()).map(|(end, _)| end).collect()
 }

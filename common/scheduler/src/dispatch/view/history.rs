@@ -100,14 +100,16 @@ impl Records {
         attempt: AttemptId,
         mut what: Observation,
     ) {
-        let Some(known) = attempts.get(&attempt).filter(|known| known.worker == worker) else {
+        let Some(attempt_state) =
+            attempts.get(&attempt).filter(|attempt_state| attempt_state.worker == worker)
+        else {
             return;
         };
         if let Observation::Call { text, .. } = &mut what {
             *text = kept(text);
             self.runs(attempt);
         }
-        self.event(known.job, || Event::Observed { attempt, what });
+        self.event(attempt_state.job, || Event::Observed { attempt, what });
     }
 
     /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
@@ -122,8 +124,9 @@ impl Records {
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| {
             let mut error = error(task(row), batch.spec.label(), outcomes, row);
-            let said = outcomes.said(row).and_then(|said| said.split_once('\n'));
-            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), said) {
+            let description =
+                outcomes.description(row).and_then(|description| description.split_once('\n'));
+            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), description) {
                 error.cause = kept(&alloc::format!("{}\n{stack}", error.cause));
             }
             error
@@ -133,7 +136,7 @@ impl Records {
             match tag {
                 FAILED | ERROR => {
                     // Returned errors without a text cannot be told apart.
-                    let is_bare = tag == FAILED && outcomes.said(rows.start).is_none();
+                    let is_bare = tag == FAILED && outcomes.description(rows.start).is_none();
                     let read = each.by_ref().take(if is_bare { 0 } else { READ_MAX });
                     read.for_each(|row| observed.error(job, now, error(row), 1));
                     if !each.is_empty() {
@@ -171,10 +174,10 @@ impl Records {
         cause: &Cause,
     ) {
         let Some(observed) = &mut self.observed else { return };
-        let Some(known) = state.batches.get(&batch) else { return };
-        let (task, call) = (TaskId { batch, index: range.start }, known.spec.label().into());
+        let Some(batch_state) = state.batches.get(&batch) else { return };
+        let (task, call) = (TaskId { batch, index: range.start }, batch_state.spec.label().into());
         let error = Error { task, call, cause: kept(&cause.to_string()) };
-        observed.error(known.job, self.now, error, range.len().into());
+        observed.error(batch_state.job, self.now, error, range.len().into());
     }
 
     /// Records the loss of a worker for each job that had attempts on it.

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
-use allhands_common::wire::admin::{PROGRESS_SHOWN_MAX, SaidView};
+use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
 use allhands_common::wire::note::{Note, TaskMessage};
@@ -79,34 +79,36 @@ impl TaskMessages {
         if !self.jobs.contains_key(&job) && self.jobs.len() >= JOBS_MAX {
             self.jobs.pop_first();
         }
-        let known = self.jobs.entry(job).or_default();
+        let messages = self.jobs.entry(job).or_default();
         match &note.said {
             TaskMessage::Progress { done, total } => {
-                if known.progress.len() < PROGRESS_MAX || known.progress.contains_key(&note.task) {
-                    known.progress.insert(note.task, (*done, *total));
+                if messages.progress.len() < PROGRESS_MAX
+                    || messages.progress.contains_key(&note.task)
+                {
+                    messages.progress.insert(note.task, (*done, *total));
                 }
             }
-            TaskMessage::Dropped(lines) => known.forgotten += u64::from(*lines),
+            TaskMessage::Dropped(lines) => messages.forgotten += u64::from(*lines),
             TaskMessage::Line(_) => {
-                known.bytes += bytes_of(note);
-                known.lines.push_back((now, note.clone()));
+                messages.bytes += bytes_of(note);
+                messages.lines.push_back((now, note.clone()));
             }
         }
-        while known.lines.len() > LINES_MAX || known.bytes > LINES_BYTES_MAX {
-            let Some((_, gone)) = known.lines.pop_front() else { return };
-            known.bytes -= bytes_of(&gone);
-            known.forgotten += 1;
+        while messages.lines.len() > LINES_MAX || messages.bytes > LINES_BYTES_MAX {
+            let Some((_, gone)) = messages.lines.pop_front() else { return };
+            messages.bytes -= bytes_of(&gone);
+            messages.forgotten += 1;
         }
     }
 
     /// Forgets the progress of tasks that have left their attempt.
     pub(in crate::dispatch) fn ended(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
-        let known = self.jobs.get_mut(&job).filter(|known| !known.progress.is_empty());
-        let Some(known) = known else { return };
+        let messages = self.jobs.get_mut(&job).filter(|messages| !messages.progress.is_empty());
+        let Some(messages) = messages else { return };
         let at = |index| TaskId { batch, index };
-        let gone = known.progress.range(at(range.start)..at(range.end));
+        let gone = messages.progress.range(at(range.start)..at(range.end));
         let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
-        gone.iter().for_each(|task| _ = known.progress.remove(task));
+        gone.iter().for_each(|task| _ = messages.progress.remove(task));
     }
 }
 
@@ -148,22 +150,22 @@ impl Dispatcher {
             notes.push(note);
         }
         for (session, notes) in told {
-            self.clients.tell(session, ToClient::Said(notes), out);
+            self.clients.tell(session, ToClient::Notes(notes), out);
         }
     }
 
     /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
-    pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
+    pub fn notes(&self, now: Instant, state: &State, job: JobId) -> Option<NotesView> {
         let now = self.timers.moment(now);
-        let Some(known) = self.messages.jobs.get(&job) else {
+        let Some(messages) = self.messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
-            return there.then(|| SaidView { now, ..SaidView::default() });
+            return there.then(|| NotesView { now, ..NotesView::default() });
         };
-        let progress = known.progress.iter().take(PROGRESS_SHOWN_MAX);
-        Some(SaidView {
+        let progress = messages.progress.iter().take(PROGRESS_SHOWN_MAX);
+        Some(NotesView {
             now,
-            lines: known.lines.iter().cloned().collect(),
-            forgotten: known.forgotten,
+            lines: messages.lines.iter().cloned().collect(),
+            forgotten: messages.forgotten,
             progress: progress.map(|(task, (done, total))| (*task, *done, *total)).collect(),
         })
     }

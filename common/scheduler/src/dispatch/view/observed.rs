@@ -62,8 +62,8 @@ impl Observed {
     ) {
         let on: usize = stretch.pauses.iter().map(|pause| pause.on.len() + 1).sum();
         let Some(details) = self.room(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };
-        let known = details.functions.iter().rposition(|known| known == function);
-        let function = known.unwrap_or_else(|| {
+        let other = details.functions.iter().rposition(|other| other == function);
+        let function = other.unwrap_or_else(|| {
             details.functions.push(function.into());
             details.functions.len() - 1
         }) as u32;
@@ -87,13 +87,13 @@ impl Observed {
 
     /// Adds `count` tries that failed with this error.
     pub(in crate::dispatch) fn error(&mut self, job: JobId, at: Moment, error: Error, count: u64) {
-        let (known, kind) = (self.jobs.entry(job).or_default(), error.kind());
-        match known.kinds.get(&kind) {
-            Some(last) if known.errors.len() >= ERRORS_MAX => known.errors[*last].2 += count,
-            None if known.errors.len() >= 2 * ERRORS_MAX => known.open.is_cut = true,
+        let (observed, kind) = (self.jobs.entry(job).or_default(), error.kind());
+        match observed.kinds.get(&kind) {
+            Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
+            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.open.is_cut = true,
             Some(_) | None => {
-                known.kinds.insert(kind, known.errors.len());
-                known.errors.push((at, error, count));
+                observed.kinds.insert(kind, observed.errors.len());
+                observed.errors.push((at, error, count));
             }
         }
     }
@@ -112,17 +112,17 @@ impl Observed {
 
     /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is full.
     fn room(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
-        let known = self.jobs.entry(job).or_default();
+        let observed = self.jobs.entry(job).or_default();
         if self.bytes > BYTES_MAX {
-            known.open.is_cut = true;
+            observed.open.is_cut = true;
             return None;
         }
-        if known.open_bytes > DETAILS_BYTES_MAX {
-            known.full.push(core::mem::take(&mut known.open));
-            known.open_bytes = 0;
+        if observed.open_bytes > DETAILS_BYTES_MAX {
+            observed.full.push(core::mem::take(&mut observed.open));
+            observed.open_bytes = 0;
         }
-        known.open_bytes += ITEM_BYTES + bytes;
+        observed.open_bytes += ITEM_BYTES + bytes;
         self.bytes += ITEM_BYTES + bytes;
-        Some(&mut known.open)
+        Some(&mut observed.open)
     }
 }

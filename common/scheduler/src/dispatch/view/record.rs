@@ -11,7 +11,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Mention};
+use allhands_common::execution::{Awaited, Dependency};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
@@ -383,7 +383,7 @@ impl Records {
             before.finished = this.finished;
             before.run_us += this.run_us;
         }
-        live.numbers.retain(|known| *known != number);
+        live.numbers.retain(|other| *other != number);
         let length = record.stretches.len();
         record.drop_joined(number);
         self.stretches -= length - record.stretches.len();
@@ -481,8 +481,8 @@ impl Record {
             return true;
         }
         let edges: usize = self.stretches.iter().map(|stretch| stretch.edges.len()).sum();
-        let known: usize = self.batches.values().map(|known| known.stretches).sum();
-        edges == self.edges && known == self.stretches.len() + self.overdue.len()
+        let counted: usize = self.batches.values().map(|entry| entry.stretches).sum();
+        edges == self.edges && counted == self.stretches.len() + self.overdue.len()
     }
 
     fn get_mut(&mut self, number: u64) -> Option<&mut Stretch> {
@@ -508,8 +508,8 @@ impl Record {
 
     /// Adds a stretch of a batch that is known.
     fn push(&mut self, stretch: Stretch) -> u64 {
-        if let Some(known) = self.batches.get_mut(&stretch.batch) {
-            known.stretches += 1;
+        if let Some(entry) = self.batches.get_mut(&stretch.batch) {
+            entry.stretches += 1;
         }
         self.edges += stretch.edges.len();
         self.stretches.push_back(stretch);
@@ -544,9 +544,9 @@ impl Record {
     }
 
     fn gone(&mut self, stretch: &Stretch) {
-        if let Some(known) = self.batches.get_mut(&stretch.batch) {
-            known.stretches -= 1;
-            if known.stretches == 0 {
+        if let Some(entry) = self.batches.get_mut(&stretch.batch) {
+            entry.stretches -= 1;
+            if entry.stretches == 0 {
                 self.batches.remove(&stretch.batch);
             }
         }
@@ -556,11 +556,11 @@ impl Record {
 /// A stretch with only its submission time and dependencies.
 pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRange) -> Stretch {
     let links = batch.links().into_iter();
-    let named = links.flat_map(|links| links.mentions.range(range.start..range.end));
+    let named = links.flat_map(|links| links.dependencies.range(range.start..range.end));
     let mut all = named.flat_map(|(index, named)| {
-        named.iter().map(|(on, need)| Mention { index: *index, on: *on, need: *need })
+        named.iter().map(|(on, need)| Dependency { index: *index, on: *on, need: *need })
     });
-    let edges: Vec<Mention> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
+    let edges: Vec<Dependency> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
     let more_edges = all.count();
     let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
     let submitted = Moment(batch.opened.after(argument.into()).0.saturating_mul(1000));

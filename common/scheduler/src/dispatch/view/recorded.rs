@@ -57,8 +57,8 @@ impl Dispatcher {
         page.batches = batches
             .into_iter()
             .filter_map(|id| {
-                let known = record.and_then(|record| record.batch(id));
-                known.map(|known| recorded(id, &known.spec, known.parent)).or_else(|| {
+                let entry = record.and_then(|record| record.batch(id));
+                entry.map(|entry| recorded(id, &entry.spec, entry.parent)).or_else(|| {
                     let batch = state.batches.get(&id)?;
                     Some(recorded(id, &batch.spec, batch.parent()))
                 })

@@ -54,9 +54,9 @@ impl Usages {
 
     pub(in crate::dispatch) fn note_used(&mut self, state: &State, all: &[(JobId, String, Used)]) {
         for (job, function, used) in all.iter().filter(|(job, ..)| state.jobs.contains_key(job)) {
-            let (known, function) = (self.functions.entry(*job).or_default(), shown(function));
-            if known.len() < FUNCTIONS_OF_JOB_MAX || known.contains_key(&function) {
-                known.entry(function).or_default().add(*used);
+            let (usages, function) = (self.functions.entry(*job).or_default(), shown(function));
+            if usages.len() < FUNCTIONS_OF_JOB_MAX || usages.contains_key(&function) {
+                usages.entry(function).or_default().add(*used);
             }
         }
     }

@@ -86,8 +86,8 @@ impl Workers {
             unable_since: None,
         };
         let able =
-            self.by_id.iter().filter(|(_, known)| known.usable() && known.suits(need, program));
-        class.able.extend(able.map(|(id, known)| (known.load(), *id)));
+            self.by_id.iter().filter(|(_, worker)| worker.usable() && worker.suits(need, program));
+        class.able.extend(able.map(|(id, worker)| (worker.load(), *id)));
         let id = ClassId(self.classes.next);
         self.classes.next += 1;
         self.classes.by_need.insert((program.id, need.clone()), id);

@@ -191,8 +191,8 @@ impl AttemptHandler<'_> {
     }
 
     fn charge_loss(&mut self, origin: Origin, index: u32, out: &mut Vec<Action>) {
-        let known = self.state.batches.get(&origin.batch);
-        let losses = known.map_or(0, |batch| batch.exception(index).losses);
+        let batch_state = self.state.batches.get(&origin.batch);
+        let losses = batch_state.map_or(0, |batch| batch.exception(index).losses);
         if losses + 1 > SYSTEM_RETRIES {
             let range = TaskRange::new(index, index + 1);
             self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);

@@ -156,8 +156,8 @@ impl Workers {
     /// Tells workers to drop a batch's shared part.
     pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
         for worker in self.batch_sent_to.remove(&batch).unwrap_or_default() {
-            if let Some(known) = self.by_id.get_mut(&worker) {
-                known.known_batches.remove(&batch);
+            if let Some(worker_state) = self.by_id.get_mut(&worker) {
+                worker_state.known_batches.remove(&batch);
             }
             self.order(worker, Order::Forget { batch });
         }

@@ -6,7 +6,7 @@ use allhands_common::limit::JOB_BLOBS_MAX;
 use allhands_common::names::Names;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
-use allhands_common::wire::client::{Entrusted, Placement};
+use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_common::wire::worker::Order;
 
 use super::keeps::{WHY, drain, words};
@@ -25,15 +25,15 @@ fn opened(workers: u64) -> Leader {
     leader
 }
 
-fn entrust(leader: &mut Leader, replicas: u8) -> Vec<Action> {
-    let blobs = vec![Entrusted { blob: REFERENCE, replicas }];
-    leader.client(FromClient::Entrust { job: JOB, blobs })
+fn persist(leader: &mut Leader, replicas: u8) -> Vec<Action> {
+    let blobs = vec![PersistRequest { blob: REFERENCE, replicas }];
+    leader.client(FromClient::Persist { job: JOB, blobs })
 }
 
 /// How it stands with the blob, as far as ann is told.
 fn placements(actions: &[Action]) -> Vec<Placement> {
     let told = told(actions).into_iter().filter_map(|message| match message {
-        ToClient::Entrusted(news) => Some(news),
+        ToClient::Placements(news) => Some(news),
         _ => None,
     });
     told.flatten().map(|(_, placement)| placement).collect()
@@ -55,7 +55,7 @@ fn kept_by(leader: &Leader) -> u32 {
 fn client_is_notified_when_two_workers_hold_its_blob() {
     let mut leader = opened(3);
     offer(&mut leader);
-    let asked = entrust(&mut leader, 2);
+    let asked = persist(&mut leader, 2);
     assert_eq!(
         (words(&asked), placements(&asked)),
         (vec![(1, true), (2, true)], vec![Placement::Coming])
@@ -63,14 +63,14 @@ fn client_is_notified_when_two_workers_hold_its_blob() {
     assert_eq!(placements(&have(&mut leader, 1, true)), [], "one is not enough");
     assert_eq!(placements(&have(&mut leader, 2, true)), [Placement::Kept]);
     assert_eq!(placements(&have(&mut leader, 2, true)), [], "once");
-    assert_eq!(words(&entrust(&mut leader, 3)), [(3, true)], "its client may want more");
+    assert_eq!(words(&persist(&mut leader, 3)), [(3, true)], "its client may want more");
 }
 
 #[test]
 fn one_replica_suffices_with_a_single_worker() {
     let mut leader = opened(1);
     offer(&mut leader);
-    entrust(&mut leader, 2);
+    persist(&mut leader, 2);
     assert_eq!(placements(&have(&mut leader, 1, true)), [Placement::Kept]);
     assert_eq!(words(&register(&mut leader, 2, &[])), [(2, true)], "and two once there are");
 }
@@ -79,15 +79,15 @@ fn one_replica_suffices_with_a_single_worker() {
 fn client_learns_why_no_worker_keeps_its_blob() {
     let mut leader = opened(0);
     offer(&mut leader);
-    assert_eq!(placements(&entrust(&mut leader, 2)), [Placement::NoWorker]);
+    assert_eq!(placements(&persist(&mut leader, 2)), [Placement::NoWorker]);
     let come = register(&mut leader, 1, &[]);
     assert_eq!((words(&come), placements(&come)), (vec![(1, true)], vec![Placement::Coming]));
     let cannot = FromWorker::CannotKeep { blob: BLOB, why: WHY.into() };
     assert_eq!(placements(&leader.worker(1, cannot)), [Placement::Refused(WHY.into())]);
     // Of what nobody has, not even its client.
     leader.client(FromClient::Withdraw { blobs: vec![BLOB] });
-    let other = Entrusted { blob: BlobRef { id: blob(1), bytes: 1 }, replicas: 2 };
-    let lost = leader.client(FromClient::Entrust { job: JOB, blobs: vec![other] });
+    let other = PersistRequest { blob: BlobRef { id: blob(1), bytes: 1 }, replicas: 2 };
+    let lost = leader.client(FromClient::Persist { job: JOB, blobs: vec![other] });
     assert_eq!(placements(&lost), [Placement::Lost]);
     let offered = leader.client(FromClient::Offer { blobs: vec![offer_of(blob(1))] });
     assert_eq!(placements(&offered), [Placement::Coming], "the offer came late");
@@ -97,7 +97,7 @@ fn client_learns_why_no_worker_keeps_its_blob() {
 fn new_leader_waits_for_all_workers_before_adding_replicas() {
     let mut leader = opened(3);
     offer(&mut leader);
-    entrust(&mut leader, 2);
+    persist(&mut leader, 2);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);
     leader.submit_in(JOB, 0, 1, Policy::default());
@@ -121,12 +121,12 @@ fn new_leader_waits_for_all_workers_before_adding_replicas() {
 fn client_resends_job_blobs_to_a_new_leader() {
     let mut leader = opened(2);
     offer(&mut leader);
-    entrust(&mut leader, 2);
+    persist(&mut leader, 2);
     let mut leader = leader.succeed();
     leader.attach(&[]);
     register(&mut leader, 1, &[]);
     register(&mut leader, 2, &[]);
-    assert_eq!(placements(&entrust(&mut leader, 2)), [Placement::Lost], "it has to offer it again");
+    assert_eq!(placements(&persist(&mut leader, 2)), [Placement::Lost], "it has to offer it again");
     let offered = offer(&mut leader);
     assert_eq!((words(&offered).len(), placements(&offered)), (2, vec![Placement::Coming]));
     have(&mut leader, 1, true);
@@ -137,7 +137,7 @@ fn client_resends_job_blobs_to_a_new_leader() {
 fn argument_blobs_are_released_when_no_call_can_need_them() {
     let mut leader = opened(2);
     offer(&mut leader);
-    entrust(&mut leader, 2);
+    persist(&mut leader, 2);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);
     let (worker, attempt, range) = runs(&leader.submit_in(JOB, 0, 1, Policy::default()))[0];
@@ -153,7 +153,7 @@ fn argument_blobs_are_released_when_no_call_can_need_them() {
 fn cancelled_job_releases_its_blobs() {
     let mut leader = opened(2);
     offer(&mut leader);
-    entrust(&mut leader, 2);
+    persist(&mut leader, 2);
     leader.submit_in(JOB, 0, 1, Policy::default());
     assert_eq!(words(&leader.client(FromClient::Detach)), []);
     let question = allhands_common::wire::admin::Question::CancelJob(JOB);
@@ -166,7 +166,7 @@ fn cancelled_job_releases_its_blobs() {
 fn job_results_keep_two_replicas_until_the_job_expires() {
     let mut leader = opened(3);
     offer(&mut leader);
-    entrust(&mut leader, 2);
+    persist(&mut leader, 2);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
@@ -212,10 +212,12 @@ fn job_claims_are_limited_and_made_only_by_its_client() {
     let mut leader = opened(1);
     let some = |from: usize, many: usize| {
         let one = |number| BlobRef { id: blob(number), bytes: 1 };
-        (from..from + many).map(|number| Entrusted { blob: one(number), replicas: 1 }).collect()
+        (from..from + many)
+            .map(|number| PersistRequest { blob: one(number), replicas: 1 })
+            .collect()
     };
-    leader.client(FromClient::Entrust { job: JOB, blobs: some(0, JOB_BLOBS_MAX) });
-    let beyond = leader.client(FromClient::Entrust { job: JOB, blobs: some(JOB_BLOBS_MAX, 2) });
+    leader.client(FromClient::Persist { job: JOB, blobs: some(0, JOB_BLOBS_MAX) });
+    let beyond = leader.client(FromClient::Persist { job: JOB, blobs: some(JOB_BLOBS_MAX, 2) });
     assert_eq!(placements(&beyond), [Placement::TooMany, Placement::TooMany]);
     let session = SessionId([8; 16]);
     let say = |leader: &mut Leader, message| {
@@ -225,7 +227,10 @@ fn job_claims_are_limited_and_made_only_by_its_client() {
     let before = needed(&leader).len();
     say(
         &mut leader,
-        FromClient::Entrust { job: JOB, blobs: vec![Entrusted { blob: REFERENCE, replicas: 1 }] },
+        FromClient::Persist {
+            job: JOB,
+            blobs: vec![PersistRequest { blob: REFERENCE, replicas: 1 }],
+        },
     );
     assert_eq!((before, needed(&leader).len()), (JOB_BLOBS_MAX, JOB_BLOBS_MAX));
 }
@@ -234,7 +239,7 @@ fn job_claims_are_limited_and_made_only_by_its_client() {
 fn draining_worker_hands_over_blobs_that_a_job_needs() {
     let mut leader = opened(2);
     offer(&mut leader);
-    entrust(&mut leader, 1);
+    persist(&mut leader, 1);
     let keeper = 1;
     have(&mut leader, keeper, true);
     leader.submit_in(JOB, 0, 1, Policy::default());

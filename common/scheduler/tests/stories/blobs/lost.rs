@@ -26,7 +26,7 @@ fn with_a_task(policy: Policy) -> Leader {
     leader
 }
 
-fn said(actions: &[Action]) -> usize {
+fn loss_notices(actions: &[Action]) -> usize {
     told(actions).iter().filter(|message| **message == ToClient::Lost { blob: BLOB }).count()
 }
 
@@ -36,7 +36,11 @@ fn task_waits_indefinitely_for_a_blob_being_recomputed() {
     keep(&mut leader, true);
     for number in 0..9 {
         let actions = lose_it(&mut leader, number);
-        assert_eq!((said(&actions), delivered(&actions)), (1, vec![]), "the session is told");
+        assert_eq!(
+            (loss_notices(&actions), delivered(&actions)),
+            (1, vec![]),
+            "the session is told"
+        );
         assert_eq!(runs(&leader.live(&[1], 900)), []);
         assert_eq!(runs(&leader.live(&[1], 200)), [(1, attempt(number + 1), range(0, 1))]);
     }
@@ -50,7 +54,7 @@ fn unrecoverable_blob_fails_the_task() {
         let mut leader = with_a_task(Policy { idempotent, ..Policy::default() });
         keep(&mut leader, !idempotent);
         let actions = lose_it(&mut leader, 0);
-        assert_eq!((said(&actions), delivered(&actions).len()), (0, 1));
+        assert_eq!((loss_notices(&actions), delivered(&actions).len()), (0, 1));
         assert!(matches!(leader.failure(0, 0).cause, Cause::BlobLost { blob: Some(BLOB), .. }));
     }
 }
@@ -59,7 +63,7 @@ fn unrecoverable_blob_fails_the_task() {
 fn task_fails_once_its_session_cannot_recompute_the_blob() {
     let mut leader = with_a_task(Policy::default());
     keep(&mut leader, true);
-    assert_eq!(said(&lose_it(&mut leader, 0)), 1);
+    assert_eq!(loss_notices(&lose_it(&mut leader, 0)), 1);
     keep(&mut leader, false);
     leader.live(&[1], 1_100);
     assert_eq!(delivered(&lose_it(&mut leader, 1)).len(), 1);

@@ -37,7 +37,7 @@ fn begin_another(leader: &mut Leader, number: u8, owner: &str, run: &str) {
             segment: arguments(range(0, 3)).into(),
             sealed: true,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         },
     ];
     for message in messages {

@@ -52,7 +52,7 @@ fn cancels_made_without_a_leader_reach_the_next_leader() {
         worker.step(at, AgentEvent::Connected { term });
         worker.step(at, AgentEvent::Leader(ToWorker::Registered { term }));
         let sent = worker.sent.iter();
-        let count = sent.filter(|said| matches!(said, FromWorker::Cancel { .. })).count();
+        let count = sent.filter(|message| matches!(message, FromWorker::Cancel { .. })).count();
         (1..=40).for_each(|beat| {
             worker.step(at + Duration::from_millis(250 * beat), AgentEvent::Tick);
         });
@@ -109,12 +109,12 @@ fn group_cancel_keeps_its_order_among_calls_without_a_leader() {
     worker.sent.clear();
     worker.step(Instant(0), AgentEvent::Leader(ToWorker::Registered { term: Term(2) }));
     let batches = |calls: &[ChildCall]| calls.iter().map(|call| call.batch).collect::<Vec<_>>();
-    let said = worker.sent.iter().filter_map(|message| match message {
+    let sent = worker.sent.iter().filter_map(|message| match message {
         FromWorker::Submit(calls) => Some(batches(calls)),
         FromWorker::CancelJob { .. } => Some(Vec::new()),
         _ => None,
     });
     let called = [0, 1, 2].map(|number| child(task(0, 0), number).batch);
     let expected = [called[..2].to_vec(), vec![], called[2..].to_vec()];
-    assert_eq!(said.collect::<Vec<_>>(), expected, "what came after it goes on");
+    assert_eq!(sent.collect::<Vec<_>>(), expected, "what came after it goes on");
 }

@@ -1,7 +1,7 @@
 //! Short words for tasks that name, call and wait for others.
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Mention, Need};
+use allhands_common::execution::{Awaited, Dependency, Need};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::policy::Policy;
@@ -21,11 +21,11 @@ pub(crate) fn task(sequence: u32, index: u32) -> TaskId {
 }
 
 /// The task at `index` needs `on`.
-pub(crate) const fn names(index: u32, on: TaskId, need: Need) -> Mention {
-    Mention { index, on, need }
+pub(crate) const fn names(index: u32, on: TaskId, need: Need) -> Dependency {
+    Dependency { index, on, need }
 }
 
-pub(crate) const fn value(index: u32, on: TaskId) -> Mention {
+pub(crate) const fn value(index: u32, on: TaskId) -> Dependency {
     names(index, on, Need::Value)
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn call_many(parent: TaskId, attempt: AttemptId, number: u32, tasks: 
         context: Bytes::new().into(),
         tasks,
         segment: arguments(range(0, tasks)).into(),
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
         arrays: Vec::new(),
     }
 }
@@ -62,8 +62,8 @@ pub(crate) fn call_many(parent: TaskId, attempt: AttemptId, number: u32, tasks: 
 pub(crate) fn forwarded(index: u32, to: TaskId) -> RangeEnd {
     let mut segment = SegmentBuilder::new(0);
     segment.push(FORWARDED, [&to.to_bytes()[..]].into_iter());
-    let mentions = vec![names(index, to, Need::Handle)];
-    RangeEnd::Ran { segment: segment.finish().into(), run_us: 1, mentions }
+    let dependencies = vec![names(index, to, Need::Handle)];
+    RangeEnd::Ran { segment: segment.finish().into(), run_us: 1, dependencies }
 }
 
 /// One task's function returned `Err`.
@@ -125,7 +125,7 @@ impl Leader {
         sequence: u32,
         tasks: u32,
         sealed: bool,
-        mentions: &[Mention],
+        dependencies: &[Dependency],
         policy: Policy,
     ) -> Vec<Action> {
         let segment = if tasks > 0 { arguments(range(0, tasks)) } else { Bytes::new() };
@@ -140,12 +140,12 @@ impl Leader {
             segment: segment.into(),
             sealed,
             kept: true,
-            mentions: mentions.into(),
+            dependencies: dependencies.into(),
         })
     }
 
     /// The same, sealed and with the default policy.
-    pub(crate) fn kept(&mut self, sequence: u32, tasks: u32, named: &[Mention]) -> Vec<Action> {
+    pub(crate) fn kept(&mut self, sequence: u32, tasks: u32, named: &[Dependency]) -> Vec<Action> {
         self.keep(sequence, tasks, true, named, Policy::default())
     }
 

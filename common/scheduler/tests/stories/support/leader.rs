@@ -207,7 +207,7 @@ impl Leader {
             segment: empty().into(),
             sealed: false,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         })
     }
 
@@ -218,7 +218,7 @@ impl Leader {
             first,
             tasks,
             segment,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         })
     }
 

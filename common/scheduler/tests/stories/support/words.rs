@@ -138,7 +138,7 @@ pub(crate) const fn ended(
 
 /// The tasks of `range` ran for a microsecond each.
 pub(crate) fn ran(segment: Bytes, range: TaskRange) -> RangeEnd {
-    RangeEnd::Ran { segment: segment.into(), run_us: range.len().into(), mentions: Vec::new() }
+    RangeEnd::Ran { segment: segment.into(), run_us: range.len().into(), dependencies: Vec::new() }
 }
 
 /// The same value for each task.

@@ -82,7 +82,7 @@ impl TestWorker {
             range,
             segment: values(range),
             run_us,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         };
         self.step(now, AgentEvent::Executor(executor, done));
         self.step(now, AgentEvent::Executor(executor, ExecutorEvent::Finished { attempt }));

@@ -57,30 +57,30 @@ impl ChunkState {
 /// a blob may have a million chunks.
 #[derive(Debug, Clone)]
 pub(super) struct ChunkStates {
-    known: Vec<ChunkState>,
+    states: Vec<ChunkState>,
     here: usize,
 }
 
 impl ChunkStates {
-    pub(super) fn new(known: Vec<ChunkState>) -> Self {
-        let here = known.iter().filter(|chunk| chunk.is_here()).count();
-        Self { known, here }
+    pub(super) fn new(states: Vec<ChunkState>) -> Self {
+        let here = states.iter().filter(|chunk| chunk.is_here()).count();
+        Self { states, here }
     }
 
     pub(super) fn set(&mut self, index: u32, chunk: ChunkState) {
-        let known = &mut self.known[index as usize];
+        let state = &mut self.states[index as usize];
         self.here += usize::from(chunk.is_here());
-        self.here -= usize::from(known.is_here());
-        *known = chunk;
+        self.here -= usize::from(state.is_here());
+        *state = chunk;
     }
 
     pub(super) fn are_all_here(&self) -> bool {
-        self.here == self.known.len()
+        self.here == self.states.len()
     }
 
     /// Marks all verified chunks for another check.
     pub(super) fn expire_proofs(&mut self) {
-        let proven = self.known.iter_mut().filter(|chunk| **chunk == ChunkState::Proven);
+        let proven = self.states.iter_mut().filter(|chunk| **chunk == ChunkState::Proven);
         proven.for_each(|chunk| *chunk = ChunkState::Stale);
     }
 }
@@ -89,7 +89,7 @@ impl Deref for ChunkStates {
     type Target = [ChunkState];
 
     fn deref(&self) -> &[ChunkState] {
-        &self.known
+        &self.states
     }
 }
 

@@ -87,12 +87,12 @@ impl Body {
         }
         let mut bytes = Buffer::take();
         let mut copied = vec![false; chunks.len()];
-        for ((index, known), copied) in (0..).zip(chunks).zip(&mut copied) {
+        for ((index, state), copied) in (0..).zip(chunks).zip(&mut copied) {
             let (Some(range), Some(chunk)) = (self.manifest.range_of(index), self.chunk(index))
             else {
                 break;
             };
-            *copied = known.is_here()
+            *copied = state.is_here()
                 && old.read_at(bytes.sized(range.end - range.start), range.start).is_ok()
                 && self.checksums.are_intact(index, &bytes, &chunk);
             if *copied {

@@ -25,9 +25,9 @@ pub(in super::super) struct EvictedChunks {
 }
 
 impl Body {
-    /// Its disk usage, including its entry; 0 for a guest.
+    /// Its disk usage, including its entry; 0 for an external blob.
     pub(in super::super) fn disk_bytes(&self) -> u64 {
-        if self.is_guest {
+        if self.is_external {
             return 0;
         }
         let state = self.lock();
@@ -125,7 +125,7 @@ impl Body {
 
     /// The chunks that have space allocated, here or not, and are neither in use nor mapped.
     fn idle(&self, state: &State) -> io::Result<Vec<Range<u32>>> {
-        if self.is_guest || state.removed || state.renewing {
+        if self.is_external || state.removed || state.renewing {
             return Ok(Vec::new());
         }
         let takes = |chunk: &ChunkState| {
@@ -134,7 +134,7 @@ impl Body {
         let mut idle: Vec<bool> = state.chunks.iter().map(takes).collect();
         let file = self.disk.open(&self.paths.bytes, Access::Read)?;
         if fstat(file.as_fd())?.st_nlink > 1 {
-            // The file is shared through a hard link (`guest.rs`, `lent.rs`).
+            // The file is shared through a hard link (`external.rs`, `lent.rs`).
             return Ok(Vec::new());
         }
         let mapped = mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())?;

@@ -339,7 +339,7 @@ fn crash_at_any_step_loses_no_durable_data() {
             Record::Spoilt(which, index) => {
                 promises.durable.get_mut(which).unwrap().spoilt.push(*index);
             }
-            Record::Quiet(known) => promises.quiet = Some(known.clone()),
+            Record::Quiet(snapshot) => promises.quiet = Some(snapshot.clone()),
         }
         let chances = (0..SEEDS).map(|seed| Fate::Chance(seed << 32 | steps));
         for fate in [Fate::Kept, Fate::Dropped].into_iter().chain(chances) {
@@ -383,10 +383,10 @@ fn check_twice(dir: &Path, contents: &Contents, promises: &Promises) -> Result<u
 fn check(dir: &Path, contents: &Contents, promises: &Promises, fate: Fate) -> Result<(), String> {
     let disk = Arc::new(SpyDisk::new(Arc::new(Nobody)));
     let store = Store::open_on(disk, dir, CLUSTER, AMPLE).map_err(|error| error.to_string())?;
-    if let (Fate::Kept, Some(known)) = (fate, &promises.quiet) {
+    if let (Fate::Kept, Some(snapshot)) = (fate, &promises.quiet) {
         let forget = |info: &BlobInfo| BlobInfo { used: 0, disk_bytes: 0, ..info.clone() };
         let now: Vec<_> = store.list().iter().map(forget).collect();
-        let then: Vec<_> = known.iter().map(forget).collect();
+        let then: Vec<_> = snapshot.iter().map(forget).collect();
         if now != then {
             return Err(format!("a stopped process has lost something: {then:?} became {now:?}"));
         }

@@ -77,9 +77,9 @@ fn full_store_fails_rather_than_evict_pinned_or_held_blobs() {
         pinned_bytes: 2 * taken(SIZE),
     };
     let refused = store.reserve(&manifest(&big));
-    assert!(matches!(refused, Err(ReserveError::Full(said)) if said == full), "{refused:?}");
+    assert!(matches!(refused, Err(ReserveError::Full(actual)) if actual == full), "{refused:?}");
     let refused = store.put_bytes(&big);
-    assert!(matches!(refused, Err(PutError::Full(said)) if said == full), "{refused:?}");
+    assert!(matches!(refused, Err(PutError::Full(actual)) if actual == full), "{refused:?}");
     assert!(matches!(store.put(&big[..]), Err(PutError::Full(_))));
     assert_eq!(here(&store, 0..3), [0, 1, 2], "nothing goes in vain");
     assert_eq!(store.usage().held_bytes, 3 * taken(SIZE));

@@ -60,7 +60,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 
 /// What the model knows of one blob.
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct Expected {
     here: BTreeSet<u32>,
     /// Chunks that have space.
     space: BTreeSet<u32>,
@@ -70,7 +70,7 @@ struct Known {
     used: u64,
 }
 
-impl Known {
+impl Expected {
     fn is_for_the_cache_at_most(&self) -> bool {
         self.owners.iter().all(|owner| *owner == Owner::Cache)
     }
@@ -81,7 +81,7 @@ struct Model {
     store: Option<Store>,
     quota: u64,
     contents: Vec<Vec<u8>>,
-    known: BTreeMap<usize, Known>,
+    expected: BTreeMap<usize, Expected>,
     handles: BTreeMap<usize, Blob>,
     clock: u64,
 }
@@ -95,7 +95,7 @@ impl Model {
             store: None,
             quota,
             contents,
-            known: BTreeMap::new(),
+            expected: BTreeMap::new(),
             handles: BTreeMap::new(),
             clock: 0,
         };
@@ -107,9 +107,9 @@ impl Model {
         self.handles.clear();
         self.store = None;
         self.store = Some(Store::open(self.dir.path(), CLUSTER, self.quota).unwrap());
-        for known in self.known.values_mut() {
-            known.owners.retain(|owner| matches!(owner, Owner::Job(_)));
-            known.space = known.here.clone();
+        for expected in self.expected.values_mut() {
+            expected.owners.retain(|owner| matches!(owner, Owner::Job(_)));
+            expected.space = expected.here.clone();
         }
     }
 
@@ -127,8 +127,8 @@ impl Model {
 
     fn touch(&mut self, which: usize) {
         self.clock += 1;
-        if let Some(known) = self.known.get_mut(&which) {
-            known.used = self.clock;
+        if let Some(expected) = self.expected.get_mut(&which) {
+            expected.used = self.clock;
         }
     }
 
@@ -139,24 +139,26 @@ impl Model {
     }
 
     /// What a blob takes, with its entry.
-    fn taken((which, known): (&usize, &Known)) -> u64 {
+    fn taken((which, expected): (&usize, &Expected)) -> u64 {
         let all = Self::space(*which, 0..Self::chunks(*which));
-        taken(SIZES[*which]) - all + Self::space(*which, known.space.iter().copied())
+        taken(SIZES[*which]) - all + Self::space(*which, expected.space.iter().copied())
     }
 
     fn held(&self) -> u64 {
-        self.known.iter().map(Self::taken).sum()
+        self.expected.iter().map(Self::taken).sum()
     }
 
     /// Evicts as the store should, others than `but`; whether there is room then. Nothing goes in vain.
     fn make_room(&mut self, bytes: u64, but: usize) -> bool {
-        let may_go = |which: &usize, known: &Known| {
-            *which != but && known.is_for_the_cache_at_most() && !self.handles.contains_key(which)
+        let may_go = |which: &usize, expected: &Expected| {
+            *which != but
+                && expected.is_for_the_cache_at_most()
+                && !self.handles.contains_key(which)
         };
         let mut order: Vec<_> =
-            self.known.iter().filter(|(which, known)| may_go(which, known)).collect();
-        order.sort_by_key(|(_, known)| (!known.owners.is_empty(), known.used));
-        let free: u64 = order.iter().map(|(which, known)| Self::taken((which, known))).sum();
+            self.expected.iter().filter(|(which, expected)| may_go(which, expected)).collect();
+        order.sort_by_key(|(_, expected)| (!expected.owners.is_empty(), expected.used));
+        let free: u64 = order.iter().map(|(which, expected)| Self::taken((which, expected))).sum();
         let order: Vec<_> = order.into_iter().map(|(which, _)| *which).collect();
         if self.held() - free + bytes > self.quota {
             return false;
@@ -165,27 +167,27 @@ impl Model {
             if self.held() + bytes <= self.quota {
                 break;
             }
-            self.known.remove(&which);
+            self.expected.remove(&which);
         }
         true
     }
 
     /// The model's half of a reservation: whether there is room.
     fn reserved(&mut self, which: usize) -> bool {
-        if self.known.contains_key(&which) {
+        if self.expected.contains_key(&which) {
             self.touch(which);
             let room = self.take_space(which, 0..Self::chunks(which));
-            let known = &self.known[&which];
-            let is_bare = known.here.is_empty() && known.owners.is_empty();
+            let expected = &self.expected[&which];
+            let is_bare = expected.here.is_empty() && expected.owners.is_empty();
             if !room && is_bare && !self.handles.contains_key(&which) {
-                self.known.remove(&which);
+                self.expected.remove(&which);
             }
             return room;
         }
         let room = self.make_room(taken(SIZES[which]), which);
         if room {
             let space = (0..Self::chunks(which)).collect();
-            self.known.insert(which, Known { space, ..Known::default() });
+            self.expected.insert(which, Expected { space, ..Expected::default() });
             self.touch(which);
         }
         room
@@ -193,35 +195,35 @@ impl Model {
 
     /// The model's half of taking space for chunks of what is known: whether there is room.
     fn take_space(&mut self, which: usize, chunks: Range<u32>) -> bool {
-        let space = &self.known[&which].space;
+        let space = &self.expected[&which].space;
         let bare: Vec<u32> = chunks.filter(|index| !space.contains(index)).collect();
         let room =
             bare.is_empty() || self.make_room(Self::space(which, bare.iter().copied()), which);
         if room {
-            self.known.get_mut(&which).unwrap().space.extend(bare);
+            self.expected.get_mut(&which).unwrap().space.extend(bare);
         }
         room
     }
 
     fn get(&mut self, which: usize) -> Option<Blob> {
         let blob = self.store().get(&self.id(which));
-        assert_eq!(blob.is_some(), self.known.contains_key(&which));
+        assert_eq!(blob.is_some(), self.expected.contains_key(&which));
         self.touch(which);
         blob
     }
 
     /// What a look at these chunks has to say, and what it makes known.
     fn look(&mut self, which: usize, chunks: Range<u32>, result: Result<&[u8], &ReadError>) {
-        let known = self.known.get_mut(&which).unwrap();
+        let expected = self.expected.get_mut(&which).unwrap();
         let mut wanted = chunks.clone();
         match result {
-            Ok(_) => assert!(wanted.all(|index| known.here.contains(&index))),
+            Ok(_) => assert!(wanted.all(|index| expected.here.contains(&index))),
             Err(ReadError::Missing { index, .. }) => {
-                assert_eq!(wanted.find(|index| !known.here.contains(index)), Some(*index));
+                assert_eq!(wanted.find(|index| !expected.here.contains(index)), Some(*index));
             }
             Err(ReadError::Damaged { index, .. }) => {
-                assert!(chunks.contains(index) && known.spoilt.remove(index));
-                assert!(known.here.remove(index));
+                assert!(chunks.contains(index) && expected.spoilt.remove(index));
+                assert!(expected.here.remove(index));
             }
             Err(error) => panic!("{error:?}"),
         }
@@ -249,15 +251,15 @@ impl Model {
                     return;
                 }
                 let written = written.unwrap();
-                let known = self.known.get_mut(&which).unwrap();
+                let expected = self.expected.get_mut(&which).unwrap();
                 match written {
                     Written::Now => {
-                        let here = !known.here.insert(index);
+                        let here = !expected.here.insert(index);
                         // What was found at a start is looked at before it is believed.
-                        assert!(!here || known.spoilt.remove(&index));
-                        known.spoilt.remove(&index);
+                        assert!(!here || expected.spoilt.remove(&index));
+                        expected.spoilt.remove(&index);
                     }
-                    Written::Before => assert!(known.here.contains(&index)),
+                    Written::Before => assert!(expected.here.contains(&index)),
                 }
                 self.forget_spoilt(which, &blob);
             }
@@ -281,25 +283,27 @@ impl Model {
                 match put {
                     Ok(blob) => {
                         assert_eq!(blob.id(), self.id(which));
-                        self.known.entry(which).or_default();
+                        self.expected.entry(which).or_default();
                         self.touch(which);
                         let gone = before
                             .iter()
                             .filter(|info| after.iter().all(|other| other.id != info.id));
                         let gone: BTreeSet<_> = gone.map(|info| info.id).collect();
-                        let pinned = |known: &Known| !known.is_for_the_cache_at_most();
+                        let pinned = |expected: &Expected| !expected.is_for_the_cache_at_most();
                         let ids: Vec<_> = (0..SIZES.len()).map(|which| self.id(which)).collect();
-                        self.known.retain(|which, known| {
+                        self.expected.retain(|which, expected| {
                             let went = gone.contains(&ids[*which]);
-                            assert!(!went || !pinned(known) && !self.handles.contains_key(which));
+                            assert!(
+                                !went || !pinned(expected) && !self.handles.contains_key(which)
+                            );
                             !went
                         });
                         // Where it has pushed out itself, it is here again, and nobody's.
                         let is_new =
                             after.iter().any(|info| info.id == blob.id() && info.owners.is_empty());
-                        let known = self.known.entry(which).or_default();
-                        if is_new && !pinned(known) && !self.handles.contains_key(&which) {
-                            known.owners.clear();
+                        let expected = self.expected.entry(which).or_default();
+                        if is_new && !pinned(expected) && !self.handles.contains_key(&which) {
+                            expected.owners.clear();
                         }
                         self.put_whole(which, &blob);
                     }
@@ -316,7 +320,7 @@ impl Model {
                     let read = blob.read_chunk(index);
                     if let Ok(bytes) = &read {
                         assert!(bytes == chunk(&self.contents[which], index));
-                        let spoilt = &self.known[&which].spoilt;
+                        let spoilt = &self.expected[&which].spoilt;
                         assert!(!spoilt.contains(&index), "a spoilt chunk was served");
                     }
                     self.look(which, index..index + 1, read.as_deref());
@@ -327,7 +331,7 @@ impl Model {
                 let (start, end) = (start.min(end), start.max(end));
                 if end as usize <= SIZES[which] {
                     let mapped = blob.map(start..end);
-                    let spoilt = !self.known[&which].spoilt.is_empty();
+                    let spoilt = !self.expected[&which].spoilt.is_empty();
                     if let Ok(map) = &mapped {
                         // What is spoilt under a map after it was proven shows there.
                         let right = &self.contents[which][start as usize..end as usize];
@@ -340,23 +344,29 @@ impl Model {
             }
             Operation::Pin(which, owner) => {
                 let pinned = self.store().pin(&self.id(which), owner);
-                match self.known.get_mut(&which) {
-                    Some(known) => {
+                match self.expected.get_mut(&which) {
+                    Some(expected) => {
                         pinned.unwrap();
-                        known.owners.insert(owner);
+                        expected.owners.insert(owner);
                     }
                     None => assert!(matches!(pinned, Err(PinError::Unknown { .. }))),
                 }
             }
             Operation::Release(which, owner) => {
                 let released = self.store().release(&self.id(which), owner);
-                let known = self.known.get_mut(&which);
-                assert_eq!(released, known.is_some_and(|known| known.owners.remove(&owner)));
+                let expected = self.expected.get_mut(&which);
+                assert_eq!(
+                    released,
+                    expected.is_some_and(|expected| expected.owners.remove(&owner))
+                );
             }
             Operation::ReleaseAll(owner) => {
                 let released = release_all(self.store(), owner);
-                let known = self.known.values_mut();
-                assert_eq!(released, known.filter_map(|known| known.owners.take(&owner)).count());
+                let expected = self.expected.values_mut();
+                assert_eq!(
+                    released,
+                    expected.filter_map(|expected| expected.owners.take(&owner)).count()
+                );
             }
             Operation::Hold(which) => {
                 if let Some(blob) = self.get(which) {
@@ -366,11 +376,11 @@ impl Model {
             Operation::LetGo(which) => _ = self.handles.remove(&which),
             Operation::Remove(which) => {
                 let removed = self.store().remove(&self.id(which));
-                match self.known.get(&which) {
+                match self.expected.get(&which) {
                     None => assert!(removed.unwrap().is_none()),
-                    Some(known) if known.owners.is_empty() => {
+                    Some(expected) if expected.owners.is_empty() => {
                         assert!(removed.unwrap().is_some());
-                        self.known.remove(&which);
+                        self.expected.remove(&which);
                         self.handles.remove(&which);
                     }
                     Some(_) => assert!(matches!(removed, Err(PinError::Pinned { .. }))),
@@ -378,19 +388,19 @@ impl Model {
             }
             Operation::Spoil(which, index) => {
                 let id = self.id(which);
-                let Some(known) = self.known.get_mut(&which) else { return };
+                let Some(expected) = self.expected.get_mut(&which) else { return };
                 // Twice would be not at all.
-                if known.here.contains(&index) && known.spoilt.insert(index) {
+                if expected.here.contains(&index) && expected.spoilt.insert(index) {
                     flip(self.dir.path(), &id, u64::from(index) * CHUNK as u64);
                 }
             }
             Operation::Durable(which) => {
                 let durable = self.store().make_durable(&self.id(which));
-                let Some(known) = self.known.get(&which) else {
+                let Some(expected) = self.expected.get(&which) else {
                     assert!(durable.is_err());
                     return;
                 };
-                let complete = known.here.len() as u32 == Self::chunks(which);
+                let complete = expected.here.len() as u32 == Self::chunks(which);
                 self.touch(which);
                 match durable {
                     Ok(()) => assert!(complete),
@@ -410,8 +420,8 @@ impl Model {
     /// beside one that was written into a new file.
     fn forget_spoilt(&mut self, which: usize, blob: &Blob) {
         let here: BTreeSet<u32> = blob.present().into_iter().flatten().collect();
-        let known = self.known.get_mut(&which).unwrap();
-        known.here.retain(|index| here.contains(index) || !known.spoilt.remove(index));
+        let expected = self.expected.get_mut(&which).unwrap();
+        expected.here.retain(|index| here.contains(index) || !expected.spoilt.remove(index));
     }
 
     fn was_put(&mut self, which: usize, put: Result<Blob, PutError>) {
@@ -424,18 +434,18 @@ impl Model {
 
     /// After a put all is here; what was spoilt and proven before may still be so.
     fn put_whole(&mut self, which: usize, blob: &Blob) {
-        let before = self.known[&which].here.clone();
-        let known = self.known.get_mut(&which).unwrap();
-        known.here = (0..Self::chunks(which)).collect();
-        known.space = known.here.clone();
-        known.spoilt.retain(|index| before.contains(index));
+        let before = self.expected[&which].here.clone();
+        let expected = self.expected.get_mut(&which).unwrap();
+        expected.here = (0..Self::chunks(which)).collect();
+        expected.space = expected.here.clone();
+        expected.spoilt.retain(|index| before.contains(index));
         assert!(blob.is_complete());
         // Look at all of it, so that the model knows again.
         for index in 0..Self::chunks(which) {
             match blob.read_chunk(index) {
                 Ok(bytes) => {
                     assert!(bytes == chunk(&self.contents[which], index));
-                    self.known.get_mut(&which).unwrap().spoilt.remove(&index);
+                    self.expected.get_mut(&which).unwrap().spoilt.remove(&index);
                 }
                 Err(error) => self.look(which, index..index + 1, Err(&error)),
             }
@@ -445,15 +455,15 @@ impl Model {
     /// Takes over what is here of a blob that a stream has written into until there was no room.
     fn look_at_all(&mut self, which: usize) {
         let Some(blob) = self.get(which) else { return };
-        let known = self.known.get_mut(&which).unwrap();
+        let expected = self.expected.get_mut(&which).unwrap();
         for index in 0..Self::chunks(which) {
-            known.spoilt.remove(&index);
+            expected.spoilt.remove(&index);
             match blob.read_chunk(index) {
                 Ok(_) => {
-                    known.here.insert(index);
-                    known.space.insert(index);
+                    expected.here.insert(index);
+                    expected.space.insert(index);
                 }
-                Err(_) => _ = known.here.remove(&index),
+                Err(_) => _ = expected.here.remove(&index),
             }
         }
     }
@@ -461,29 +471,31 @@ impl Model {
     /// Takes over what has gone for a stream that found no room in the end.
     fn resync(&mut self, after: &[BlobInfo]) {
         let ids: Vec<_> = (0..SIZES.len()).map(|which| self.id(which)).collect();
-        self.known.retain(|which, known| {
+        self.expected.retain(|which, expected| {
             let stays = after.iter().any(|info| info.id == ids[*which]);
-            assert!(stays || known.is_for_the_cache_at_most() && !self.handles.contains_key(which));
+            assert!(
+                stays || expected.is_for_the_cache_at_most() && !self.handles.contains_key(which)
+            );
             stays
         });
     }
 
     fn agree(&self) {
         let list = self.store().list();
-        assert_eq!(list.len(), self.known.len());
-        for (which, known) in &self.known {
+        assert_eq!(list.len(), self.expected.len());
+        for (which, expected) in &self.expected {
             let info = list.iter().find(|info| info.id == self.id(*which)).unwrap();
             let here: BTreeSet<u32> = info.present.iter().cloned().flatten().collect();
-            assert_eq!(here, known.here, "content {which}");
-            assert_eq!(info.owners, known.owners.iter().copied().collect::<Vec<_>>());
+            assert_eq!(here, expected.here, "content {which}");
+            assert_eq!(info.owners, expected.owners.iter().copied().collect::<Vec<_>>());
         }
         let usage = self.store().usage();
         assert_eq!(usage.held_bytes, self.held());
         assert!(usage.held_bytes <= self.quota);
-        let stays = |(which, known): &(&usize, &Known)| {
-            !known.is_for_the_cache_at_most() || self.handles.contains_key(which)
+        let stays = |(which, expected): &(&usize, &Expected)| {
+            !expected.is_for_the_cache_at_most() || self.handles.contains_key(which)
         };
-        let pinned = self.known.iter().filter(stays).map(Self::taken);
+        let pinned = self.expected.iter().filter(stays).map(Self::taken);
         assert_eq!(usage.pinned_bytes, pinned.sum::<u64>());
         assert_eq!(names(self.dir.path(), "blobs").len(), 2 * list.len());
         assert_eq!(names(self.dir.path(), "incoming"), [] as [String; 0]);

@@ -117,8 +117,8 @@ impl Fetcher {
         }
         blob.add_holder(config, to, false);
         retry.hops += 1;
-        let known = blob.holders.contains_key(&to);
-        if known && !retry.tried.contains(&to) && retry.hops <= config.hops_max {
+        let is_holder = blob.holders.contains_key(&to);
+        if is_holder && !retry.tried.contains(&to) && retry.hops <= config.hops_max {
             retry.via = Some(to);
         } else {
             retry.failed_at(to);

@@ -20,13 +20,13 @@ struct Wants(Exchange);
 impl Wants {
     fn chunks(chunks: u64) -> Self {
         let mut wants = Self(Exchange::new(Config::default()));
-        let known = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
+        let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
         let (holders, deadline) = (vec![(FELLOW, false)], Instant(u64::MAX));
         let wanted = Wanted {
             blob: BLOB,
             bytes: None,
             holders,
-            known,
+            local,
             deadline,
             repair: false,
             trails: false,
@@ -95,10 +95,10 @@ struct Asks {
 
 impl Asks {
     fn want(&mut self, want: u64, blob: BlobId, chunks: u32, of: u32) {
-        let known = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
+        let local = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
         let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
-        let wanted = Wanted { blob, bytes, holders, known, deadline, repair: false, trails: false };
+        let wanted = Wanted { blob, bytes, holders, local, deadline, repair: false, trails: false };
         self.hear(Event::Want { want: Want(want), wanted });
     }
 
@@ -159,7 +159,7 @@ fn manifest_requests_count_toward_the_request_limit() {
             blob,
             bytes: None,
             holders,
-            known: None,
+            local: None,
             deadline,
             repair: false,
             trails: false,
@@ -173,10 +173,10 @@ fn manifest_requests_count_toward_the_request_limit() {
 fn trailing_node_fetches_sequentially_from_its_holder_only() {
     let exchange = Exchange::new(Config { place: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
-    let known = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
+    let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
     let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
     let wanted =
-        Wanted { blob: BLOB, bytes: None, holders, known, deadline, repair: false, trails: true };
+        Wanted { blob: BLOB, bytes: None, holders, local, deadline, repair: false, trails: true };
     asks.hear(Event::Want { want: Want(0), wanted });
     let all = || vec![ChunkRange::new(0, 100)];
     asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), others: vec![FELLOW] });

@@ -25,7 +25,7 @@ impl Fetcher {
         });
         let chunks = Default::default();
         let Wanted { bytes, deadline, repair, .. } = wanted;
-        let reserved = wanted.known.is_some();
+        let reserved = wanted.local.is_some();
         let waiter = Waiter { bytes, deadline, reserved, chunks, left: 0, repair };
         blob.waiters.insert(want, waiter);
         blob.starved = None;
@@ -33,12 +33,12 @@ impl Fetcher {
             blob.add_holder(config, peer, whole);
         }
         let length = blob.bytes;
-        match wanted.known {
-            Some(known) => {
+        match wanted.local {
+            Some(local) => {
                 if length.is_none() {
-                    self.learn(config, id, known.bytes, out);
+                    self.learn(config, id, local.bytes, out);
                 }
-                self.reserved(want, &known.present, out);
+                self.reserved(want, &local.present, out);
             }
             None if length.is_some() => out.push(Action::Reserve { want }),
             None => {}

@@ -45,7 +45,7 @@ impl Asked {
             blob,
             bytes: None,
             holders,
-            known: None,
+            local: None,
             deadline,
             repair: false,
             trails: false,

@@ -34,8 +34,8 @@ impl ExpectedClients {
 
     fn expect(&mut self, name: &str, whole: bool) {
         let full = self.0.len() >= EXPECTED_MAX;
-        match self.0.iter_mut().find(|(known, _)| known == name) {
-            Some((_, known)) => *known |= whole,
+        match self.0.iter_mut().find(|(other, _)| other == name) {
+            Some((_, other)) => *other |= whole,
             None if !full => self.0.push((name.to_owned(), whole)),
             None => {}
         }

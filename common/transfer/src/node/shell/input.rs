@@ -152,14 +152,14 @@ impl Shell {
     }
 
     fn want(&mut self, new: NewWant) {
-        let NewWant { want, fetch, known, repair, trails, done } = new;
+        let NewWant { want, fetch, local, repair, trails, done } = new;
         let blob = fetch.blob;
         let mut expected = ExpectedClients::default();
         expected.add(&fetch.holders);
         let holders = self.peers_of(fetch.holders);
         let awaited = self.blobs.get(&blob).and_then(|awaited| awaited.fetched.as_ref());
         let known_bytes = awaited.map(|fetched| fetched.manifest.bytes());
-        let bytes = known.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
+        let bytes = local.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.length) {
             let error = FetchError::Length { blob, expected: fetch.length, bytes };
             // The caller may have gone.
@@ -167,17 +167,17 @@ impl Shell {
             return;
         }
         let awaited = self.blobs.entry(blob).or_default();
-        let hold = known.as_ref().map(|opened| opened.hold.clone());
+        let hold = local.as_ref().map(|opened| opened.hold.clone());
         let waiter = Waiter { length: fetch.length, bytes: fetch.bytes.clone(), hold, done };
         awaited.waiters.insert(want, waiter);
         awaited.expected.join(expected);
-        let known = known.map(|Opened { manifest, present, hold }| {
+        let local = local.map(|Opened { manifest, present, hold }| {
             let bytes = manifest.bytes();
             awaited.fetched.get_or_insert(Fetched { manifest, hold });
             LocalChunks { bytes, present }
         });
         let deadline = self.now() + fetch.within;
-        let wanted = Wanted { blob, bytes: fetch.bytes, holders, known, deadline, repair, trails };
+        let wanted = Wanted { blob, bytes: fetch.bytes, holders, local, deadline, repair, trails };
         self.tell(Event::Want { want, wanted });
     }
 

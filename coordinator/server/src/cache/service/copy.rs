@@ -17,7 +17,7 @@ impl Service {
             return;
         }
         let Page { results, functions, more, .. } = page;
-        functions.into_iter().for_each(|(id, known)| _ = self.names.entry(id).or_insert(known));
+        functions.into_iter().for_each(|(id, name)| _ = self.names.entry(id).or_insert(name));
         let last = results.last().map(|(key, _)| *key);
         let (mut needed, most) = (Vec::new(), evict::room_for_one(&self.config));
         // Local results came through the log, and are newer than the page's.

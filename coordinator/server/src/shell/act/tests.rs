@@ -40,7 +40,7 @@ fn opened() -> Vec<Command> {
             segment: Bytes::from_static(b"a").into(),
             sealed: false,
             kept: false,
-            mentions: Vec::new(),
+            dependencies: Vec::new(),
         },
     ]
 }
@@ -53,7 +53,7 @@ fn too_long() -> Action {
         first: 1,
         tasks: 1,
         segment,
-        mentions: Vec::new(),
+        dependencies: Vec::new(),
     })
 }
 

@@ -22,7 +22,7 @@ pub(super) const STORE_BYTES_MAX: u64 = 8 << 30;
 pub(super) struct Store {
     dir: PathBuf,
     bytes_max: u64,
-    known: BTreeMap<ProgramId, StoredProgram>,
+    programs: BTreeMap<ProgramId, StoredProgram>,
     /// Counts uses.
     clock: u64,
 }
@@ -54,7 +54,7 @@ impl Store {
         }
         // The order of arrival stands in for the order of use before the start.
         found.sort();
-        let mut store = Self { dir, bytes_max, known: BTreeMap::new(), clock: 0 };
+        let mut store = Self { dir, bytes_max, programs: BTreeMap::new(), clock: 0 };
         for (_, id, bytes) in found {
             store.insert(id, bytes, None);
         }
@@ -77,40 +77,40 @@ impl Store {
 
     fn insert(&mut self, id: ProgramId, bytes: u64, manifest: Option<Arc<Manifest>>) {
         self.clock += 1;
-        self.known.insert(id, StoredProgram { bytes, used: self.clock, manifest });
+        self.programs.insert(id, StoredProgram { bytes, used: self.clock, manifest });
     }
 
     pub(super) fn has(&self, id: ProgramId) -> bool {
-        self.known.contains_key(&id)
+        self.programs.contains_key(&id)
     }
 
     /// Whether a program is verified; `None` if it is not here. Counts as a use.
     pub(super) fn is_checked(&mut self, id: ProgramId) -> Option<bool> {
         self.clock += 1;
-        let known = self.known.get_mut(&id)?;
-        known.used = self.clock;
-        Some(known.manifest.is_some())
+        let program = self.programs.get_mut(&id)?;
+        program.used = self.clock;
+        Some(program.manifest.is_some())
     }
 
     /// The manifest of a verified program.
     pub(super) fn manifest(&self, id: ProgramId) -> Option<Arc<Manifest>> {
-        self.known.get(&id)?.manifest.clone()
+        self.programs.get(&id)?.manifest.clone()
     }
 
     /// Removes a program and its file.
     pub(super) fn remove(&mut self, id: ProgramId) {
-        self.known.remove(&id);
+        self.programs.remove(&id);
         // A file that cannot be removed is found again at the next start.
         _ = fs::remove_file(self.path(id));
     }
 
     /// Removes the least recently used programs until the rest fits. Never removes a `live` one.
     pub(super) fn evict(&mut self, live: &BTreeSet<ProgramId>) {
-        let mut total: u64 = self.known.values().map(|known| known.bytes).sum();
+        let mut total: u64 = self.programs.values().map(|stored| stored.bytes).sum();
         while total > self.bytes_max {
-            let idle = self.known.iter().filter(|(id, _)| !live.contains(id));
-            let Some((id, known)) = idle.min_by_key(|(_, known)| known.used) else { return };
-            let (id, bytes) = (*id, known.bytes);
+            let idle = self.programs.iter().filter(|(id, _)| !live.contains(id));
+            let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.used) else { return };
+            let (id, bytes) = (*id, stored.bytes);
             tracing::info!(program = %id, bytes, "evicting an unused program");
             self.remove(id);
             total -= bytes;

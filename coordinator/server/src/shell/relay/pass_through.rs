@@ -28,11 +28,11 @@ type Source = (u64, Vec<(Holder, bool)>);
 
 impl Sources {
     pub(super) fn learn(&self, blob: BlobRef, holders: Vec<(Holder, bool)>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= SOURCES_MAX && !known.contains_key(&blob.id) {
-            known.pop_first();
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if entries.len() >= SOURCES_MAX && !entries.contains_key(&blob.id) {
+            entries.pop_first();
         }
-        known.insert(blob.id, (blob.bytes, holders));
+        entries.insert(blob.id, (blob.bytes, holders));
     }
 
     fn of(&self, blob: BlobId) -> Option<Source> {

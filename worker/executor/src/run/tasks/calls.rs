@@ -121,15 +121,15 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
         current.calls.borrow_mut().open.push_back(batch);
     }
     let Called { call, mut spec, context, cut, arrays } = called;
-    let Cut { tasks, segment, mentions, .. } = cut;
+    let Cut { tasks, segment, dependencies, .. } = cut;
     let call = call.unwrap_or_else(|| call_number(batch));
-    let said = |name: &String| spec.env.iter().any(|(said, _)| said == name);
-    let theirs = current.active.load.env().iter().filter(|(name, _)| !said(name));
+    let is_set = |name: &String| spec.env.iter().any(|(other, _)| other == name);
+    let theirs = current.active.load.env().iter().filter(|(name, _)| !is_set(name));
     let env: Vec<_> = theirs.cloned().collect();
     spec.env.extend(env);
     let (parent, context, segment) = (current.begun(), context.into(), segment.into());
     let submitted =
-        Submitted { parent, batch, call, spec, context, tasks, segment, mentions, arrays };
+        Submitted { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
     executor.outcomes.say(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }

@@ -37,8 +37,11 @@ impl Needs {
             return wrong(format!("session {session} is not known"));
         }
         let waits = |(batch, index): &(_, u32)| {
-            let known = state.batches.get(batch).filter(|known| known.stopped().is_none());
-            known.is_some_and(|known| *index < known.tasks && !known.has_ended(*index))
+            let batch_state =
+                state.batches.get(batch).filter(|batch_state| batch_state.stopped().is_none());
+            batch_state.is_some_and(|batch_state| {
+                *index < batch_state.tasks && !batch_state.has_ended(*index)
+            })
         };
         if let Some((batch, index)) = self.unlent.keys().find(|task| !waits(task)) {
             return wrong(format!("{batch}:{index} is not tried again, wherever"));

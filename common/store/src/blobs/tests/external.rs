@@ -1,4 +1,4 @@
-//! What is saved outlives its store, and comes back as a guest.
+//! What is saved outlives its store, and comes back as an external blob.
 
 use std::fs;
 
@@ -20,18 +20,18 @@ fn saved_blob_is_restored_without_a_copy() {
     let store = open(&dir.path().join("second"));
     store.collect_what_nobody_holds();
     link_or_copy(&saved, &lent).unwrap();
-    let guest = store.adopt(manifest(&content), lent.clone()).unwrap();
-    assert!(guest.is_complete());
-    whole(&guest, &content);
+    let external = store.adopt(manifest(&content), lent.clone()).unwrap();
+    assert!(external.is_complete());
+    whole(&external, &content);
     assert_eq!(store.usage().held_bytes, 0);
     // Somebody else has it removed from where it was saved.
     fs::remove_file(&saved).unwrap();
-    let map = guest.map(0..content.len() as u64).unwrap();
+    let map = external.map(0..content.len() as u64).unwrap();
     // One that comes again is the one that there is.
     fs::write(&saved, &content).unwrap();
     let again = store.adopt(manifest(&content), saved.clone()).unwrap();
     assert!(!saved.exists());
-    drop((guest, again));
+    drop((external, again));
     assert!(!lent.exists() && store.get(&id(&content)).is_none());
     assert_eq!(*map, content);
 }
@@ -52,14 +52,14 @@ fn put_replaces_a_corrupt_adopted_file() {
         let mut spoilt = content.clone();
         spoilt[CHUNK + 3] ^= 1;
         fs::write(&path, &spoilt).unwrap();
-        let guest = store.adopt(manifest(&content), path).unwrap();
-        assert!(*guest.map(0..content.len() as u64).unwrap() == *spoilt, "nobody has looked");
+        let external = store.adopt(manifest(&content), path).unwrap();
+        assert!(*external.map(0..content.len() as u64).unwrap() == *spoilt, "nobody has looked");
         whole(&put(&store, &content), &content);
         // A good one stays.
         let path = dir.path().join("good");
         let other = &content[1..];
         fs::write(&path, other).unwrap();
-        let _guest = store.adopt(manifest(other), path.clone()).unwrap();
+        let _external = store.adopt(manifest(other), path.clone()).unwrap();
         whole(&put(&store, other), other);
         assert!(path.exists());
     }

@@ -1,4 +1,4 @@
-//! Moves ("lifts") long arguments from the segment into the chunk store, and leaves a stand-in of 41 bytes.
+//! Offloads long arguments from the segment into the chunk store, and leaves a stand-in of 41 bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,10 +20,10 @@ const EQUAL_MAX: u32 = 10;
 /// The most distinct long arguments whose repeats are counted.
 const COUNTED_MAX: usize = 1024;
 
-/// Lifts the long arguments of one `Parallel`, or of one submitted call.
+/// Offloads the long arguments of one `Parallel`, or of one submitted call.
 #[derive(Debug)]
-pub(crate) struct Lifting {
-    /// How long an argument may be, in bytes, without being lifted.
+pub(crate) struct Offloader {
+    /// How long an argument may be, in bytes, without being offloaded.
     above: usize,
     /// How often each long argument was passed by value.
     equal: BTreeMap<BlobId, u32>,
@@ -32,7 +32,7 @@ pub(crate) struct Lifting {
 
 /// The arguments of a task, with references in place of the long ones.
 #[derive(Debug)]
-pub(super) struct Lifted<'a> {
+pub(super) struct Offloaded<'a> {
     pub(super) strings: Vec<Cow<'a, [u8]>>,
     /// A bit for each argument that is a stand-in.
     pub(super) which: u8,
@@ -42,7 +42,7 @@ pub(super) struct Lifted<'a> {
     pub(super) keep_alives: Vec<KeepAlive>,
 }
 
-impl<'a> Lifted<'a> {
+impl<'a> Offloaded<'a> {
     /// The arguments as they are.
     pub(super) fn nothing_of(arguments: &'a Arguments) -> Self {
         let strings = arguments.iter().map(Cow::from).collect();
@@ -51,8 +51,8 @@ impl<'a> Lifted<'a> {
 
     /// The blobs that the stand-ins refer to.
     pub(super) fn references(&self) -> impl Iterator<Item = BlobRef> + '_ {
-        let lifted = |place: usize| u16::from(self.which) & 1 << place != 0;
-        let strings = self.strings.iter().enumerate().filter(move |(place, _)| lifted(*place));
+        let offloaded = |place: usize| u16::from(self.which) & 1 << place != 0;
+        let strings = self.strings.iter().enumerate().filter(move |(place, _)| offloaded(*place));
         strings.filter_map(|(_, string)| match StandIn::from_bytes(string)? {
             StandIn::Blob(reference) => Some(reference),
             StandIn::Outcomes(_) => None,
@@ -60,37 +60,37 @@ impl<'a> Lifted<'a> {
     }
 }
 
-impl Lifting {
+impl Offloader {
     pub(crate) fn new(max_nbytes: Option<usize>) -> Self {
         Self { above: max_nbytes.unwrap_or(usize::MAX), equal: BTreeMap::new(), told: false }
     }
 
-    /// The threshold. A call whose arguments together are no longer than this needs no lifting.
+    /// The threshold. A call whose arguments together are no longer than this needs no offloading.
     #[inline]
     pub(crate) const fn above(&self) -> usize {
         self.above
     }
 
     /// Stores a call's long arguments, each only once.
-    pub(super) fn lift<'a>(
+    pub(super) fn offload<'a>(
         &mut self,
         data: &Data,
         arguments: &'a Arguments,
         entry: &'static Entry,
-    ) -> Result<Lifted<'a>> {
+    ) -> Result<Offloaded<'a>> {
         let which = arguments.stand_ins();
-        let mut lifted =
-            Lifted { strings: Vec::new(), which, stored_bytes: 0, keep_alives: Vec::new() };
+        let mut offloaded =
+            Offloaded { strings: Vec::new(), which, stored_bytes: 0, keep_alives: Vec::new() };
         for (place, string) in arguments.iter().enumerate() {
             let is_key = place == arguments.arity();
             if string.len() <= self.above || is_key || which & 1 << place != 0 {
-                lifted.strings.push(string.into());
+                offloaded.strings.push(string.into());
                 continue;
             }
             let shared = arguments.once(place).filter(|once| once.is_shared());
             let (stored, is_new) = match shared {
                 Some(once) => {
-                    lifted.keep_alives.push(once.clone());
+                    offloaded.keep_alives.push(once.clone());
                     once.stored(data.cluster(), |bytes| data.put_bytes(bytes).map(Arc::new))?
                 }
                 None => {
@@ -100,13 +100,13 @@ impl Lifting {
                 }
             };
             if is_new {
-                lifted.stored_bytes += string.len();
+                offloaded.stored_bytes += string.len();
             }
-            lifted.strings.push(StandIn::Blob(stored.reference()).to_bytes().into());
-            lifted.which |= 1 << place;
-            lifted.keep_alives.push(stored);
+            offloaded.strings.push(StandIn::Blob(stored.reference()).to_bytes().into());
+            offloaded.which |= 1 << place;
+            offloaded.keep_alives.push(stored);
         }
-        Ok(lifted)
+        Ok(offloaded)
     }
 
     /// Counts an argument that was passed by value. Returns whether it is new.

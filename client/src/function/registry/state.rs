@@ -17,7 +17,7 @@ use crate::payload::Codec;
 
 /// This process's state for one function.
 #[derive(Debug)]
-pub(crate) struct KnownFunction {
+pub(crate) struct FunctionState {
     task: Option<&'static Task>,
     /// The settings from `#[task(cache)]`.
     cached: Option<Cached>,
@@ -31,7 +31,7 @@ pub(crate) struct KnownFunction {
     place: OnceLock<&'static Location<'static>>,
 }
 
-impl KnownFunction {
+impl FunctionState {
     fn new(entry: &'static Entry) -> Self {
         let task = entry.own_task().or_else(|| task_of(entry.type_id()));
         Self {
@@ -100,39 +100,39 @@ pub(crate) fn described(entry: &'static Entry, name: FunctionName, label: String
     // No other program reads the results of a task's calls.
     let shape = match executor::is_executor() {
         true => 0,
-        false => *known(entry).shape.get_or_init(|| entry.result_shape().short()),
+        false => *state_of(entry).shape.get_or_init(|| entry.result_shape().short()),
     };
     Function { name, label, returns: entry.returns().to_owned(), shape }
 }
 
 thread_local! {
     /// The function that this thread used last.
-    static LAST: Cell<Option<(&'static Entry, &'static KnownFunction)>> = const { Cell::new(None) };
+    static LAST: Cell<Option<(&'static Entry, &'static FunctionState)>> = const { Cell::new(None) };
 }
 
 /// This process's state for the function of `entry`.
 #[inline]
-pub(crate) fn known(entry: &'static Entry) -> &'static KnownFunction {
+pub(crate) fn state_of(entry: &'static Entry) -> &'static FunctionState {
     match LAST.get() {
-        Some((last, known)) if std::ptr::eq(last, entry) => known,
+        Some((last, state)) if std::ptr::eq(last, entry) => state,
         _ => look_up(entry),
     }
 }
 
 #[cold]
-fn look_up(entry: &'static Entry) -> &'static KnownFunction {
+fn look_up(entry: &'static Entry) -> &'static FunctionState {
     /// By address: one function may have an entry in several crates, each of which is complete.
-    static ALL: RwLock<Option<HashMap<usize, &'static KnownFunction>>> = RwLock::new(None);
+    static ALL: RwLock<Option<HashMap<usize, &'static FunctionState>>> = RwLock::new(None);
     let address = (&raw const *entry).addr();
     let find =
         |all: &Option<HashMap<_, _>>| all.as_ref().and_then(|all| all.get(&address).copied());
 
     let there = find(&ALL.read().unwrap_or_else(PoisonError::into_inner));
-    let known = there.unwrap_or_else(|| {
-        let made = KnownFunction::new(entry);
+    let state = there.unwrap_or_else(|| {
+        let made = FunctionState::new(entry);
         let mut all = ALL.write().unwrap_or_else(PoisonError::into_inner);
         all.get_or_insert_default().entry(address).or_insert_with(|| Box::leak(Box::new(made)))
     });
-    LAST.set(Some((entry, known)));
-    known
+    LAST.set(Some((entry, state)));
+    state
 }

@@ -4,28 +4,28 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_calls::arrays::mention::NamedArray;
+use allhands_calls::arrays::handles::NamedArray;
 use allhands_calls::error::{Error, ErrorKind};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
-use allhands_common::wire::client::{Entrusted, Placement};
+use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_scheduler::client::{Event, Purpose};
 
 use super::{Session, Unknown};
 
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
-pub(super) struct Entrusting {
-    blobs: BTreeMap<BlobId, EntrustedBlob>,
+pub(super) struct Persistence {
+    blobs: BTreeMap<BlobId, PersistedBlob>,
     /// How many of the blobs workers keep.
     kept: usize,
 }
 
 #[derive(Debug)]
-struct EntrustedBlob {
-    order: Entrusted,
+struct PersistedBlob {
+    order: PersistRequest,
     /// `None` until a leader reports it.
     placement: Option<Placement>,
     /// Keeps the blob offered until workers have it.
@@ -43,7 +43,7 @@ pub enum Unplaced {
     Unknown(Unknown),
 }
 
-impl Entrusting {
+impl Persistence {
     /// The blobs that failed to reach workers. With `at_once`, only those for which waiting cannot help.
     fn stuck(&self, at_once: bool) -> Vec<(BlobId, Placement)> {
         let is_stuck = |placement: &Placement| match placement {
@@ -51,15 +51,15 @@ impl Entrusting {
             Placement::NoWorker | Placement::Lost => !at_once,
             Placement::Kept | Placement::Coming => false,
         };
-        let said =
+        let placements =
             self.blobs.iter().filter_map(|(id, given)| Some((*id, given.placement.clone()?)));
-        said.filter(|(_, placement)| is_stuck(placement)).collect()
+        placements.filter(|(_, placement)| is_stuck(placement)).collect()
     }
 
     /// The blobs that are on their way to workers, or have no status yet.
     fn coming(&self) -> Vec<(BlobId, Placement)> {
         let waits =
-            |given: &EntrustedBlob| matches!(given.placement, None | Some(Placement::Coming));
+            |given: &PersistedBlob| matches!(given.placement, None | Some(Placement::Coming));
         let coming = self.blobs.iter().filter(|(_, given)| waits(given));
         coming.map(|(id, _)| (*id, Placement::Coming)).collect()
     }
@@ -71,7 +71,7 @@ impl Session {
     ///
     /// # Errors
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
-    pub fn entrust(
+    pub fn persist(
         &self,
         named: &[NamedArray],
         (long, held): (&[BlobRef], &[KeepAlive]),
@@ -86,15 +86,15 @@ impl Session {
         let long = long.iter().map(|blob| (*blob, None, held.to_vec()));
         for (blob, replicas, held) in arrays.chain(long) {
             let mut table = self.detached.table();
-            if table.entrusting.blobs.contains_key(&blob.id) {
+            if table.persistence.blobs.contains_key(&blob.id) {
                 continue;
             }
-            if table.entrusting.blobs.len() >= JOB_BLOBS_MAX {
-                return Err(Error::new(ErrorKind::TooManyEntrusted));
+            if table.persistence.blobs.len() >= JOB_BLOBS_MAX {
+                return Err(Error::new(ErrorKind::TooManyPersisted));
             }
-            let order = Entrusted { blob, replicas: replicas.unwrap_or(JOB_REPLICAS) };
-            table.entrusting.blobs.insert(blob.id, EntrustedBlob { order, placement: None, held });
-            table.events.push(Event::Entrust { blobs: vec![order] });
+            let order = PersistRequest { blob, replicas: replicas.unwrap_or(JOB_REPLICAS) };
+            table.persistence.blobs.insert(blob.id, PersistedBlob { order, placement: None, held });
+            table.events.push(Event::Persist { blobs: vec![order] });
             drop(table);
             self.bell.notify_one();
         }
@@ -102,11 +102,11 @@ impl Session {
     }
 
     /// What the next job of named runs needs to go on without this process.
-    pub(crate) fn entrust_again(&self) -> Option<Event> {
+    pub(crate) fn persist_again(&self) -> Option<Event> {
         let table = self.detached.table();
-        let blobs: Vec<_> = table.entrusting.blobs.values().map(|given| given.order).collect();
+        let blobs: Vec<_> = table.persistence.blobs.values().map(|given| given.order).collect();
         drop(table);
-        (self.purpose() == Purpose::Runs && !blobs.is_empty()).then_some(Event::Entrust { blobs })
+        (self.purpose() == Purpose::Runs && !blobs.is_empty()).then_some(Event::Persist { blobs })
     }
 
     /// Records the status of blobs, as reported by the leader.
@@ -114,10 +114,10 @@ impl Session {
         let mut free = Vec::new();
         self.detached.change(|table| {
             for (blob, placement) in news {
-                let Some(given) = table.entrusting.blobs.get_mut(&blob) else { continue };
+                let Some(given) = table.persistence.blobs.get_mut(&blob) else { continue };
                 if placement == Placement::Kept && given.placement != Some(Placement::Kept) {
                     free.append(&mut given.held);
-                    table.entrusting.kept += 1;
+                    table.persistence.kept += 1;
                 }
                 given.placement = Some(placement);
             }
@@ -126,17 +126,17 @@ impl Session {
         drop(free);
     }
 
-    /// Waits until workers keep all entrusted blobs. Gives up after `patience` without progress.
+    /// Waits until workers keep all persisted blobs. Gives up after `patience` without progress.
     ///
     /// # Errors
     /// Workers do not keep all of them.
     pub fn wait_placed(&self, patience: Duration) -> Result<(), Unplaced> {
         loop {
-            let before = self.detached.table().entrusting.kept;
+            let before = self.detached.table().persistence.kept;
             let waited = self.detached.wait(Some(patience), |table| {
-                let stuck = table.entrusting.stuck(true);
+                let stuck = table.persistence.stuck(true);
                 match stuck.is_empty() {
-                    true if table.entrusting.kept == table.entrusting.blobs.len() => Some(Ok(())),
+                    true if table.persistence.kept == table.persistence.blobs.len() => Some(Ok(())),
                     true => None,
                     false => Some(Err(Unplaced::Stuck(stuck))),
                 }
@@ -147,8 +147,8 @@ impl Session {
                 Err(unknown) => return Err(Unplaced::Unknown(unknown)),
             }
             let table = self.detached.table();
-            let (kept, stuck) = (table.entrusting.kept, table.entrusting.stuck(false));
-            let coming = table.entrusting.coming();
+            let (kept, stuck) = (table.persistence.kept, table.persistence.stuck(false));
+            let coming = table.persistence.coming();
             drop(table);
             if kept == before {
                 return Err(match stuck.is_empty() {

@@ -1,4 +1,4 @@
-//! Blobs that outlive a store: their files are saved elsewhere, and come back as *guests*.
+//! Blobs that outlive a store: their files are saved elsewhere, and come back as *external* blobs.
 //!
 //! The store of an embedded cluster is deleted when its program ends. The result cache keeps blobs in its own
 //! directory. A program that finds one there gives its store a hard link to the file, without copying or hashing it.
@@ -36,8 +36,8 @@ impl Blob {
 }
 
 impl Store {
-    /// Adds the complete blob in the file `path` as a guest. The store owns the file from now on, and removes it with
-    /// the blob. A guest does not count towards the quota and is not hashed: the caller vouches for its bytes. Returns
+    /// Adds the complete blob in the file `path` as an external blob. The store owns the file from now on, and removes it with
+    /// the blob. An external blob does not count towards the quota and is not hashed: the caller vouches for its bytes. Returns
     /// `None` if the file has the wrong length, or the store has an incomplete copy.
     pub fn adopt(&self, manifest: Manifest, path: PathBuf) -> Option<Blob> {
         let id = manifest.id();
@@ -53,7 +53,7 @@ impl Store {
         let paths = Paths { bytes: path, entry, renewed };
         let chunks = vec![ChunkState::Proven; manifest.chunks().len()];
         let body = Body::new(Arc::clone(&self.shared.disk), paths, id, manifest, chunks);
-        let body = Arc::new(body.into_guest());
+        let body = Arc::new(body.into_external());
         let used = index.tick();
         index.insert(Arc::clone(&body), used);
         index.hold(&id, false);
@@ -63,10 +63,10 @@ impl Store {
 }
 
 impl Store {
-    /// Called before a put. If the blob is here as a guest, which was never hashed, hashes it and removes it if it is
+    /// Called before a put. If the blob is here as an external blob, which was never hashed, hashes it and removes it if it is
     /// corrupt.
-    pub(super) fn check_guest(&self, id: &BlobId) {
-        let Some(blob) = self.hold(id).filter(|blob| blob.body.is_guest) else { return };
+    pub(super) fn check_external(&self, id: &BlobId) {
+        let Some(blob) = self.hold(id).filter(|blob| blob.body.is_external) else { return };
         let found =
             blob.map(0..blob.manifest().bytes()).ok().and_then(|map| hash_chunks(&map).ok());
         if found.is_none_or(|(found, _)| found.id() != *id) {

@@ -1,4 +1,4 @@
-//! What each slot of each worker did. Workers do not report in which slot a task ran, so this module assigns tasks to lanes.
+//! What each slot of each worker did. Workers do not report in which slot a task ran, so this module assigns tasks to tracks.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::run::Run;
 /// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less ran one after the other.
 const LATE_US: u64 = (HEARTBEAT_MS + RANGE_MS) * 1000;
 
-/// Limit on the lanes of one worker, which may run more threads than it has slots.
-const LANES_MAX: usize = 1024;
+/// Limit on the tracks of one worker, which may run more threads than it has slots.
+const TRACKS_MAX: usize = 1024;
 
 /// One slot of a worker.
 #[derive(Debug)]
-pub struct Lane<'a> {
+pub struct Track<'a> {
     pub worker: WorkerId,
     /// From 1.
     pub number: usize,
@@ -27,14 +27,14 @@ pub struct Lane<'a> {
 
 /// All bars of a run.
 #[derive(Debug, Default)]
-pub struct Lanes<'a> {
+pub struct Tracks<'a> {
     /// In the order of the workers' names.
-    pub slots: Vec<Lane<'a>>,
+    pub slots: Vec<Track<'a>>,
     /// The bars that take no slot, in the order of their starts.
     pub waits: BTreeMap<Phase, Vec<Bar<'a>>>,
 }
 
-impl<'a> Lanes<'a> {
+impl<'a> Tracks<'a> {
     pub fn of(run: &'a Run) -> Self {
         let (mut all, mut workers) = (Self::default(), BTreeMap::<_, Vec<_>>::new());
         for bar in run.by_task().flat_map(|span| bars(run, span)) {
@@ -47,37 +47,38 @@ impl<'a> Lanes<'a> {
             bars.sort_unstable_by_key(|bar| (bar.during.start, bar.during.end));
         }
         for (worker, bars) in workers {
-            let slots = run.workers.get(&worker).map_or(1, |known| known.slots as usize);
-            let lanes = (1..).zip(assign_lanes(bars, slots.clamp(1, LANES_MAX)));
-            all.slots.extend(lanes.map(|(number, bars)| Lane { worker, number, bars }));
+            let slots = run.workers.get(&worker).map_or(1, |info| info.slots as usize);
+            let tracks = (1..).zip(assign_tracks(bars, slots.clamp(1, TRACKS_MAX)));
+            all.slots.extend(tracks.map(|(number, bars)| Track { worker, number, bars }));
         }
         // By length first, so that `w10` comes after `w9`.
-        all.slots.sort_by_cached_key(|lane| {
-            let name = run.worker_name(lane.worker);
+        all.slots.sort_by_cached_key(|track| {
+            let name = run.worker_name(track.worker);
             (name.len(), name)
         });
         all
     }
 }
 
-fn assign_lanes(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
-    let mut lanes: Vec<Vec<Bar<'_>>> = vec![Vec::new(); slots];
+fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
+    let mut tracks: Vec<Vec<Bar<'_>>> = vec![Vec::new(); slots];
     for bar in bars {
         let (start, stretch) = (bar.during.start, &bar.span.stretch);
         for _ in 0..(bar.span.slots as usize).clamp(1, slots) {
-            // Choose the lane that is free first. Among free lanes, prefer the one that this span used last.
-            let choices = lanes.iter().enumerate().map(|(place, lane)| {
-                let is_own = lane.last().is_some_and(|last| std::ptr::eq(last.span, bar.span));
-                (lane.last().map_or(0, |last| last.during.end).max(start), !is_own, place)
+            // Choose the track that is free first. Among free tracks, prefer the one that this span used last.
+            let choices = tracks.iter().enumerate().map(|(place, track)| {
+                let is_own = track.last().is_some_and(|last| std::ptr::eq(last.span, bar.span));
+                (track.last().map_or(0, |last| last.during.end).max(start), !is_own, place)
             });
             let Some((free, _, place)) = choices.min() else { break };
             // The start is exact only for tasks that ran to their end.
-            if free - start > LATE_US && stretch.end == Some(End::Ran) && lanes.len() < LANES_MAX {
-                lanes.push(vec![bar.clone()]);
+            if free - start > LATE_US && stretch.end == Some(End::Ran) && tracks.len() < TRACKS_MAX
+            {
+                tracks.push(vec![bar.clone()]);
             } else {
-                lanes[place].push(Bar { during: free..bar.during.end.max(free), ..bar });
+                tracks[place].push(Bar { during: free..bar.during.end.max(free), ..bar });
             }
         }
     }
-    lanes
+    tracks
 }
