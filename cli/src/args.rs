@@ -59,16 +59,16 @@ pub(crate) enum Command {
     Worker(Worker),
     /// Run a whole cluster on this machine, as separate processes, until SIGTERM or Ctrl-C
     Dev(Dev),
-    /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to add hosts or to mend them
+    /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to add hosts or restart failed ones
     Up(Up),
-    /// End the cluster of `allhands up`, and remove its files from all machines
+    /// Stop the cluster that `allhands up` started, and remove its files from all machines
     Down(UpDir),
-    /// Run a command, such as `sbatch`, for each worker that waiting tasks can use; the workers leave when they are idle
+    /// Autoscale: start workers with a command such as `sbatch` while tasks are queued; idle workers exit
     Scale(Scale),
-    /// Run on a host of `allhands up`
+    /// Internal: manage this host's daemons for `allhands up`
     #[command(subcommand, hide = true)]
     Host(OnHost),
-    /// Carry the datagrams of a program that comes through `ssh`
+    /// Internal: forward the UDP traffic of a program that connects through `ssh`
     #[command(hide = true)]
     Tunnel,
     /// Show coordinators, workers and totals
@@ -79,7 +79,7 @@ pub(crate) enum Command {
     /// Show a job and its batches
     #[command(mut_arg("cluster", optional))]
     Job(QueryJob),
-    /// Show where the running tasks of a job are
+    /// Print the stack traces of a job's running tasks
     #[command(mut_arg("cluster", optional))]
     Stack(QueryStack),
     /// Explain why a task is not running, or how it ended
@@ -312,10 +312,10 @@ pub(crate) struct Worker {
     /// When asked to stop while no coordinator is reachable, how long it keeps trying to deliver its results
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
     pub(crate) leave_after: Duration,
-    /// Leave after so long without a task, once no array or result is only here [default: never]
+    /// Exit after this long without a task, once its arrays and results have copies elsewhere [default: never]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
-    /// Drain when a tenth of this time is left, or ten minutes if that is less [default: with --idle-timeout, the limit of its
+    /// The worker's time limit. It stops taking tasks when a tenth is left, or ten minutes if that is less [default: with --idle-timeout, the limit of its
     /// Slurm job]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) wall_time: Option<Duration>,

@@ -30,7 +30,8 @@ pub(crate) const INTERRUPTED: u8 = 130;
 /// `allhands up` has started a cluster, but not on all hosts.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the cluster runs without {failed} of its {of} hosts: mend the causes above, and name them to `allhands up` again"
+    "the cluster runs without {failed} of its {of} hosts: fix the errors above, and pass those \
+     hosts to `allhands up` again"
 )]
 pub(crate) struct SomeHostsFailed {
     pub(crate) failed: usize,

@@ -169,7 +169,7 @@ impl Metrics {
             help,
             functions().map(|(of, used)| (of, used.cpu_us / 1_000_000)),
         );
-        let help = "Most private memory of a function's tasks";
+        let help = "Peak private memory of a function's tasks";
         self.gauge(
             "function_peak_memory_bytes",
             help,

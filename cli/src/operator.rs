@@ -142,7 +142,7 @@ impl Operator {
     /// Closes the connections, so that coordinators need not wait for a timeout.
     pub(crate) async fn close(&self) {
         // A dead coordinator never acknowledges.
-        let _ = timeout(CLOSE_DEADLINE, self.endpoint.close("all is said")).await;
+        let _ = timeout(CLOSE_DEADLINE, self.endpoint.close("the command has finished")).await;
     }
 
     /// The coordinators, as they were written.

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 const LOOK: Duration = Duration::from_millis(500);
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let command = std::env::current_exe().context("this program has no path")?;
+    let command = std::env::current_exe().context("cannot find the path of this executable")?;
     let served = local::run(async move {
         // They are pipes or sockets, which are read and written alike.
         let input = Receiver::from_owned_fd_unchecked(without_blocking(io::stdin())?)?;
@@ -28,7 +28,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
             () = removed => Ok(()),
         }
     });
-    served.flatten().context("cannot carry datagrams")
+    served.flatten().context("cannot forward UDP traffic through the tunnel")
 }
 
 fn without_blocking(stream: impl AsFd) -> io::Result<OwnedFd> {

@@ -85,7 +85,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             tokio::select! {
                 () = signalled => {}
                 () = tokio::time::sleep(work_time.unwrap_or_default()), if work_time.is_some() => {
-                    tracing::info!("drains, because its wall time is nearly over");
+                    tracing::info!("draining: the worker's wall time is nearly over");
                 }
             }
         });

@@ -141,7 +141,7 @@ impl Context {
 /// A task's cancellation signal: a flag, and a future that completes on cancellation. Outside a
 /// task it is never set.
 #[derive(Clone)]
-#[must_use = "ask it with `is_set`, or await it"]
+#[must_use = "check the cancellation signal with `is_set`, or await it"]
 pub struct Cancelled {
     token: Option<Token>,
 }

@@ -56,7 +56,7 @@ pub trait Function<A> {
 
 /// A function that holds no data, and so can be re-created in another process.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` captures its environment: a task runs in another process and cannot",
+    message = "`{Self}` captures its environment: a task cannot, because it runs in another process",
     label = "captures a variable",
     note = "pass what it needs as an argument, or share it with `map_with(context, items, f)`"
 )]

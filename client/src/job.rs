@@ -46,7 +46,7 @@ const LEAVE: Duration = Duration::from_secs(10);
 /// # Ok::<(), allhands::Error>(())
 /// ```
 #[derive(Debug)]
-#[must_use = "submit calls to it, and `leave` it"]
+#[must_use = "submit calls to the job, then call `leave`"]
 pub struct Detached {
     cluster: Cluster,
     job: JobId,
@@ -252,7 +252,7 @@ impl Job {
 }
 
 /// An iterator of a [`Job`]'s tasks as they end. See [`Job::results`].
-#[must_use = "it reads when it is asked for the next"]
+#[must_use = "iterators are lazy: no result is read until it is consumed"]
 pub struct Results<'a, R> {
     job: &'a Job,
     /// Whether to follow an execution that a task returns.

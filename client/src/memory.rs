@@ -44,7 +44,7 @@ use crate::function::{Args, Function, NoCapture, Ret};
 /// its source, unless the attribute sets one. Any other function has the version of the whole
 /// program, so each changed build recomputes its results. Put `#[task]` on expensive functions.
 #[derive(Debug, Clone)]
-#[must_use = "it remembers nothing until `cache`"]
+#[must_use = "a `Memory` does nothing until `cache` is called"]
 pub struct Memory {
     cluster: Cluster,
     namespace: Option<String>,

@@ -82,7 +82,7 @@ use crate::parallel::batch::Batch;
 /// [`pre_dispatch`](Self::pre_dispatch). A task that runs again makes the same groups, and so
 /// reuses their results.
 #[derive(Debug, Clone)]
-#[must_use = "it does nothing until `run` or another method is called"]
+#[must_use = "a `Parallel` does nothing until `run` or another method is called"]
 pub struct Parallel<M = FailFast> {
     pub(crate) options: Options,
     pub(crate) mode: M,
@@ -410,7 +410,9 @@ fn fail(reason: Reason) -> RunError {
 
 /// The error for an `Err` that the executor did not detect. Only its index is known.
 fn unnoticed(index: usize) -> RunError {
-    let cause = Cause::BadResult { message: "it is an `Err` that was not written as one".into() };
+    let cause = Cause::BadResult {
+        message: "the function returned an `Err` that was not serialized as an `Err`".into(),
+    };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()
 }
 

@@ -205,7 +205,7 @@ impl<T: Pod> Shared<[T]> {
         let len = self.len();
         assert!(
             range.start <= range.end && range.end <= len,
-            "the elements {range:?} of a shared array of {len}"
+            "range {range:?} is out of bounds for a shared array of {len} elements"
         );
         self.part(range.start as u64..range.end as u64, Box::new([range.len() as u64]))
     }
@@ -218,7 +218,10 @@ impl<T: Pod> Shared<[T]> {
     pub fn rows(&self, range: Range<usize>) -> Self {
         let rows = self.shape.first().copied().unwrap_or(0);
         let (start, end) = (range.start as u64, range.end as u64);
-        assert!(start <= end && end <= rows, "the rows {range:?} of a shared array of {rows}");
+        assert!(
+            start <= end && end <= rows,
+            "range {range:?} is out of bounds for a shared array of {rows} rows"
+        );
         // An array without rows may have a row length that overflows.
         let row = self
             .shape

@@ -51,7 +51,7 @@ pub trait Carries {
 
 /// Announced and carried bytes differ: the message was damaged or forged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the message announces {announced} bulk bytes and {carried} came with it")]
+#[error("the message declares {announced} payload bytes, but carries {carried}")]
 pub struct BulkMismatch {
     announced: usize,
     carried: usize,

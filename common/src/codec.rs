@@ -97,7 +97,8 @@ fn decode_within<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Resul
     let (value, consumed) = bincode::serde::decode_from_slice(bytes, config::<LIMIT>())
         .map_err(|error| DecodeError { what, reason: error.to_string() })?;
     if consumed != bytes.len() {
-        let reason = alloc::format!("{} bytes follow its end", bytes.len() - consumed);
+        let reason =
+            alloc::format!("{} unexpected bytes follow the encoded value", bytes.len() - consumed);
         return Err(DecodeError { what, reason });
     }
     Ok(value)
@@ -126,7 +127,7 @@ mod tests {
     #[test]
     fn trailing_bytes_are_refused() {
         let error = decode::<u8>(&[1, 2]).unwrap_err();
-        assert!(error.to_string().contains("1 bytes follow"), "{error}");
+        assert!(error.to_string().contains("1 unexpected bytes follow"), "{error}");
     }
 
     #[test]

@@ -303,10 +303,11 @@ pub enum FrameError {
     UnknownKind { code: u16 },
     #[error("a frame of kind {got:?} on a link that carries {expected:?}")]
     OtherKind { expected: Kind, got: Kind },
-    #[error("head of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
+    #[error("the head of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
     HeadTooLong { kind: Kind, bytes: u64, max: u32 },
     #[error(
-        "bulk of a {kind:?} frame is {bytes} bytes long, the limit is {max}; send it as a blob"
+        "the payload of a {kind:?} frame is {bytes} bytes long, the limit is {max}; send it as a \
+         blob"
     )]
     BulkTooLong { kind: Kind, bytes: u64, max: u32 },
 }

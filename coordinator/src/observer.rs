@@ -68,7 +68,8 @@ impl Observer {
     /// # Errors
     /// A description of what is wrong.
     pub async fn health(&self) -> Result<(), &'static str> {
-        const NO_LEADER: &str = "it hears no leader: is a majority of the coordinators running, with their data, and can they be reached?";
+        const NO_LEADER: &str = "it cannot reach a leader: is a majority of the coordinators running, with their \
+             data, and can they be reached?";
         let is_heard = self.node.heard_leader().await.is_some();
         let leadership = *self.node.leader().borrow();
         // A leader's first entry follows everything that was committed before it.

@@ -42,9 +42,9 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     """`breaks_pool`: a process pool would raise `BrokenProcessPool` in its place."""
     error = _exception(parts, breaks_pool)
     if isinstance(error, NameError) and _script.find(("__main__", (error.name or "",))) is not None:
-        trace += f"Only the globals travel that a call's functions name: name {error.name} in one"
+        trace += f"Tasks get only the globals that their functions refer to: use {error.name} in one"
     if type(error) is ValueError and "read-only" in parts.text:
-        trace += "Long arrays arrive read-only, and on a cluster so does a memmap: return results"
+        trace += "Large arrays, and memmaps on a cluster, are read-only in tasks: modify a copy"
     if isinstance(error, FileNotFoundError):
         _note_local_file(error)
     error.__cause__ = RemoteTraceback(f"\n{trace}")

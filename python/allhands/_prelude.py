@@ -155,7 +155,7 @@ class _StatePickler(pickle.Pickler):
 def _is_compared(buffer: pickle.PickleBuffer) -> bool:
     view = memoryview(buffer)
     if not view.readonly and view.nbytes > INLINE_BYTES_MAX:
-        raise OverflowError("to map it again is quicker")
+        raise OverflowError("the buffer is too large to compare")
     return not view.readonly
 
 

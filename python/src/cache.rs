@@ -42,7 +42,9 @@ impl Results {
             "find" => CacheStep::Find,
             "reserve" => CacheStep::Reserve,
             "release" => CacheStep::Release,
-            other => return Err(PyValueError::new_err(format!("there is no step {other:?}"))),
+            other => {
+                return Err(PyValueError::new_err(format!("unknown cache operation {other:?}")));
+            }
         };
         self.submit(py, options, step, missing(), key)
     }

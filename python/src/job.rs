@@ -75,7 +75,9 @@ impl Job {
         let (job, reading) = (Arc::clone(self.0.get()?), Arc::clone(&self.1));
         // This job and this call have one each.
         if Arc::strong_count(&reading) > 2 {
-            return Err(refusal("cannot read a job's results twice at a time: finish the first"));
+            return Err(refusal(
+                "cannot iterate over a job's results twice at a time: finish the first iterator",
+            ));
         }
         let (tell, told) = sync_channel(1);
         // A wait for the next result cannot be interrupted.

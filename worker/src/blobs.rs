@@ -221,7 +221,7 @@ impl Blobs {
             // A file in place that is also sent to other machines is requested by its blob id.
             None => match self.named(&id) {
                 Some(file) => return self.lend_file(file, range),
-                None => return Err(lost("is in no store that this worker can ask")),
+                None => return Err(lost("is not in any store that this worker can reach")),
             },
         };
         let lend = |range: Range<u64>| {
@@ -242,7 +242,9 @@ impl Blobs {
             ReadError::Damaged { .. } | ReadError::Missing { .. } if self.0.fetcher.is_some() => {
                 unlent(&error)
             }
-            ReadError::Missing { .. } | ReadError::Gone { .. } => lost("is here only in part"),
+            ReadError::Missing { .. } | ReadError::Gone { .. } => {
+                lost("is only partly stored on this worker")
+            }
             ReadError::Damaged { .. } => lost("was damaged on the disk of its only holder"),
             ReadError::Beyond { .. } | ReadError::Io { .. } | ReadError::Map { .. } => {
                 unlent(&error)

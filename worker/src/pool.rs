@@ -58,8 +58,10 @@ use temporary::JobDirectories;
 /// block: a slow loop slows only its own executors.
 pub const EVENTS_MAX: usize = 1024;
 
-const _: () =
-    assert!(PIECES_MAX <= allhands_store::cell::SLOTS, "each load has a slot of the cell");
+const _: () = assert!(
+    PIECES_MAX <= allhands_store::cell::SLOTS,
+    "the shared memory needs one entry for each queued range"
+);
 
 /// How long an executor that was told to stop may take before it is killed. An interpreter runs its exit handlers.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(5);

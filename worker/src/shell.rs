@@ -276,13 +276,14 @@ impl Shell {
             Wish::Stay => AgentEvent::Leaving(false),
             Wish::HandOver => {
                 tracing::info!(
-                    "is idle, and stays until its arrays and results are elsewhere or no longer needed"
+                    "the worker is idle, but stays until its arrays and results are copied \
+                     elsewhere or no longer needed"
                 );
                 AgentEvent::Leaving(true)
             }
             Wish::Leave => {
-                let why = if tie == Tie::NoLeader { "finds no leader" } else { "is idle" };
-                tracing::info!("leaves, because it {why}");
+                let why = if tie == Tie::NoLeader { "cannot find a leader" } else { "is idle" };
+                tracing::info!("the worker is leaving because it {why}");
                 self.drain()
             }
         })

@@ -11,7 +11,7 @@ use super::{resource, voters};
 
 #[derive(Debug, Args)]
 pub(crate) struct Up {
-    /// Machines as `ssh` takes them. ADDRESS is where the others reach one, if not where `ssh` arrives [default: the nodes
+    /// The hosts, as `ssh` destinations. Add =ADDRESS if the other hosts must reach one at a different address [default: the nodes
     /// of this Slurm allocation, and the cluster's known hosts]
     #[arg(value_name = "HOST[=ADDRESS]")]
     pub(crate) hosts: Vec<Destination>,
@@ -20,17 +20,17 @@ pub(crate) struct Up {
     /// How many of the first hosts are also coordinators: 1, 3 or 5 [default: 1]
     #[arg(long, value_name = "N", value_parser = voters)]
     pub(crate) coordinators: Option<u32>,
-    /// The coordinators' hosts run no worker, as befits a login node
+    /// Run no worker on the coordinators' hosts, for example on a login node
     #[arg(long)]
     pub(crate) dedicated: bool,
-    /// The cluster ends and removes its files after so long without a job [default: 1h, or as last time]
+    /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last time]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
-    /// The directory on new hosts in which their files go [default: the home, or /var/tmp if that is on a network; under
+    /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp if that is a network mount; under
     /// Slurm TMPDIR]
     #[arg(long, value_name = "DIR")]
     pub(crate) host_dir: Option<String>,
-    /// Use this port and the next two on the named hosts, for a firewall's sake; a running coordinator keeps its port [default: free ones]
+    /// Use this port and the next two on the named hosts, to match firewall rules; a running coordinator keeps its port [default: free ones]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65534))]
     pub(crate) port: Option<u16>,
     /// Flags of `allhands worker` for the named hosts, as in `-- --resource gpu=1`
@@ -62,7 +62,7 @@ impl FromStr for Destination {
         let (name, address) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
         let is_odd = |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
         if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
-            return Err("expected a host as `ssh` takes it, with blanks between hosts");
+            return Err("expected an `ssh` destination, with spaces between hosts");
         }
         if address.is_some_and(|address| place::check(&format!("{address}:1")).is_err()) {
             return Err("expected a name or an address after `=`, as in 10.0.0.1 or [fd00::1]");
@@ -74,11 +74,11 @@ impl FromStr for Destination {
 /// What `allhands up` and `allhands down` run on a host, in its directory there.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnHost {
-    /// Answer `allhands up` on the standard streams
+    /// Serve the requests of `allhands up` on standard input and output
     Answer { dir: PathBuf, address: Option<String> },
-    /// Run the daemons of the plan
+    /// Start and supervise the daemons that `allhands up` assigned to this host
     Keep { dir: PathBuf },
-    /// End them
+    /// Stop this host's daemons
     End { dir: PathBuf },
 }
 

@@ -47,7 +47,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
 
 /// A time of at least a second.
 pub(super) fn some_time(text: &str) -> Result<Duration, &'static str> {
-    Some(time(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a time from 1s on")
+    Some(time(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a duration of at least 1s")
 }
 
 /// Parses a size. `ByteSize` saturates on overflow, so `u64::MAX` is rejected.

@@ -12,32 +12,32 @@ const POOL_BYTES_MAX: usize = 50;
 
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
-    /// The most workers of this pool, counting those that are starting
+    /// The maximum number of workers in this pool, counting those that are starting
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max: u32,
-    /// The beginning of the workers' names. Each pool has its own count
+    /// The pool's name, which prefixes its workers' names. --max applies to each pool separately
     #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
     pub(crate) pool: String,
-    /// A worker leaves after so long without a task
+    /// A worker exits after this long without a task
     #[arg(long, value_name = "TIME", default_value = "5min", value_parser = resource::some_time)]
     pub(crate) idle_timeout: Duration,
-    /// A worker drains before it has run so long [default: the limit of its Slurm job]
+    /// Each worker's time limit; it stops taking tasks shortly before [default: the limit of its Slurm job]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) wall_time: Option<Duration>,
-    /// A start has failed if its worker has not joined within this time, which includes a queue's [default: 1h; with --cloud
+    /// How long to wait for a new worker to join, including its time in a batch queue [default: 1h; with --cloud
     /// 10min]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     start_timeout: Option<Duration>,
-    /// The slots of each worker [default: its cores; one worker starts alone, to find them out]
+    /// The slots of each worker [default: its cores; the first worker starts alone, to count them]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// A resource that each worker offers besides slots, as in `gpu=1`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = offered)]
     pub(crate) resources: Vec<String>,
-    /// The script is a new machine's user-data: it installs the worker as a service, and powers off when that has left
+    /// Generate the script as cloud user-data: it installs the worker as a service, and powers the machine off when the worker exits
     #[arg(long)]
     pub(crate) cloud: bool,
-    /// Where machines download the archive of `just dist`, if their image does not have it
+    /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
     #[arg(long, value_name = "URL", requires = "cloud")]
     pub(crate) archive: Option<String>,
     /// Have spot machines poll this cloud for a termination notice
@@ -45,7 +45,7 @@ pub(crate) struct Scale {
     pub(crate) spot: Option<Spot>,
     #[command(flatten)]
     pub(crate) query: Query,
-    /// What starts one worker. It gets a script on its standard input, and that script's path in the place of {script}
+    /// The command that starts one worker. It gets a script on its standard input, and that script's path in the place of {script}
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }
@@ -61,7 +61,8 @@ fn pool(text: &str) -> Result<String, String> {
     match is_name(text) && text.len() <= POOL_BYTES_MAX {
         true => Ok(text.to_owned()),
         false => Err(format!(
-            "expected 1 to {POOL_BYTES_MAX} lower-case letters, digits and hyphens, not a hyphen first"
+            "expected 1 to {POOL_BYTES_MAX} lower-case letters, digits and hyphens, not starting \
+             with a hyphen"
         )),
     }
 }

@@ -58,7 +58,7 @@ pub(crate) struct JoinScript {
     /// How long machines may join with the script, as in `30d`
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
     pub(crate) ttl: Duration,
-    /// Where machines download the archive of `just dist`, if their image does not have it
+    /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
     #[arg(long, value_name = "URL")]
     pub(crate) archive: Option<String>,
     /// Have spot machines poll this cloud for a termination notice. On other clouds the normal shutdown is enough

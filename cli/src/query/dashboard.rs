@@ -52,14 +52,15 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
     if let Some((coordinator, gateway)) = way {
         return forward(coordinator, &view.links[&coordinator], &gateway, query.json);
     }
-    output::say("Open one of these. Each logs you in once, within five minutes:");
+    output::say("Open one of these login links. Each works once, within five minutes:");
     output::print(&view, query.json)
 }
 
 fn serve_programs(json: bool) -> anyhow::Result<()> {
     let pages = allhands_dashboard::serve_programs(source::programs()?, |link| {
         output::say(
-            "No cluster is named, so this shows your programs without one, until Ctrl-C. The link logs you in once:",
+            "No cluster is configured, so the dashboard shows your local runs until Ctrl-C. This \
+             login link works once:",
         );
         // Whoever cannot read the link ends this process.
         _ = output::print(&LinksView { links: [(0, link)].into() }, json);
@@ -111,7 +112,8 @@ fn forward(coordinator: u64, link: &str, gateway: &Gateway, json: bool) -> anyho
     let lines = ssh.stdout.take().into_iter().flat_map(|out| BufReader::new(out).split(b'\n'));
     for _ in lines.map_while(Result::ok).filter(|line| line.ends_with(READY.as_bytes())) {
         output::say(format_args!(
-            "Open this. It logs you in once, within five minutes, and goes through `ssh {}` until Ctrl-C:",
+            "Open this login link. It works once, within five minutes, and goes through `ssh {}` \
+             until Ctrl-C:",
             gateway.host
         ));
         let links = [(coordinator, link.replacen(far, &near.to_string(), 1))].into();

@@ -75,7 +75,7 @@ impl Display for ErrorsView {
                 let (first, rest) = cause.split_once('\n').unwrap_or((cause, ""));
                 // Most errors of a group have the same traceback.
                 let cause = match last_rest.replace(rest) == Some(rest) && !rest.is_empty() {
-                    true => format!("{first}\n(and so on, as above)"),
+                    true => format!("{first}\n(the rest is the same as above)"),
                     false => cause.clone(),
                 };
                 writeln!(f, "{task}  {}\n    {}", printable(call), hanging(&cause))?;

@@ -262,7 +262,8 @@ impl Display for FinishedJobView {
             writeln!(f, "\nfirst error: {}: {}", printable(call), hanging(cause))?;
             writeln!(
                 f,
-                "its task: allhands explain {task}\nall errors: allhands job {job} --errors"
+                "explain this failure: allhands explain {task}\nall errors: allhands job {job} \
+                 --errors"
             )
         })
     }

@@ -88,7 +88,7 @@ impl Display for RunningNow {
         self.running_now.iter().take(ROWS).for_each(|task| table.row(task.cells()));
         write!(f, "\n{table}")?;
         if self.running_now.len() > ROWS {
-            writeln!(f, "and younger ones")?;
+            writeln!(f, "and more tasks that started later")?;
         }
         Ok(())
     }
@@ -104,8 +104,12 @@ impl Display for Stacks<'_> {
             writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging(stack))?;
         }
         match self.0 {
-            RunningNow { running_now_is_cut: true, .. } => writeln!(f, "and younger ones"),
-            RunningNow { running_now, .. } if running_now.is_empty() => writeln!(f, "no task runs"),
+            RunningNow { running_now_is_cut: true, .. } => {
+                writeln!(f, "and more tasks that started later")
+            }
+            RunningNow { running_now, .. } if running_now.is_empty() => {
+                writeln!(f, "no task is running")
+            }
             RunningNow { .. } => Ok(()),
         }
     }

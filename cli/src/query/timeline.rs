@@ -67,10 +67,10 @@ impl Display for Timeline<'_> {
         let earlier = *forgotten + hidden as u64;
         if earlier > 0 {
             let attempts = all.iter().filter(|row| !waits(row)).count();
-            writeln!(f, "and {earlier} earlier; {attempts} are recorded")?;
+            writeln!(f, "{earlier} earlier rows are not shown; {attempts} attempts are recorded")?;
         }
         if *more_waiting > 0 {
-            writeln!(f, "and {more_waiting} more that wait")?;
+            writeln!(f, "{more_waiting} more rows of waiting tasks are not shown")?;
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ pub(super) mod tests {
                 "aaaaaaaa:0     survey         host  done      ░░████▒▒▒▒▒▒▒▒████",
                 "bbbbbbbb:0..8  load \"all\" ×8  host  2 failed  ░░░░░░░░██",
                 "cccccccc:0     mean           -     waiting         ··············",
-                "and 5 earlier; 2 are recorded",
+                "5 earlier rows are not shown; 2 attempts are recorded",
             ]
         );
         assert!(text.contains(" 10 ms\n"), "{text}");
@@ -223,7 +223,7 @@ pub(super) mod tests {
     fn timeline_fits_the_width_and_shows_the_latest_rows() {
         let text = Timeline { record: &record(), columns: 90, rows: 2 }.to_string();
         assert!(text.lines().all(|line| line.chars().count() <= 90), "{text}");
-        assert!(!text.contains("survey") && text.contains("and 6 earlier"), "{text}");
+        assert!(!text.contains("survey") && text.contains("6 earlier rows"), "{text}");
         let long = text.lines().find(|line| line.contains("mean")).unwrap();
         assert_eq!(long.chars().count(), 90, "the bar takes what there is");
     }

@@ -396,7 +396,7 @@ impl Display for JobView {
             write!(f, "\n{table}")?;
         }
         match self.batches.first() {
-            Some(first) => writeln!(f, "\none task: allhands explain {}:0", first.batch),
+            Some(first) => writeln!(f, "\nexplain a task: allhands explain {}:0", first.batch),
             None => Ok(()),
         }
     }

@@ -166,7 +166,7 @@ fn daemons_report_their_status_to_systemd() {
         (manager, Again::start(&mut command, &dir.join(format!("{id}.log"))))
     };
     let (of_first, _first) = start(1);
-    let heard = of_first.hears("STATUS=waits: it hears no leader");
+    let heard = of_first.hears("STATUS=waits: it cannot reach a leader");
     assert!(heard.contains(&"READY=1".to_owned()), "{heard:?}");
     let _others = [2, 3].map(|id| {
         let (manager, running) = start(id);

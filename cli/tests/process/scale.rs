@@ -9,7 +9,7 @@ fn wrong_flags_of_a_pool_are_refused() {
         ("--max 1", "<COMMAND>"),
         ("--max 1 --pool GPU -- true", "lower-case letters"),
         ("--max 1 --resource gpu -- true", "--resource"),
-        ("--max 1 --idle-timeout 0s -- true", "from 1s on"),
+        ("--max 1 --idle-timeout 0s -- true", "at least 1s"),
         ("--max 1 --spot aws -- true", "--cloud"),
     ] {
         let (code, _, stderr) =

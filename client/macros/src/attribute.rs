@@ -164,7 +164,9 @@ fn depends_on(meta: &ParseNestedMeta<'_>) -> syn::Result<Vec<Path>> {
     let listed;
     syn::parenthesized!(listed in meta.input);
     if listed.is_empty() {
-        return Err(meta.error("`depends_on(f, g)` names the tasks that it calls as functions"));
+        return Err(meta.error(
+            "`depends_on(f, g)` takes the names of the tasks that this task calls directly",
+        ));
     }
     let paths = listed.parse_terminated(Path::parse_mod_style, Token![,])?;
     Ok(paths.into_iter().collect())
@@ -444,7 +446,7 @@ mod tests {
         assert_eq!(ignored(quote!(cache(ignore(product), max_age = "1h"))).unwrap(), 0b10);
         ignored(quote!(cache(ignore(produce)))).unwrap_err();
         assert!(self::error(quote!(cache(ignore()))).ends_with("out of the cache key"));
-        assert!(self::error(quote!(depends_on())).ends_with("tasks that it calls as functions"));
+        assert!(self::error(quote!(depends_on())).ends_with("tasks that this task calls directly"));
     }
 
     #[test]

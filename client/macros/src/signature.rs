@@ -79,7 +79,8 @@ fn refuse_kinds(signature: &Signature, errors: &mut Errors) {
     if let Type::Reference(reference) = output.as_ref() {
         errors.add(
             reference.span(),
-            "a task cannot return a reference: its result travels, so return an owned value",
+            "a task cannot return a reference: its result is sent to another process, so return \
+             an owned value",
         );
     }
 }
@@ -111,7 +112,8 @@ fn refuse_impl_trait(ty: &Type, what: &str, errors: &mut Errors) {
         fn visit_type_impl_trait(&mut self, found: &TypeImplTrait) {
             let what = self.1;
             let says = format!(
-                "a task's {what} has a name: write a generic `T` (or the type) in place of `impl`"
+                "a task's {what} cannot be `impl Trait`: write a generic `T` (or the type) in \
+                 place of `impl`"
             );
             self.0.add(found.span(), &says);
         }

@@ -118,7 +118,7 @@ impl DataPlane {
         self.holdings()?;
         match self.session.order(FetchOrder::Fetch(result)) {
             true => Ok(()),
-            false => Err(Error::data_plane("its thread has ended".into())),
+            false => Err(Error::data_plane("the data transfer thread has exited".into())),
         }
     }
 
@@ -182,7 +182,7 @@ impl Node {
         match begins.recv() {
             Ok(begun) => begun?,
             Err(blocking::RecvError) => {
-                return Err(Error::data_plane("cannot start its thread".into()));
+                return Err(Error::data_plane("cannot start the data transfer thread".into()));
             }
         }
         data_plane.session.tell_dials(wanted);

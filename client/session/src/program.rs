@@ -85,7 +85,7 @@ impl Executable {
 
     /// Reads a piece of the file, for a coordinator.
     pub fn read(&self, piece: Piece) -> io::Result<Bytes> {
-        let unsent = "it is run where it is, and no cluster fetches it";
+        let unsent = "the executable of an embedded cluster cannot be uploaded";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
         allhands_store::program::read(&self.file, manifest, piece)
     }

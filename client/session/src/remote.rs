@@ -123,14 +123,13 @@ impl RemoteArray {
         let Maker { worker, batch, task } = self.maker;
         let Some(worker) = worker else {
             return format!(
-                "the cached result of task {task} of batch {batch} is on blob {id} of {bytes} bytes"
+                "the cached result of task {task} of batch {batch} is stored in blob {id} of \
+                 {bytes} bytes"
             );
         };
         let name = self.data_plane.session().workers().name(worker);
         let name = name.unwrap_or_else(|| worker.to_string());
-        format!(
-            "task {task} of batch {batch} has left blob {id} of {bytes} bytes with worker {name}"
-        )
+        format!("task {task} of batch {batch} stored blob {id} of {bytes} bytes on worker {name}")
     }
 }
 

@@ -17,7 +17,7 @@ use crate::error::Result;
 
 /// Options for an embedded cluster. [`start`](Self::start) starts it.
 #[derive(Debug, Clone, Default)]
-#[must_use = "it does nothing until `start`"]
+#[must_use = "the builder does nothing until `start` is called"]
 pub struct EmbeddedBuilder {
     slots: Option<u32>,
     cache: Option<PathBuf>,

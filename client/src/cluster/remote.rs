@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// Options for a session with a real cluster. [`connect`](Self::connect) opens the session.
 #[derive(Debug, Clone)]
-#[must_use = "it does nothing until `connect`"]
+#[must_use = "the builder does nothing until `connect` is called"]
 pub struct RemoteBuilder {
     pub(super) addresses: String,
     pub(super) identity: PathBuf,

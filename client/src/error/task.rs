@@ -234,7 +234,9 @@ impl fmt::Display for TaskErrorKind {
             }
             Self::Failed(_) => f.write_str("returned an error"),
             Self::Ended(cause) => cause.fmt(f),
-            Self::Call(error) => write!(f, "the call ended before it: {}", chain(&**error)),
+            Self::Call(error) => {
+                write!(f, "the call ended before this task finished: {}", chain(&**error))
+            }
             Self::Cluster(error) => write!(f, "cannot get its outcome: {}", chain(&**error)),
             Self::Overdue { waited } => write!(f, "it has not ended within {waited:?}"),
             Self::Undecodable { message } => write!(f, "cannot decode its result: {message}"),
@@ -272,7 +274,7 @@ impl fmt::Display for Inner {
         }
         self.stack
             .iter()
-            .try_for_each(|stack| write!(f, "\nIt was here, innermost call first:\n{stack}"))
+            .try_for_each(|stack| write!(f, "\nStack trace, innermost call first:\n{stack}"))
     }
 }
 

@@ -83,7 +83,9 @@ fn cluster_error_gives_subject_cause_and_advice() {
     let error = Error::new(ErrorKind::NoCluster { causes });
     let text = error.to_string();
     assert!(
-        text.starts_with("no cluster: 10.0.0.1:7001: nothing answers; 10.0.0.2:7001: it answers"),
+        text.starts_with(
+            "no cluster: 10.0.0.1:7001: nothing answers; 10.0.0.2:7001: it is reachable"
+        ),
         "{text}"
     );
     assert!(text.contains("ALLHANDS_CLUSTER") && error.retry_can_help(), "{text}");

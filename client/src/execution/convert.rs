@@ -147,8 +147,8 @@ fn put<'a, C: Conversion>(
         }
         Layers::ResultOfExecution => {
             return Err(refused(
-                "an execution that returns a `Result` of an execution was given where that is wanted: give \
-                 its value, `execution.result()?`, or let the parameter be of what it leads to",
+                "cannot pass an execution of `Result<Execution<T>, E>` to a parameter of that \
+                 `Result` type: pass `execution.result()?`, or change the parameter's type to `T`",
             ));
         }
     }
@@ -157,7 +157,7 @@ fn put<'a, C: Conversion>(
         return writer.put(&value);
     }
     if writer.codec() == Codec::Bincode && needs_cbor::<C>() {
-        return Err(refused("the value of the execution needs a codec with field names"));
+        return Err(refused("the execution's value needs a self-describing codec, such as CBOR"));
     }
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();

@@ -25,10 +25,12 @@ pub(crate) fn convert<C: Conversion>(
     let mut read = Vec::with_capacity(strings.len());
     for string in strings {
         let Some((first, bytes)) = string.split_first() else {
-            return bad("an outcome without a codec: the message was damaged".into());
+            return bad("cannot decode an outcome: its codec byte is missing".into());
         };
         let Some(theirs) = Codec::from_byte(*first) else {
-            return bad(format!("an outcome in codec {first}, which this program lacks"));
+            return bad(format!(
+                "cannot decode an outcome: this program does not support codec {first}"
+            ));
         };
         if C::PLAIN && theirs == codec && strings.len() == 1 {
             out.extend_from_slice(bytes);
@@ -69,7 +71,9 @@ fn fill(
     needs: &[NamedExecution],
     place: usize,
 ) -> Result<Vec<u8>, Cause> {
-    let damaged = || Cause::Program { message: "a stand-in was damaged".into() };
+    let damaged = || Cause::Program {
+        message: "the placeholder for an argument was damaged in transit".into(),
+    };
     let Some(StandIn::Outcomes(Filling { made_by, of, .. })) = StandIn::from_bytes(string) else {
         return Err(damaged());
     };

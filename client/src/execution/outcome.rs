@@ -97,7 +97,9 @@ pub(super) fn missing(promise: &Arc<Promise>) -> Option<Awaited> {
 pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     match Codec::from_byte(codec) {
         Some(codec) => TaskErrorKind::failed(Bytes::copy_from_slice(bytes), codec),
-        None => undecodable("its error is in a codec that this program lacks"),
+        None => {
+            undecodable("cannot decode the task's error: this program does not support its codec")
+        }
     }
 }
 
@@ -119,7 +121,7 @@ fn kind_of(end: &End) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
         (End::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
-        (_, None) => undecodable("its batch ended without it"),
+        (_, None) => undecodable("its batch ended without an outcome for this task"),
     }
 }
 
@@ -266,7 +268,9 @@ impl Untyped {
                 format!("it returns `{returns}`, and is read as `{wanted}`: {error}")
             }
             Some(_) => error.to_string(),
-            None => format!("{error} (the handle was read as one of `{wanted}`)"),
+            None => {
+                format!("{error} (the handle was deserialized with the result type `{wanted}`)")
+            }
         }
     }
 

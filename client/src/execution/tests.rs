@@ -278,7 +278,7 @@ fn serialized_handle_resolves_to_its_execution() {
     assert_eq!((read.id(), read.result().unwrap()), (one.id(), 3));
     let other: Execution<String> = serde_json::from_str(&text).unwrap();
     let text = other.result().unwrap_err().to_string();
-    assert!(text.contains("was read as one of `alloc::string::String`"), "{text}");
+    assert!(text.contains("with the result type `alloc::string::String`"), "{text}");
     let before = serde_json::to_string(&one).unwrap();
     drop((one, read, other));
     // It stays for as long as the batch is not released: it is asked for again.

@@ -409,7 +409,7 @@ where
 {
     /// Returns the function that starts a call.
     pub fn begin(&self) -> Option<BeginFn> {
-        const { assert!(size_of::<F>() == 0, "a function item holds nothing") };
+        const { assert!(size_of::<F>() == 0, "a task's function must not capture variables") };
         Some(Self::call)
     }
 

@@ -28,7 +28,7 @@ use crate::payload::{Codec, decode, encode, kind_status};
 ///
 /// `K` selects the form, and is inferred. Timeouts are retried without asking the predicate.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot say when a task that returns `{R}` is tried again",
+    message = "`{Self}` is not a retry predicate for a task that returns `{R}`",
     label = "not a predicate on its error",
     note = "for a task that returns `Result<T, E>` it is a `fn(&E) -> bool`, or, where `E` is `Display`, a \
             `fn(&str) -> bool`; as a closure it captures nothing and says the type of its parameter"

@@ -149,7 +149,7 @@ fn taken_before() -> RunError {
 }
 
 fn awaited_before() -> RunError {
-    let text = "the batch was awaited to its end before, and its results were taken then";
+    let text = "the batch was already awaited, and its results were taken";
     RunError::new(Reason::Option(text), Finished::default())
 }
 

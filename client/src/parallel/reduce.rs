@@ -27,7 +27,7 @@ impl<R, F: Fn(R, R) -> R + NoCapture> Function<(Vec<R>,)> for Reduce<F> {
     fn invoke(&self, (results,): (Vec<R>,)) -> R {
         match results.into_iter().reduce(&self.0) {
             Some(one) => one,
-            None => panic!("there is nothing to combine"),
+            None => panic!("cannot reduce an empty list of results"),
         }
     }
 

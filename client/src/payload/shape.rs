@@ -87,7 +87,7 @@ enum Stop {
 
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("made-up value refused")
+        f.write_str("the type rejected the dummy value used to probe its structure")
     }
 }
 

@@ -54,14 +54,16 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
         let Handle { content, offset, shape, element_bytes } = Handle::deserialize(deserializer)?;
         if element_bytes as usize != size_of::<T>() {
             return Err(D::Error::custom(format!(
-                "it is an array of elements of {element_bytes} bytes, and {} has {}",
+                "the array's elements have {element_bytes} bytes each, but {} has {}",
                 std::any::type_name::<T>(),
                 size_of::<T>()
             )));
         }
         let bytes = bytes_of::<T>(offset, &shape, content, None).map_err(D::Error::custom)?;
         if is_only_shown(std::any::type_name::<T>(), &shape) {
-            return Err(D::Error::custom("an array is not fetched for its text"));
+            return Err(D::Error::custom(
+                "arrays are not fetched just to display a call's arguments",
+            ));
         }
         let mapping = mapping::find(content, &bytes).map_err(D::Error::custom)?;
         Ok(Self::of(mapping, bytes, shape.into()))
@@ -99,8 +101,8 @@ pub(super) fn bytes_of<T: Pod>(
         .map(|end| offset..end)
         .ok_or_else(|| {
             wrong(format!(
-                "{} has no room for an array of the shape {shape:?}, of {size} bytes an \
-                 element, from byte {offset} on",
+                "{} is too small for an array of shape {shape:?} with {size}-byte elements at \
+                 offset {offset}",
                 name()
             ))
         })

@@ -46,13 +46,13 @@ fn slices_rows_and_shapes_are_parts_of_one_map() {
 }
 
 #[test]
-#[should_panic(expected = "the elements 20..25 of a shared array of 24")]
+#[should_panic(expected = "20..25 is out of bounds for a shared array of 24 elements")]
 fn a_slice_beyond_the_end_panics_as_slices_do() {
     _ = numbers(24).1.slice(20..25);
 }
 
 #[test]
-#[should_panic(expected = "the rows 1..3 of a shared array of 2")]
+#[should_panic(expected = "1..3 is out of bounds for a shared array of 2 rows")]
 fn rows_out_of_bounds_panic() {
     _ = numbers(24).1.reshape(&[2, 12]).unwrap().rows(1..3);
 }
@@ -67,11 +67,11 @@ fn invalid_array_input_is_named_in_the_error() {
         "{odd}"
     );
     let short = error(Shared::open_part(file.path(), 4, &[2]));
-    assert!(short.contains("no room for an array of the shape [2]"), "{short}");
+    assert!(short.contains("too small for an array of shape [2]"), "{short}");
     let unaligned = error(Shared::open_part(file.path(), 1, &[2]));
     assert!(unaligned.contains("a multiple of 4"), "{unaligned}");
     let vast = error(Shared::open_part(file.path(), 0, &[usize::MAX, 2]));
-    assert!(vast.contains("no room"), "{vast}");
+    assert!(vast.contains("too small"), "{vast}");
     assert_eq!(&*Shared::<[u32]>::open_part(file.path(), 4, &[1]).unwrap(), &[0x0807_0605]);
 
     let absent = error(Shared::open("/no/such/array"));
@@ -107,7 +107,7 @@ fn handle_of_a_removed_array_returns_an_error() {
 fn handle_rejects_the_wrong_element_type() {
     let (_file, all) = numbers(16);
     let error = decode::<Shared<[u16]>>(Codec::Bincode, &encoded(&all)).unwrap_err().to_string();
-    assert!(error.contains("elements of 8 bytes"), "{error}");
+    assert!(error.contains("elements have 8 bytes"), "{error}");
 }
 
 #[test]

@@ -58,8 +58,8 @@ impl Message for Refused {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "the opener speaks protocol {theirs}, the acceptor protocol {ours}; upgrade the older \
-         one: only consecutive releases are compatible"
+        "the connecting side speaks protocol {theirs}, the accepting side protocol {ours}; \
+         upgrade the older one: only consecutive releases are compatible"
     )]
     Version { theirs: u16, ours: u16 },
     #[error("the link is meant for cluster {theirs}, this is cluster {ours}")]

@@ -155,7 +155,7 @@ pub enum JoinRefusal {
     Trust(TrustError),
     #[error("it is not the leader{}", leader.map_or_else(
         || " and knows no leader: is a majority of the coordinators running, with their data?".into(),
-        |leader| format!(": coordinator {leader} is; is that address in the list?")
+        |leader| format!(": the leader is coordinator {leader}; is that address in the list?")
     ))]
     NotLeader { leader: Option<CoordinatorId> },
     #[error(

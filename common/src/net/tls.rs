@@ -229,7 +229,7 @@ impl ServerCertVerifier for Pinned {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("QUIC speaks TLS 1.3".into()))
+        Err(rustls::Error::General("QUIC requires TLS 1.3".into()))
     }
 
     fn verify_tls13_signature(

@@ -356,7 +356,8 @@ impl Carries for FromExecutor {
 pub enum FrameError {
     /// Its header announces more than a frame may have.
     #[error(
-        "a frame of {head} and {bulk} bytes, beyond the limit of {HEAD_BYTES_MAX} and {BULK_BYTES_MAX}"
+        "a frame with a {head}-byte head and a {bulk}-byte payload exceeds the limits of \
+         {HEAD_BYTES_MAX} and {BULK_BYTES_MAX}"
     )]
     TooLong {
         /// Bytes of the head.

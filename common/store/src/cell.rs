@@ -46,11 +46,12 @@ const CELL_BYTES: usize = size_of::<Layout>();
 #[derive(Debug, thiserror::Error)]
 pub enum CellError {
     /// A system call failed.
-    #[error("cannot {0} the cell of an executor")]
+    #[error("cannot {0} the memory that the worker shares with an executor")]
     System(&'static str, #[source] io::Error),
     /// The descriptor is not that of a cell.
     #[error(
-        "the descriptor that came from the worker is not a cell: {0}; run the same release of allhands on both sides"
+        "the worker sent an invalid shared-memory file: {0}; run the same release of allhands on \
+         both sides"
     )]
     NotACell(&'static str),
 }
@@ -119,9 +120,9 @@ impl Cell {
     /// When it is not a cell of this version, or is not sealed against shrinking.
     pub fn open(memory: OwnedFd) -> Result<Self, CellError> {
         let seals = rustix::fs::fcntl_get_seals(&memory)
-            .map_err(|_| CellError::NotACell("it has no seals"))?;
+            .map_err(|_| CellError::NotACell("the file is not sealed"))?;
         if !seals.contains(SealFlags::SHRINK) {
-            return Err(CellError::NotACell("it can shrink"));
+            return Err(CellError::NotACell("the file is not sealed against shrinking"));
         }
         let cell = Self::map(memory)?;
         match cell.layout().head.magic.load(Ordering::Acquire) {

@@ -119,8 +119,10 @@ impl FileInPlace {
     /// As [`FileInPlace::map`].
     pub fn file_range(&self, range: Range<u64>) -> Result<FileRange, InPlaceError> {
         let bytes = self.check_range(&range)?;
-        let file =
-            self.file.try_clone().map_err(|source| self.io("copying its descriptor", source))?;
+        let file = self
+            .file
+            .try_clone()
+            .map_err(|source| self.io("duplicating the file descriptor", source))?;
         Ok(FileRange { file: file.into(), offset: range.start, bytes })
     }
 

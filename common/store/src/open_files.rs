@@ -60,13 +60,13 @@ pub fn explain(error: &(dyn Error + 'static)) -> String {
         cause == Some(Errno::MFILE.raw_os_error())
     });
     match is_limit {
-        true => format!("{}; this process may have {}: {RAISE}", chain(error), limits().0),
+        true => format!("{}; the limit for this process is {}: {RAISE}", chain(error), limits().0),
         false => chain(error),
     }
 }
 
 /// Advice on raising the limit.
-pub const RAISE: &str = "`ulimit -Hn`, or LimitNOFILE= of a service, raises that";
+pub const RAISE: &str = "raise it with `ulimit -Hn`, or with LimitNOFILE= in a systemd service";
 
 /// The soft limit, and the pair of soft and hard limit.
 fn limits() -> (u64, Rlimit) {

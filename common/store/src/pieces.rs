@@ -109,7 +109,7 @@ fn unfinished(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::UnexpectedEof => io::Error::new(
             ErrorKind::UnexpectedEof,
-            "whoever wrote it is gone, and has not finished it",
+            "the writer closed the stream before it was complete",
         ),
         _ => error,
     }

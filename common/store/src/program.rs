@@ -105,7 +105,7 @@ pub enum AssemblyError {
     #[error("chunk {chunk} was damaged in transit or at its source")]
     Damaged { chunk: u32 },
     /// The program is longer than announced.
-    #[error("it has {bytes} bytes, and {bytes_max} were announced")]
+    #[error("the program has {bytes} bytes, but only {bytes_max} were announced")]
     TooLong { bytes: u64, bytes_max: u64 },
     /// An I/O error.
     #[error(transparent)]

@@ -212,7 +212,7 @@ async fn opener_version_mismatch_names_both_versions() {
     assert_eq!(Header::decode(&answer).unwrap().kind(), Kind::Refused);
     let told = soon(server.refusals.recv()).await.unwrap();
     let both = format!(
-        "the opener speaks protocol {FORMER_VERSION}, the acceptor protocol {PROTOCOL_VERSION}"
+        "the connecting side speaks protocol {FORMER_VERSION}, the accepting side protocol {PROTOCOL_VERSION}"
     );
     assert!(told.contains(&both), "{told}");
 }

@@ -99,7 +99,8 @@ pub async fn serve_programs(programs: Programs, announce: impl FnOnce(String)) -
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let (address, tickets) = (listener.local_addr()?, Secrets::default());
     let ticket = tickets.issue(Asker::Operator(String::new()), TICKET_LIFE);
-    let ticket = ticket.ok_or_else(|| io::Error::other("the system has no random bytes"))?;
+    let ticket =
+        ticket.ok_or_else(|| io::Error::other("cannot get random bytes from the system"))?;
     announce(format!("http://{address}/login/{ticket}"));
     let site = Site::new(Source::Programs(programs, tickets), address, false);
     match listener::serve(listener, None, router(site), Limits::USUAL).await {}

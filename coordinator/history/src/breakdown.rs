@@ -222,8 +222,8 @@ impl Cause {
         let bars = || tracks.slots.iter().flat_map(|track| &track.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
         let text = match self {
-            Self::Work => "This is the work itself.",
-            Self::Failures => "The errors say why.",
+            Self::Work => "Time spent on useful work.",
+            Self::Failures => "See the errors page for the causes.",
             Self::Cancelled => "Their results were no longer needed.",
             Self::Unread => "The program has to take results before more tasks start.",
             Self::Memory => {
@@ -238,7 +238,7 @@ impl Cause {
                 let most = neighbours.iter().max_by_key(|other| other.used());
                 let name = most.and_then(|other| other.name.as_deref());
                 return format!(
-                    "This job's tasks waited for them. Most went to {}.",
+                    "This job's tasks waited for slots. Most were used by {}.",
                     name.unwrap_or("a job of another user")
                 );
             }
@@ -264,12 +264,12 @@ impl Cause {
                 return format!("{title} waited longest: {} on {worker}.", duration(us(longest)));
             }
             Self::Queue => {
-                "They were ready. The page of a task that still waits says what the workers lack."
+                "The tasks were ready to run. Open a waiting task to see what the workers lack."
             }
             Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
-            Self::Delay => "They waited for their delay, or to be tried again.",
+            Self::Delay => "Tasks waited for their start delay, or for a retry.",
             Self::Program if run.has_unrecorded_tasks() => {
-                "None that is recorded: some tasks of this job are only counted."
+                "No recorded task was ready: some tasks of this job are counted but not recorded."
             }
             Self::Program => "The program had no calls for the cluster.",
             Self::Deaths => {
@@ -277,7 +277,7 @@ impl Cause {
                 let error = run.errors().find(|(error, _)| {
                     killed.is_some_and(|span| span.stretch.first() == error.task)
                 });
-                error.map_or("The errors say why.", |(error, _)| &error.cause)
+                error.map_or("See the errors page for the causes.", |(error, _)| &error.cause)
             }
             Self::Data => {
                 let mut waited = BTreeMap::<WorkerId, u64>::new();

@@ -45,12 +45,12 @@ impl Phase {
             Self::Queued(QueuedFor::Slot) => "queued for a slot",
             Self::Queued(QueuedFor::Memory) => "queued for memory",
             Self::Queued(QueuedFor::Resource) => "queued for a resource",
-            Self::Queued(QueuedFor::Cap) => "queued by n_jobs",
-            Self::Queued(QueuedFor::Cache) => "asks the cache",
+            Self::Queued(QueuedFor::Cap) => "held back by n_jobs",
+            Self::Queued(QueuedFor::Cache) => "cache lookup",
             Self::Assigned => "queued on a worker",
             Self::Waits => "waits for other tasks",
             Self::Blocked => "blocked on other tasks",
-            Self::Delayed => "delay or earlier try",
+            Self::Delayed => "delayed or awaiting a retry",
         }
     }
 }

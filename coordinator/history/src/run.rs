@@ -223,7 +223,9 @@ impl Run {
             (Some(End::Ran), None) => {
                 format!("it has ended, as one of {} tasks of which {failed} failed", range.len())
             }
-            _ if last.queued_for == QueuedFor::Cache => "it has ended as an equal call did".into(),
+            _ if last.queued_for == QueuedFor::Cache => {
+                "it has ended with the outcome of an identical call".into()
+            }
             (Some(End::Hopeless), None) => "it did not run: a task that it needs failed".into(),
             (Some(_), None) => "it was stopped before it had a value".into(),
         };

@@ -41,7 +41,7 @@ pub enum ProposeError {
         fence: Leader,
     },
     /// Longer than an entry may be. Trying again cannot help.
-    #[error("an entry of {bytes} bytes, the limit is {max}")]
+    #[error("a log entry of {bytes} bytes exceeds the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
     /// This node has stopped; the outcome of a proposal in flight is unknown.
     #[error("this node has stopped: {cause}")]

@@ -218,8 +218,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let staged =
-            self.staged.take().ok_or_else(|| io::Error::other("a snapshot is built once"))?;
+        let staged = self
+            .staged
+            .take()
+            .ok_or_else(|| io::Error::other("this snapshot was already built"))?;
         let Staged { state, scratch, linked } = staged?;
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
         let meta = self.meta.clone();

@@ -149,7 +149,7 @@ pub enum Refusal {
     #[error("malformed: {what}")]
     Malformed { what: String },
     /// A later pipeline or transfer has taken over, or an earlier turn never came.
-    #[error("overtaken: {what}")]
+    #[error("superseded: {what}")]
     Overtaken { what: String },
     /// The node has stopped, or stops because of this.
     #[error("stopped: {cause}")]
@@ -197,7 +197,9 @@ pub(crate) fn unpack(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry
             EntryKind::Proposal { bytes } => {
                 let length = bytes as usize;
                 if length > ENTRY_BYTES_MAX || length > bulk.len() {
-                    return Err(malformed("an entry is longer than the bulk or the bound"));
+                    return Err(malformed(
+                        "a log entry is longer than the message's payload or the size limit",
+                    ));
                 }
                 Payload::Normal(Proposal(bulk.split_to(length)))
             }
@@ -205,7 +207,7 @@ pub(crate) fn unpack(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry
         };
         entries.push(Entry { log_id: id, payload });
     }
-    if bulk.is_empty() { Ok(entries) } else { Err(malformed("bulk is left over")) }
+    if bulk.is_empty() { Ok(entries) } else { Err(malformed("the payload has trailing bytes")) }
 }
 
 pub(crate) fn malformed(what: impl Into<String>) -> Refusal {

@@ -59,9 +59,9 @@ impl Pipelines {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { number: turn.number, request, answer };
         if pipeline.send(waiting).await.is_err() {
-            return overtaken("the end of its pipeline");
+            return overtaken("the append pipeline was closed");
         }
-        answered.await.unwrap_or_else(|_| overtaken("the end of its pipeline"))
+        answered.await.unwrap_or_else(|_| overtaken("the append pipeline was closed"))
     }
 
     fn find(&self, raft: &Raft, from: NodeId, turn: Turn) -> Option<mpsc::Sender<Waiting>> {
@@ -100,7 +100,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                 let (reply, ends) = match answer {
                     Some(Ok(result)) => (PeerReply::Append(result.clone()), result.is_err()),
                     Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: fatal.to_string() }), true),
-                    None => (overtaken("the end of its pipeline"), true),
+                    None => (overtaken("the append pipeline was closed"), true),
                 };
                 // The asker may have given up; the entries are appended all the same.
                 drop(asker.send(reply));
@@ -112,7 +112,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                 let Ok(Some(Waiting { number, request, answer })) = waiting else { return };
                 // Refuse a repeated turn, and a faulty sender that has too many appends in flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
-                    drop(answer.send(overtaken("another append in its turn")));
+                    drop(answer.send(overtaken("the append is a duplicate, or too many are in flight")));
                     continue;
                 }
                 early.insert(number, (request, answer));

@@ -66,7 +66,9 @@ impl Receiver {
         file_bytes: u64,
     ) -> Result<PeerReply, Refusal> {
         if file_bytes > FILE_BYTES_MAX {
-            return Err(malformed(format!("a state file of {file_bytes} bytes")));
+            return Err(malformed(format!(
+                "the snapshot's state file is too large: {file_bytes} bytes"
+            )));
         }
         let mut current = self.transfer.lock().await;
         *current = None;
@@ -90,7 +92,7 @@ impl Receiver {
         let transfer = of(&mut current)?;
         let end = offset + bulk.len() as u64;
         if offset != transfer.received || end > transfer.file_bytes {
-            return Err(malformed("a part out of place"));
+            return Err(malformed("a part of the snapshot has the wrong offset or length"));
         }
         let file = Arc::clone(&transfer.file);
         blocking(move || file.write_all_at(&bulk, offset)).await?;
@@ -122,12 +124,12 @@ impl Receiver {
             for head in heads {
                 let length = head.length as usize;
                 if length > bulk.len() {
-                    return Err(malformed("segments are longer than the bulk"));
+                    return Err(malformed("the segments are longer than the message's payload"));
                 }
                 let bytes = bulk.split_to(length);
                 if !head.matches(&bytes) {
                     return Err(malformed(format!(
-                        "segment {} has other bytes than its head",
+                        "segment {} does not match its header",
                         head.id
                     )));
                 }
@@ -136,7 +138,7 @@ impl Receiver {
             if bulk.is_empty() {
                 Ok(PeerReply::Stored)
             } else {
-                Err(malformed("bulk is left over"))
+                Err(malformed("the payload has trailing bytes"))
             }
         });
         let reply = stored.await.map_err(io::Error::other).map_err(stopped)?;
@@ -208,7 +210,7 @@ fn of(current: &mut Option<Transfer>) -> Result<&mut Transfer, Refusal> {
 }
 
 fn overtaken() -> Refusal {
-    Refusal::Overtaken { what: "another snapshot transfer".to_owned() }
+    Refusal::Overtaken { what: "another snapshot transfer has started".to_owned() }
 }
 
 fn stopped(error: impl std::fmt::Display) -> Refusal {

@@ -47,8 +47,8 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     };
     if version < OLDEST_VERSION || !(1..=LANES_MAX).contains(&lanes) {
         let words = format!(
-            "the worker speaks version {version} with {lanes} lanes, and this program needs at \
-             least version {OLDEST_VERSION}: upgrade the worker"
+            "the worker speaks version {version} with {lanes} task threads, and this program \
+             needs at least version {OLDEST_VERSION}: upgrade the worker"
         );
         return Err(io::Error::other(words));
     }

@@ -69,7 +69,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .downcast_ref::<&str>()
         .map(ToString::to_string)
         .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a value that is not text".to_owned());
+        .unwrap_or_else(|| "the panic payload is not a string".to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
     let noted = PANIC_SITE.take();

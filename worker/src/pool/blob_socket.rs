@@ -189,7 +189,8 @@ fn check_deposit(
 ) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
     let StartedTask { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
-    let file = file.ok_or_else(|| bad("it did not come with its announcement"))?;
+    let file =
+        file.ok_or_else(|| bad("the executor's message lacks the result's file descriptor"))?;
     Ok((Producer { attempt, task }, file))
 }
 

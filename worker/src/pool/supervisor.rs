@@ -321,8 +321,8 @@ impl Supervisor {
                 format!("cannot accept the executor's connection: {}", open_files::explain(&error))
             }
             Err(_) => format!(
-                "it did not enter the executor within {} s: call allhands::init() first in main, \
-                 before anything that takes long",
+                "the program did not reach allhands::init() within {} s: call allhands::init() \
+                 first in main, before anything that takes long",
                 start_timeout.as_secs()
             ),
         };

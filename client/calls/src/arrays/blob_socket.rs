@@ -71,8 +71,8 @@ pub struct LentRange {
 pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
-            "{content} is not held by this process: a handle is valid only as long as the one \
-             that it was made from"
+            "{content} is not held by this process: a deserialized handle is valid only while the \
+             original exists"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };

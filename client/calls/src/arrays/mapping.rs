@@ -190,7 +190,7 @@ impl Mapping {
             Origin::Lent(file, ..) => {
                 let copying = |source| InPlaceError::Io {
                     path: PathBuf::new(),
-                    what: "copying its descriptor",
+                    what: "duplicating the file descriptor",
                     source,
                 };
                 let file = file.try_clone().map_err(copying)?;

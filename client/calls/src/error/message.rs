@@ -13,14 +13,14 @@ const UNPLACED_NAMED_MAX: usize = 4;
 /// Why workers do not keep a blob.
 fn why(placement: &Placement) -> &str {
     match placement {
-        Placement::Kept => "they do by now",
-        Placement::Coming => "it was still on its way to one",
-        Placement::NoWorker => "no worker is there that could (start one with `allhands worker`)",
-        Placement::Refused(why) => why,
-        Placement::Lost => {
-            "nobody has it any more: a file that was changed, or what a lost worker had"
+        Placement::Kept => "workers have stored it since",
+        Placement::Coming => "it was still being copied to a worker",
+        Placement::NoWorker => {
+            "no worker is available to store it (start one with `allhands worker`)"
         }
-        Placement::TooMany => "the job needs too many",
+        Placement::Refused(why) => why,
+        Placement::Lost => "no copy is left: its source file was changed, or its worker was lost",
+        Placement::TooMany => "the job exceeds its limit of arrays and large arguments",
     }
 }
 
@@ -32,7 +32,7 @@ impl fmt::Display for Kind {
                 for (place, (address, cause)) in causes.iter().enumerate() {
                     let gap = if place == 0 { "" } else { "; " };
                     let cause = cause.as_ref().map(|cause| cause.cause.as_str());
-                    let cause = cause.unwrap_or("it answers, and does not lead");
+                    let cause = cause.unwrap_or("it is reachable, but is not the leader");
                     write!(f, "{gap}{address}: {cause}")?;
                 }
                 f.write_str(match can_come(causes) {
@@ -78,11 +78,11 @@ impl fmt::Display for Kind {
             Self::Embedded { cause } => write!(f, "cannot start the embedded cluster: {cause}"),
             Self::EmbeddedEnded { cause } => write!(
                 f,
-                "the embedded cluster has ended, and its calls with it: {cause}. The next call that \
-                 names no cluster starts another"
+                "the embedded cluster has ended, and its calls with it: {cause}. The next call on \
+                 the default cluster starts a new one"
             ),
             Self::Own { what, cause } => write!(f, "cannot set up {what}: {cause}"),
-            Self::Files { cause } => write!(f, "cannot give the workers their files: {cause}"),
+            Self::Files { cause } => write!(f, "cannot send the program's files to the workers: {cause}"),
             Self::ProgramRefused { reason } => {
                 write!(f, "the cluster refused this program: {reason}")
             }
@@ -158,8 +158,9 @@ impl fmt::Display for Kind {
             ),
             Self::Uncommitted { job, calls } => write!(
                 f,
-                "job {job} was left with {calls} calls that the cluster has not confirmed: they may never run. See \
-                 `allhands status`, and submit them again in another job"
+                "the program detached from job {job} with {calls} calls that the cluster has not \
+                 confirmed: they may never run. See `allhands status`, and submit them again in \
+                 another job"
             ),
             Self::TooManyPersisted => write!(
                 f,
@@ -169,8 +170,9 @@ impl fmt::Display for Kind {
             Self::Unplaced { job, blobs } => {
                 write!(
                     f,
-                    "job {job} was left, and workers do not keep {} of the arrays, large \
-                     arguments and files that its calls use: tasks that need them will fail",
+                    "the program detached from job {job}, but workers have not stored {} of the \
+                     arrays, large arguments and files that its calls use: tasks that need them \
+                     will fail",
                     blobs.len()
                 )?;
                 for (blob, placement) in blobs.iter().take(UNPLACED_NAMED_MAX) {

@@ -110,7 +110,8 @@ fn of_program(part: &ParseNestedMeta<'_>) -> syn::Result<bool> {
         "program" => Ok(true),
         _ => Err(syn::Error::new(
             what.span(),
-            "a key is made of the task's source, or, with \"program\", of the whole program",
+            "`key` accepts only \"program\", which versions the cache by the whole program \
+             instead of the task's source",
         )),
     }
 }

@@ -105,7 +105,7 @@ impl DataPlane {
             }
         };
         let Some(served) = self.trees.get(tree) else {
-            let cause = "the program has another version of them by now".to_owned();
+            let cause = "the program's files have changed since the call was made".to_owned();
             return Some(FromProgram::Failed { tree, cause });
         };
         let mut state = served.state();

@@ -171,7 +171,7 @@ impl Shell {
             self.replacements.insert(address(outbox), others);
             return false;
         }
-        self.cancel_all(&others, "another part of its call has ended early");
+        self.cancel_all(&others, "another batch of the same `Parallel` ended early");
         true
     }
 
@@ -210,8 +210,8 @@ impl Shell {
         }
         if tasks > 0 {
             notice(format_args!(
-                "this program was away from the cluster for longer than its lease: its \
-                 unfinished calls are submitted again: {tasks}"
+                "this program was disconnected for longer than its lease; resubmitting its \
+                 unfinished calls: {tasks}"
             ));
         }
     }

@@ -144,7 +144,7 @@ impl Shell {
         let why = match (end, error_of_end(end)) {
             (End::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
             (_, Some(error)) => chain(&error),
-            (_, None) => "it has no outcome".into(),
+            (_, None) => "the task produced no outcome".into(),
         };
         self.not_again(blob, waiting, &format!("its task was run again, and ended: {why}"));
         true

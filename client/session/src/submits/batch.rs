@@ -114,7 +114,8 @@ impl EndedBatch {
     pub(super) fn settle(self, end: &End) {
         let end = match end {
             End::Complete { rest: None } => {
-                let cause = Cause::Cancelled { reason: "its batch ended before it".into() };
+                let cause =
+                    Cause::Cancelled { reason: "its batch ended before the task finished".into() };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
                 End::Complete { rest }
             }

@@ -161,7 +161,7 @@ fn handle_of_a_nested_execution_follows_the_inner_one() {
     let fallible = unknown::<Result<Execution<u8>, u8>>(task(1));
     let error =
         given::<Result<Execution<u8>, u8>>(&fallible).call.take_error().unwrap().to_string();
-    assert!(error.contains("give its value"), "{error}");
+    assert!(error.contains("pass `execution.result()?`"), "{error}");
 }
 
 #[test]

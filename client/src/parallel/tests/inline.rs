@@ -151,7 +151,7 @@ fn a_started_batch_is_a_future_and_a_stream() {
         let mut awaited = IntoFuture::into_future(start());
         assert_eq!((&mut awaited).await.unwrap(), [0, 1, 4, 9]);
         let error = awaited.await.unwrap_err();
-        assert!(error.to_string().contains("awaited to its end before"), "{error}");
+        assert!(error.to_string().contains("was already awaited"), "{error}");
         let mut batch = start();
         let (place, value) = batch.next().await.unwrap();
         assert_eq!((place, value.unwrap()), (0, 0));

@@ -164,8 +164,8 @@ impl Agent {
         if !fits && self.free.cpus > 0 && !core::mem::replace(&mut self.memory.has_warned, true) {
             let function = self.batch_of(piece.attempt).map_or("", |it| it.shared.spec.label());
             out.push(AgentAction::Warn(format!(
-                "memory is short, so fewer tasks run at once: there is {} for all, and a task of \
-                 {function} needs {} or more",
+                "memory is short, so fewer tasks run at once: {} is available in total, and a \
+                 task of {function} needs {} or more",
                 Size(room),
                 Size(need)
             )));
@@ -264,7 +264,7 @@ impl Agent {
         }
         if ended > 0 {
             let text =
-                format!("memory is short: ended {ended} idle executors with {}", Size(freed));
+                format!("memory is short: stopped {ended} idle executors to free {}", Size(freed));
             out.push(AgentAction::Warn(text));
         }
         freed

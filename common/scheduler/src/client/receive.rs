@@ -83,7 +83,8 @@ impl Client {
                 if !is_whole {
                     self.unreadable(
                         id,
-                        "the log names results that no worker has delivered".into(),
+                        "results were committed, but no worker delivered them to this program"
+                            .into(),
                         out,
                     );
                 }
@@ -212,7 +213,7 @@ impl Client {
         }
         if batch.is_wanted() {
             out.push(Action::End { batch: id, end });
-            self.cancel(id, "part of it was refused".into());
+            self.cancel(id, "the cluster refused part of the batch".into());
         }
     }
 

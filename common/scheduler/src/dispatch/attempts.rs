@@ -120,15 +120,21 @@ impl Attempts {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
             if !listed && (!attempt.open.is_empty() || !attempt.owed.is_empty()) {
-                return broken("a worker knows its attempts", format!("attempt {id}"));
+                return broken("every attempt is listed by its worker", format!("attempt {id}"));
             }
             if attempt.is_over() {
-                return broken("an attempt with nothing left is gone", format!("attempt {id}"));
+                return broken(
+                    "an attempt without unfinished tasks is removed",
+                    format!("attempt {id}"),
+                );
             }
         }
         for (worker, worker_state) in workers.iter() {
             if let Some(id) = worker_state.attempts.iter().find(|id| !self.all().contains_key(id)) {
-                return broken("a worker's attempts are known", format!("{id} of worker {worker}"));
+                return broken(
+                    "every attempt that a worker lists exists",
+                    format!("{id} of worker {worker}"),
+                );
             }
         }
         Ok(())

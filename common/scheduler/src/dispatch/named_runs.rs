@@ -35,7 +35,7 @@ impl Dispatcher {
             let Some(active) = self.backlog.get(&id) else { continue };
             if is_replaced && !state.is_attached(job) {
                 out.extend(active.idle(TaskRange::new(0, batch.tasks)).map(|range| {
-                    let failed = cancelled("a later program has taken up its run".into());
+                    let failed = cancelled("a later program has resumed this named run".into());
                     Action::Propose(Command::CancelTasks { batch: id, range, failed })
                 }));
             }

@@ -83,10 +83,10 @@ impl State {
 /// The failure for an unfinished task, which is located only if the asker would wait for itself.
 fn circle(task: TaskId) -> Located {
     let what = match task.segment_number() {
-        Some(_) => alloc::format!("each task that is left of batch {}", task.batch),
+        Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),
         None => alloc::format!("execution {task}"),
     };
-    let message = alloc::format!("{what} waits for the one that waits for it");
+    let message = alloc::format!("{what} is waiting for this task in turn");
     failed(Cause::Cycle { message })
 }
 

@@ -20,7 +20,10 @@ pub enum OpenError {
         #[from]
         source: LinkError,
     },
-    #[error("a {purpose} link carries no {out:?} out and {back:?} back; this is a bug in allhands")]
+    #[error(
+        "a {purpose} link cannot send {out:?} frames and receive {back:?} frames; this is a bug \
+         in allhands"
+    )]
     Kinds { purpose: Purpose, out: Kind, back: Kind },
 }
 
@@ -50,7 +53,10 @@ pub enum AdmitError {
         #[from]
         source: LinkError,
     },
-    #[error("a {purpose} link carries no {out:?} out and {back:?} back; this is a bug in allhands")]
+    #[error(
+        "a {purpose} link cannot send {out:?} frames and receive {back:?} frames; this is a bug \
+         in allhands"
+    )]
     Kinds { purpose: Purpose, out: Kind, back: Kind },
 }
 

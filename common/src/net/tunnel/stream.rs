@@ -115,7 +115,9 @@ pub(super) async fn read(
     let reading = async {
         let length = from.read_u32_le().await? as usize;
         if length > FRAME_BYTES_MAX {
-            return Err(io::Error::other("something else writes to the tunnel's stream"));
+            return Err(io::Error::other(
+                "invalid data in the ssh tunnel: another process is writing to its stream",
+            ));
         }
         let mut bytes = vec![0; length];
         from.read_exact(&mut bytes).await?;

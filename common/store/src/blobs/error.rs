@@ -29,7 +29,8 @@ pub enum OpenStoreError {
     },
     /// Another version or another program wrote it. Trying again cannot help.
     #[error(
-        "{path} does not mark a store of this version: remove {dir}; its data will be fetched again"
+        "{path} is not the marker file of this store version: remove {dir}; its data will be \
+         fetched again"
     )]
     Stamp { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.

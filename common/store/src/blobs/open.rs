@@ -82,7 +82,11 @@ fn hold(layout: &Layout) -> Result<File, OpenStoreError> {
 /// Checks the stamp's version and cluster, or writes the stamp of a new store.
 fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), OpenStoreError> {
     let (dir, path) = (layout.root.clone(), layout.stamp());
-    let io = |source| OpenStoreError::Io { dir: dir.clone(), what: "reading the stamp", source };
+    let io = |source| OpenStoreError::Io {
+        dir: dir.clone(),
+        what: "reading the store's marker file",
+        source,
+    };
     let mut stamp = [0; STAMP_BYTES];
     match disk.open(&path, Access::Read) {
         Ok(file) => {
@@ -96,7 +100,7 @@ fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), Ope
             stamp[8..].copy_from_slice(&cluster.0);
             return write_stamp(disk, layout, &stamp).map_err(|source| OpenStoreError::Io {
                 dir,
-                what: "writing the stamp",
+                what: "writing the store's marker file",
                 source,
             });
         }

@@ -221,15 +221,20 @@ impl Fetcher {
             *requests += 1;
             *came += u32::from(request.came);
             if let Some(other) = pieces.insert((request.blob, request.piece), *number) {
-                return wrong(format!("{other:?} and {number:?} ask for the same"));
+                return wrong(format!("requests {other:?} and {number:?} are duplicates"));
             }
             let Some(blob) = self.blobs.get(&request.blob) else {
-                return wrong(format!("{number:?} is for a blob that nobody wants"));
+                return wrong(format!(
+                    "request {number:?} is for a blob that is not being fetched"
+                ));
             };
             if let BlobPiece::Chunk(chunk) = request.piece
                 && (blob.open.contains(chunk) || !blob.is_missing(chunk))
             {
-                return wrong(format!("{number:?} asks for a chunk that is open, or not missing"));
+                return wrong(format!(
+                    "request {number:?} is for a chunk that is still to be requested, or is not \
+                     missing"
+                ));
             }
         }
         if let Some((peer, load)) = loads.iter().find(|(peer, load)| {
@@ -239,7 +244,7 @@ impl Fetcher {
             return wrong(format!("{peer:?} is asked for {load:?} parts"));
         }
         if loads.len() != self.loads.len() {
-            return wrong("a peer that owes nothing has a load".to_owned());
+            return wrong("a peer without pending requests is counted as busy".to_owned());
         }
         self.blobs.values().try_for_each(|blob| {
             let in_flight = pieces.keys().filter(|(id, _)| *id == blob.id).count();

@@ -294,14 +294,14 @@ impl Server {
         }
         let parked: usize = self.askers.values().map(|asker| asker.parked.len()).sum();
         if parked != self.parked.values().map(BTreeSet::len).sum::<usize>() {
-            return wrong("a parked request is in one list only");
+            return wrong("a waiting request is missing from one of its two indexes");
         }
         for (peer, asker) in &self.askers {
             if asker.sending.len() > config.asker_sends_max as usize {
-                return wrong("too much is sent to one asker");
+                return wrong("too many chunks are in flight to one peer");
             }
             if asker.queue.is_empty() == self.turn.contains(peer) {
-                return wrong("an asker's turn does not fit its queue");
+                return wrong("a peer's place in the send order does not match its request queue");
             }
         }
         Ok(())

@@ -237,7 +237,7 @@ impl Shell {
                 }
             }
         }
-        self.endpoint.close("the node no longer transfers").await;
+        self.endpoint.close("the node's transfer service has stopped").await;
     }
 
     fn now(&self) -> time::Instant {
@@ -266,7 +266,7 @@ impl Shell {
             && !self.askers.contains_key(&peer)
             && let Some((_, _, Some(connection))) = self.peers.route_to(peer)
         {
-            connection.close(CloseCode::Done, "nothing more is wanted");
+            connection.close(CloseCode::Done, "no more chunks are needed");
         }
     }
 

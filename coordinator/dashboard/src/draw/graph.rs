@@ -104,7 +104,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
             @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(names) {
                 span { i.(class) {} (word) span.quiet { (meaning) } }
             }
-            @if left_out > 0 { span { (left_out) " arrows of few tasks are left out." } }
+            @if left_out > 0 { span { (left_out) " minor edges are not shown." } }
         }
     }
 }

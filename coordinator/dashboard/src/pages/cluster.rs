@@ -36,7 +36,7 @@ pub(super) async fn workers(
     let body = html! {
         p.facts {
             span { b { (status.idle_slots) } " slots idle" }
-            span { b { (count(status.running)) } " tasks with workers" }
+            span { b { (count(status.running)) } " tasks assigned" }
             span { b { (count(status.pending)) } " tasks waiting" }
         }
         (table(&["Worker", "State", "#Slots", "#Memory", "#Tasks", "#Processor in use", "#Memory in use", "Resources", "Trouble"], html! {
@@ -76,7 +76,7 @@ pub(super) async fn data(
     all.blobs.sort_by_key(|blob| Reverse(blob.bytes));
     let cache = site.ask(&viewer, Question::Cache(CacheQuestion::Functions)).await?;
     let body = html! {
-        h2 { "Arrays and long results" small { (count(all.blobs.len() as u64 + all.more)) " in all" } }
+        h2 { "Arrays and large results" small { (count(all.blobs.len() as u64 + all.more)) " in all" } }
         (table(&["Blob", "#Size", "On workers", "Offered by", "#Workers waiting"], html! {
             @for blob in all.blobs.iter().take(ROWS) {
                 tr {
@@ -142,8 +142,8 @@ pub(super) async fn coordinators(
         "Coordinator",
         "State",
         "Address",
-        "Hears as leader",
-        "#Heard by the leader",
+        "Its leader",
+        "#Last seen by the leader",
         "#Entries behind",
     ];
     Ok(page("Coordinators", "/coordinators", &table(&headings, rows)))

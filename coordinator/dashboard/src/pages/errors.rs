@@ -29,8 +29,8 @@ pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
     html! {
         @match (groups.len(), run.summary.counts.failed) {
             (0, 0) => p.quiet { "No task has failed." },
-            (0, _) => p.quiet { "No failed try is recorded. The overview has the first error." },
-            _ => p.quiet { "Each try counts, also if a later one gave a value." },
+            (0, _) => p.quiet { "No failed attempt is recorded. The overview has the first error." },
+            _ => p.quiet { "Every failed attempt is counted, even if a retry succeeded." },
         }
         @for group in groups.chunks(ROWS).nth(page).unwrap_or_default() {
             section.group {
@@ -55,7 +55,7 @@ fn opened(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
     html! {
         p.facts {
             a href=(link(None, 0)) { "All causes" }
-            span { b { (count(group.count)) } " tries have failed like this" }
+            span { b { (count(group.count)) } " attempts failed with this cause" }
             span.quiet { "The errors of " (count(group.errors.len() as u64)) " tasks are kept." }
         }
         (pages)

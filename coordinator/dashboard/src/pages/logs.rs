@@ -29,7 +29,7 @@ pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Mar
     let lines: Vec<_> = run.lines().filter(|(_, task, _, line)| is_wanted(*task, line)).collect();
     let earlier = lines.len().saturating_sub(LINES_MAX);
     html! {
-        @if earlier > 0 { p.quiet { (count(earlier as u64)) " earlier lines are found by a search." } }
+        @if earlier > 0 { p.quiet { (count(earlier as u64)) " earlier lines are hidden. Search to find them." } }
         @if lines.is_empty() { p.quiet { "No lines." } } @else {
             (wrapping_table(&["#After", "Level", "Task", "Line"], html! {
                 @for (at, task, _, line) in &lines[earlier..] {

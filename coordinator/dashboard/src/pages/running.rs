@@ -48,7 +48,7 @@ pub(super) async fn stacks(
     let running = with_stacks(job, |question| site.ask(&viewer, question)).await?;
     let body = html! {
         h2 { "Stacks" small { "innermost call first" @if running.is_cut { "; only the oldest tasks" } } }
-        @if running.tasks.is_empty() { p { "No task runs." } } @else { (table(job, running.tasks.iter(), true)) }
+        @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }
         p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Look again" } }
     };
     let page = site.with_run(viewer, job, move |run, viewer| frame(run, viewer, "Stacks", &body));

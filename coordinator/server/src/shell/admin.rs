@@ -122,7 +122,8 @@ impl Shell {
                 };
                 let one = TaskRange::new(task.index, task.index.saturating_add(1));
                 if task.index >= batch.tasks {
-                    let text = format!("batch {} has {} tasks so far", task.batch, batch.tasks);
+                    let text =
+                        format!("batch {} has only {} tasks so far", task.batch, batch.tasks);
                     return Answer::Unknown(text);
                 }
                 if batch.over() || batch.unfinished(one).is_empty() {
@@ -135,7 +136,10 @@ impl Shell {
             Question::CancelTasks(id, range) => {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
                 if range.is_empty() || range.end > batch.tasks {
-                    return Answer::Unknown(format!("batch {id} has {} tasks so far", batch.tasks));
+                    return Answer::Unknown(format!(
+                        "batch {id} has only {} tasks so far",
+                        batch.tasks
+                    ));
                 }
                 let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
                 if batch.over() || batch.unfinished(*range).is_empty() {
@@ -312,7 +316,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("its batch was stopped: {reason}")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
-            let how = if *running { "it runs" } else { "it waits as next" };
+            let how = if *running { "it runs" } else { "it is queued" };
             vec![format!("{how} on worker {name}, attempt {attempt}, for {}", time(*since_ms))]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(

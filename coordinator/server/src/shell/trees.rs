@@ -32,7 +32,7 @@ impl Shell {
             (None, ToProgram::Want { tree, .. })
                 if job_state.is_none_or(|job| job.detached.is_some()) =>
             {
-                let cause = "the program has left".to_owned();
+                let cause = "the program has disconnected".to_owned();
                 let answer = FromProgram::Unreachable { tree, cause };
                 self.links.send_to_worker(worker, ToWorker::Tree(job, answer));
             }

@@ -122,7 +122,9 @@ impl Shell {
             }
             Change::RemoveToken { id } => Ok(format!("token {id} is revoked")),
             // Operators cannot issue identities on behalf of others.
-            Change::Issue { .. } => Err("identities are issued to those who ask themselves".into()),
+            Change::Issue { .. } => {
+                Err("cannot issue an identity on behalf of another node".into())
+            }
             Change::Revoke { name } if name == operator => Err(format!(
                 "cannot revoke your own identity {name}: another admin can revoke it, and \
                  `allhands init DIR --add admin:NAME` creates one"

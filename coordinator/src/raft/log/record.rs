@@ -196,7 +196,7 @@ impl Decode for Nothing {
         if given == NOTHING {
             Ok(Self)
         } else {
-            Err(invalid("user data in a checkpoint".to_owned()))
+            Err(invalid("unexpected user data in a log checkpoint".to_owned()))
         }
     }
 }

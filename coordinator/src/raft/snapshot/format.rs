@@ -126,7 +126,7 @@ fn some(bytes: &mut BytesIn<'_>) -> io::Result<Option<LogId>> {
 }
 
 fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "not a whole snapshot")
+    io::Error::new(io::ErrorKind::InvalidData, "the snapshot is incomplete or damaged")
 }
 
 struct Hashing<W> {

@@ -65,10 +65,10 @@ impl Functions {
                 .collect(),
             all: found.into_iter().map(|found| found.map(Callable::call)).collect(),
             begin: if any_begins { begin } else { Vec::new() },
-            retry_when: common
-                .retry_when
-                .map(|name| find_call(name, "what says when it is tried again")),
-            recurs: common.recurs.map(|name| find_call(name, "what says whether it has a result")),
+            retry_when: common.retry_when.map(|name| find_call(name, "the retry predicate")),
+            recurs: common
+                .recurs
+                .map(|name| find_call(name, "the result check of a recurrent task")),
         }
     }
 
@@ -149,8 +149,9 @@ pub(super) fn run(
         let (tag, arity) = segment
             .row(row, &mut strings)
             .ok_or_else(|| damaged("its arguments were damaged in transit"))?;
-        let codec = Codec::from_byte(segment.codec())
-            .ok_or_else(|| damaged("its arguments are in a codec that this program lacks"))?;
+        let codec = Codec::from_byte(segment.codec()).ok_or_else(|| {
+            damaged("cannot decode the task's arguments: this program does not support their codec")
+        })?;
         let (function, stand_ins) = split_argument_tag(tag);
         let call = functions.get(function)?;
         let status = match stand_ins {
@@ -347,7 +348,7 @@ fn stored(identity: Identity, names: &mut Vec<u8>) -> u16 {
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::has_returned();
-    let no_task = || Cause::BadResult { message: "no task runs on its thread".into() };
+    let no_task = || Cause::BadResult { message: "no task is running on this thread".into() };
     let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
     loop {
         match blob_socket::deposit(task, result) {

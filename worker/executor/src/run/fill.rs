@@ -76,7 +76,8 @@ impl GivenOutcomes {
     fn get(&self, task: TaskId) -> Result<(u16, Codec, Bytes), Cause> {
         let damaged = || Cause::Program {
             message: format!(
-                "the outcome of execution {task}, which it takes, did not come with it"
+                "the task arrived without the outcome of execution {task}, which is one of its \
+                 arguments"
             ),
         };
         let segment = self.find(task).ok_or_else(damaged)?;
@@ -179,7 +180,7 @@ fn fill(
             Err(refused(message))
         }
         CallStatus::Stored | CallStatus::Failed | CallStatus::Again => {
-            Err(refused("it is an error, where a value is wanted".into()))
+            Err(refused("expected a value, but the execution returned an error".into()))
         }
     }
 }

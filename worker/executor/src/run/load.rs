@@ -108,7 +108,9 @@ impl Load {
         batches: &Batches,
     ) -> io::Result<Self> {
         let wrong = |what: &str| io::Error::other(format!("load {}: {what}", load.attempt));
-        let batch = batches.get(&load.batch).ok_or_else(|| wrong("its batch is not known"))?;
+        let batch = batches
+            .get(&load.batch)
+            .ok_or_else(|| wrong("the executor does not know the task's batch"))?;
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;
         for segment in load.segments {
@@ -119,7 +121,7 @@ impl Load {
         }
         if end != load.range.len() {
             return Err(io::Error::other(format!(
-                "load {}: its segments hold {end} tasks, its range is {}",
+                "invalid work unit {}: it has arguments for {end} tasks, but its range is {}",
                 load.attempt, load.range
             )));
         }

@@ -166,7 +166,7 @@ fn a_streamed_array_is_kept_only_once_it_is_finished() {
     blobs.forget(BATCH);
 
     let cause = streamed(false).unwrap_err();
-    assert!(cause.to_string().contains("has not finished it"), "{cause}");
+    assert!(cause.to_string().contains("before it was complete"), "{cause}");
     assert_eq!(blobs.store().unwrap().list(), []);
     let files = std::fs::read_dir(dir.path().join("blobs/incoming"));
     assert!(files.is_ok_and(|files| files.count() == 0), "no file stays");

@@ -75,7 +75,7 @@ impl Supervisor {
                     self.begun(task)?;
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
-                    return Err(format!("it sent an outcome that is not that of task {index}"));
+                    return Err(format!("the executor sent an invalid outcome for task {index}"));
                 }
                 self.handle.begun.borrow_mut().remove(&task);
                 self.emit(self.outcomes(batch, attempt, part)).await;
@@ -95,7 +95,7 @@ impl Supervisor {
             }
             FromExecutor::Watch { task, of } => {
                 if of.len() > WATCHED_MAX {
-                    return Err(format!("a task of it watches {} outcomes at once", of.len()));
+                    return Err(format!("a task watches too many outcomes at once: {}", of.len()));
                 }
                 // The watch of a task that has ended is ignored.
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
@@ -136,10 +136,12 @@ impl Supervisor {
                 let StartedTask { attempt, task: parent, .. } = self
                     .handle
                     .find(parent)
-                    .ok_or("it sent a call of a task that it does not run")?;
+                    .ok_or("the executor sent a call from a task that it is not running")?;
                 let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
                 if tasks == 0 || parsed != Ok(tasks) {
-                    return Err(format!("it sent a call of {tasks} tasks without their arguments"));
+                    return Err(format!(
+                        "the executor sent a call of {tasks} tasks without their arguments"
+                    ));
                 }
                 let spec = Arc::new(spec);
                 let blobs = &self.config.blobs;
@@ -170,7 +172,7 @@ impl Supervisor {
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
         if on.len() > BLOCKED_ON_MAX {
-            return Err(format!("a task of it names {} outcomes for which it waits", on.len()));
+            return Err(format!("a task waits for too many outcomes at once: {}", on.len()));
         }
         let why = || format!("the executor reported on task {}, which it does not run", task.place);
         let running = self.handle.find(task).ok_or_else(why)?;
@@ -207,14 +209,14 @@ impl Supervisor {
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
         let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
-            format!("it sent outcomes of a load {sequence} that it does not have")
+            format!("the executor sent outcomes for the unknown work unit {sequence}")
         })?;
         let load = &mut loads[at];
         for Part { range, segment, .. } in parts {
             let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
             let fresh = load.ended.intersection(*range).next().is_none();
             if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
-                return Err(format!("it sent outcomes that are not those of tasks {range}"));
+                return Err(format!("the executor sent invalid outcomes for tasks {range}"));
             }
             load.ended.insert(*range);
         }
@@ -224,7 +226,9 @@ impl Supervisor {
             let (taken, limit) = self.handle.cell.taken(sequence);
             let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
             if taken != limit || !load.ended.covers(whole) {
-                return Err(format!("it ended a load of tasks {whole} with some of them missing"));
+                return Err(format!(
+                    "the executor finished tasks {whole}, but some outcomes are missing"
+                ));
             }
             returned = TaskRange::new(whole.end, load.range.start + load.window.get().max(limit));
             loads.remove(at);

@@ -115,7 +115,7 @@ impl ChunkLocations {
     /// Describes a broken invariant, if there is one.
     pub(super) fn fault(&self, is_known: impl Fn(WorkerId) -> bool) -> Option<String> {
         if let Some(worker) = self.seen.keys().find(|worker| !is_known(**worker)) {
-            return Some(format!("worker {worker} is not known, and has chunks"));
+            return Some(format!("chunks are recorded for the unknown worker {worker}"));
         }
         for (worker, blobs) in &self.seen {
             let empty = |seen: &Seen| seen.here.is_empty() && seen.coming.is_empty();
@@ -131,7 +131,7 @@ impl ChunkLocations {
             }
             end = Some((*blob, *behind));
         }
-        (self.last.len() > LAST_RUNS_MAX).then(|| "it is known of too many chunks".into())
+        (self.last.len() > LAST_RUNS_MAX).then(|| "too many chunk locations are recorded".into())
     }
 
     fn change(&mut self, worker: WorkerId, blob: BlobId, change: impl FnOnce(&mut Seen)) {

@@ -247,10 +247,10 @@ impl Blob {
     pub(super) fn check(&self, in_flight: usize, config: &Config) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(format!("{}: {what}", self.id)));
         if self.in_flight as usize != in_flight {
-            return wrong("its count of requests is wrong");
+            return wrong("the blob's request count is wrong");
         }
         if self.waiters.is_empty() {
-            return wrong("nobody wants it");
+            return wrong("a blob is being fetched without a waiter");
         }
         if self.holders.len() > config.holders_max {
             return wrong("too many holders");
@@ -259,11 +259,13 @@ impl Blob {
             return wrong("a holder is quarantined");
         }
         if self.open.iter().any(|run| self.here.intersection(run).next().is_some()) {
-            return wrong("a chunk is open and here");
+            return wrong("a chunk is both stored and still to be requested");
         }
         if self.retries.keys().any(|chunk| self.open.contains(*chunk) || self.here.contains(*chunk))
         {
-            return wrong("a chunk that is to be asked for again is open, or here");
+            return wrong(
+                "a chunk that is queued for a retry is already stored, or still to be requested",
+            );
         }
         if self.waiters.values().any(|waiter| {
             waiter.left != self.here.gaps(waiter.chunks).map(ChunkRange::len).sum::<u32>()

@@ -47,7 +47,7 @@ async fn forward(
     let Some(ClientToWorker::To { worker }) =
         timeout(HANDSHAKE_DEADLINE, from_client.hear()).await??
     else {
-        return Err("the client has named no worker".into());
+        return Err("the client did not say which worker to relay to".into());
     };
     let worker = Node { role: Role::Worker, name: worker };
     let dialled = async {

@@ -115,5 +115,9 @@ impl ChunkStore for PassThrough {
 
 /// The error for writes to this store. Fetched chunks go to the cache instead.
 fn keeps_nothing() -> StoreError {
-    StoreError { what: "a relay keeps nothing".into(), retry_can_help: false, source: None }
+    StoreError {
+        what: "cannot store chunks on a relay".into(),
+        retry_can_help: false,
+        source: None,
+    }
 }
