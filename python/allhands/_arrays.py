@@ -121,7 +121,7 @@ class Arrays:
         return Array.put(content)
 
     def put_once(self, content: bytes | memoryview) -> Array:
-        """Store a buffer that each pickling recreates. Pending calls share equal copies."""
+        """Store a temporary buffer, or reuse an equal copy that a pending call has stored."""
         view = memoryview(content)
         key = (
             len(view),
@@ -178,7 +178,7 @@ class Arrays:
         return _ndarray, (source, writable, kind, array.shape, array.dtype, 0, None, order)
 
     def _part(self, array: NDArray[Any], root: Any, kind: type) -> Any:
-        """Reduce `array` to a slice of the map or file behind `root`, or return None."""
+        """Pickle `array` as a slice of the memory map or file that backs `root`, if possible."""
         if not self._parts:
             return None
         reach = [(n - 1) * stride for n, stride in zip(array.shape, array.strides, strict=True)]
@@ -215,7 +215,7 @@ class Arrays:
         return stored[key][1]
 
     def _reuse(self, owner: object, content: bytes | memoryview) -> Array:
-        """Reuse an array's last copy if it is equal: comparing is five times faster."""
+        """Reuse an array's stored copy if it is unchanged: comparing is faster than storing."""
         key = id(owner)
         _, array = recent.pop(key, (None, None))
         if array is None or not array.equals(content):

@@ -200,7 +200,7 @@ class Caller:
             raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
 
     def run_options(self) -> _native.Options:
-        """The options for a `_native.Run`. Its parts set their own environment variables."""
+        """Return the options for a `_native.Run`, without the environment variables."""
         self.look_around()
         return _native.Options({}, **self._given)
 
@@ -262,7 +262,7 @@ def imported_as(function: Any) -> tuple[str, str] | None:
 
 
 def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
-    """Unpickle a call. Returns it with its retry predicate and its ancestry."""
+    """Unpickle a call. Also returns its retry predicate and information about its callers."""
     if parcel[0].startswith(pickle.PROTO):
         whole: tuple[Call, Any, Any] = unpack(parcel)
         return whole
@@ -289,11 +289,11 @@ class Outcome:
 
 
 class Sent:
-    """A submitted call.
+    """A submitted call, which can be resubmitted if its result is lost.
 
-    The cluster replaces a lost result only with identical bytes, because it may have been read. If
-    this object is the only reader, any result will do, and `again` resubmits the call. With
-    `may_repeat` it does so too when the program's lease has expired.
+    The cluster recomputes a lost result only if it gets identical bytes, because the old ones may
+    have been read. If this object is the only reader, any result will do, so `again` resubmits the
+    call. With `may_repeat` it also does so after the program's lease has expired.
     """
 
     def __init__(

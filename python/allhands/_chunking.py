@@ -17,7 +17,7 @@ _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 
 
 class Chunk:
-    """Runs several calls as one. It takes the first call's arguments, for the history."""
+    """Runs several calls as one task. The job history shows the first call's arguments."""
 
     def __init__(self, first: Callable[..., Any], others: list[Call]) -> None:
         self._first, self._others = first, others

@@ -1,4 +1,7 @@
-"""What makes an executor like the program, as the program is at the time of a call."""
+"""Captures the program's context at each call, and applies it in executors.
+
+The context includes the working directory, the import path and the environment variables.
+"""
 
 import hashlib
 import logging
@@ -49,7 +52,7 @@ Variables: TypeAlias = dict[bytes, bytes | None]
 
 
 class Local(NamedTuple):
-    """What only executors on the program's machine get."""
+    """The part of the program's context that is sent only to executors on the same machine."""
 
     path: list[str]
     #: The key to multiprocessing's managers.
@@ -83,7 +86,7 @@ class Surroundings(NamedTuple):
 
 
 class Observer:
-    """Makes the program's context anew whenever something in it has changed."""
+    """Watches the program's context (directory, path, variables) and rebuilds it on a change."""
 
     def __init__(
         self,
@@ -101,14 +104,17 @@ class Observer:
         self._last: Surroundings | None = None
 
     def look_at_files(self) -> None:
-        """This runs once for a `Parallel`, a `map` or a single call, as it reads the disk."""
+        """Check the program's packages and listed files for changes.
+
+        This reads the disk, so it runs only once per `Parallel`, `map` or single call.
+        """
         if self._environment and self._environment.is_stale(self._reloads()):
             self._last = None
         if self._files and (files := _native.name_files(self._files)) != self._env.get(FILES_TREE):
             self._env[FILES_TREE], self._last = files, None
 
     def look(self) -> Surroundings:
-        """This runs for each call."""
+        """Return the program's current context. It runs for every call, so it must be cheap."""
         folder = _native.directory()
         tracker = _tracker_pipe() if _TRACKER in sys.modules else ""
         places = {} if self._is_embedded else _folders.places(folder)
@@ -169,7 +175,7 @@ class Observer:
 
 
 def _inherited_variables() -> dict[bytes, bytes]:
-    """Those that this process began with."""
+    """Return the environment variables that this process was started with."""
     with suppress(OSError, ValueError), open("/proc/self/environ", "rb") as file:
         # To set the title of the process overwrites them.
         return dict(one.split(b"=", 1) for one in file.read().split(b"\0")[:-1])
@@ -183,7 +189,10 @@ def _tracker_pipe() -> str:
 
 
 def _use_tracker(pipe: str) -> None:
-    """A tracker of this executor would remove the program's shared memory when it ends."""
+    """Use the program's `multiprocessing` resource tracker in this executor.
+
+    A separate tracker would remove the program's shared memory when the executor exits.
+    """
     from multiprocessing.resource_tracker import _resource_tracker
 
     with suppress(OSError):
@@ -191,7 +200,7 @@ def _use_tracker(pipe: str) -> None:
 
 
 def _read_at_start(variables: Variables) -> dict[str, str]:
-    """Those that have an effect only on a new process."""
+    """Select the environment variables that take effect only when a process starts."""
     return {
         name.decode(): value.decode()
         for name, value in variables.items()
@@ -201,7 +210,7 @@ def _read_at_start(variables: Variables) -> dict[str, str]:
 
 
 class Adopter:
-    """Makes this executor like the program."""
+    """Applies the program's context (directory, path, variables) to this executor."""
 
     def __init__(self) -> None:
         self._importer = Importer()
@@ -212,7 +221,7 @@ class Adopter:
             sys.addaudithook(guard_searches)
 
     def adopt(self, parcel: Parcel) -> Context:
-        """Apply what has changed. The rest stays as an initializer or a task has left it."""
+        """Apply the changed parts of the context, keeping other changes that tasks have made."""
         context: Context = pickle.loads(parcel[0])
         last = self._last
         _launcher.program, _output.run = context.program, context.run

@@ -31,7 +31,10 @@ _has_left = False
 
 
 class Dismissal:
-    """The program's end of the two pipes. Dropping it also stops the processes."""
+    """The program's ends of the pipes that shut down an `Executor`'s local processes.
+
+    Dropping this object also stops the processes.
+    """
 
     def __init__(self) -> None:
         watched, self._signal = os.pipe()
@@ -70,7 +73,7 @@ def note_end() -> None:
 
 
 def _leave() -> None:
-    """Close the second pipe in a task's fork, so that the program does not wait for it."""
+    """Close the shutdown pipe in a forked child, so that the program does not wait for it."""
     while _presence:
         os.close(_presence.pop())
 

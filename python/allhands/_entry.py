@@ -1,7 +1,7 @@
-"""The place of one call in the cluster's cache, for a caller that computes the result itself.
+"""Reads and writes the cache entry of a call whose caller computes the result itself.
 
-The caller *reserves* the key, unless the cache has a result. Other callers wait meanwhile: other
-threads in this process, and everybody else at the leader.
+On a miss the caller *reserves* the key. Other callers wait for its result: threads of this process
+wait locally, and all others wait at the leader.
 """
 
 import os
@@ -40,7 +40,7 @@ class Entry:
         self._uploads = {} if _session.in_task() else _session.session().uploads()
 
     def take_turn(self) -> Future[None] | None:
-        """None if no other thread has the same call. Else what to wait for before a new try."""
+        """Claim the call for this thread. If another thread has it, return a future to wait for."""
         if self.must_not_wait:
             return None
         own: Future[None] = Future()
@@ -56,7 +56,7 @@ class Entry:
         return self._reserving
 
     def answer(self, asked: _native.Execution) -> Parcel | None:
-        """The cached result."""
+        """Wait for a cache lookup. Returns the pickled result, or None on a miss."""
         try:
             is_there, parcel = _wait(asked, None) or (False, None)
         except TaskCancelledError:
@@ -74,7 +74,7 @@ class Entry:
         return self.answer(self.ask("find"))
 
     def read(self, parcel: Parcel | None) -> tuple[Any] | None:
-        """The value in a cached result, unless it cannot be read."""
+        """Unpickle a cached result as `(value,)`. Returns None if it is missing or unreadable."""
         try:
             return None if parcel is None else (unpack(parcel)[0],)
         except Exception as error:
@@ -90,7 +90,7 @@ class Entry:
             _nesting.computing.reset(token)
 
     def store(self, value: object, seconds: float) -> bool:
-        """Whether it is cached. If not, the caller has its value all the same."""
+        """Store a result in the cache, and return whether that succeeded."""
         try:
             data, arrays, executions = pack((value, None), Arrays(writable=True))
             if executions:
@@ -113,7 +113,7 @@ class Entry:
         self._results.forget(self._key)
 
     def close(self) -> None:
-        """Let the next caller have its turn."""
+        """Release the cache key, so that the next waiting caller can proceed."""
         try:
             if self._reserving is not None:
                 with suppress(ClusterError):
@@ -126,7 +126,7 @@ class Entry:
 
 
 def _options() -> _native.Options:
-    """Those of any other call, so that a long result needs no process of its own."""
+    """Return an ordinary call's options, so that storing a large result reuses its process."""
     now = None if _session.in_task() else _session.session().surroundings()
     return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)
 

@@ -20,7 +20,7 @@ class ClusterError(RuntimeError):
 
 
 class LeaseExpiredError(ClusterError):
-    """A call was cancelled, because its program was away from the cluster for too long."""
+    """A call was cancelled because its program was disconnected from the cluster for too long."""
 
 
 class TaskError(ClusterError):
@@ -99,4 +99,4 @@ class UnreadableResultError(pickle.UnpicklingError, BrokenProcessPool):
 
 
 class RemoteTraceback(Exception):
-    """The `__cause__` of an exception that a task has raised."""
+    """Holds a task's traceback. It is the `__cause__` of the exception that the task raised."""

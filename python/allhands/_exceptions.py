@@ -1,7 +1,7 @@
-"""An exception on its way from a task, with every attribute that can travel.
+"""Sends a task's exception to its caller, with all attributes that can be pickled.
 
-Pickle calls `__init__` with `args`, which many classes do not expect. Here no constructor runs,
-unless the class says itself how it is pickled.
+Pickle calls `__init__` with `args`, which many classes do not expect. This module runs no
+constructor, unless the class defines its own pickling.
 """
 
 import functools
@@ -19,7 +19,7 @@ from allhands._pickling import dumps
 
 
 class Parts(NamedTuple):
-    """Each is a pickle of its own, so that one which cannot be read spoils no other."""
+    """The parts of an exception, pickled separately so that an unreadable one affects no other."""
 
     kind: bytes | None
     #: If its class has its own `__reduce__`.
@@ -34,15 +34,20 @@ class Parts(NamedTuple):
 
 
 def dump(error: BaseException) -> tuple[Parts, str]:
-    """An exception, and its traceback."""
+    """Serialize an exception. Returns its pickled parts and its formatted traceback."""
     return _parts(error), "".join(traceback.format_exception(error))
 
 
 def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
-    """`breaks_pool`: a process pool would raise `BrokenProcessPool` in its place."""
+    """Rebuild a task's exception, with its traceback and hints for common mistakes.
+
+    `breaks_pool` means that a process pool would raise `BrokenProcessPool` instead.
+    """
     error = _exception(parts, breaks_pool)
     if isinstance(error, NameError) and _script.find(("__main__", (error.name or "",))) is not None:
-        trace += f"Tasks get only the globals that their functions refer to: use {error.name} in one"
+        trace += (
+            f"Tasks get only the globals that their functions refer to: use {error.name} in one"
+        )
     if type(error) is ValueError and "read-only" in parts.text:
         trace += "Large arrays, and memmaps on a cluster, are read-only in tasks: modify a copy"
     if isinstance(error, FileNotFoundError):

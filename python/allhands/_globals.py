@@ -1,11 +1,11 @@
-"""Calls as parcels, with the globals of the script that their functions use.
+"""Pickles calls together with the script's globals that their functions use.
 
-Each global is a pickle of its own, with a version. An executor unpickles it only if it has another
-version. So what tasks leave in a global stays, until the program changes that global, or until its
-`Lifetime` is over.
+Each global is pickled separately, with a version. An executor unpickles it only if the version has
+changed. So a task's changes to a global persist until the program changes that global, or until its
+`Lifetime` ends.
 
-Globals that hold the same object, or need each other to be unpickled, are one pickle. Those that
-share an object with the arguments come anew with each call.
+Globals that hold the same object, or depend on each other, are pickled together. Globals that share
+an object with the arguments are sent again with each call.
 """
 
 import enum
@@ -63,7 +63,10 @@ class Sender:
     def pack_shared(
         self, value: object, inline_bytes_max: float
     ) -> tuple[Parcel, dict[int, object]]:
-        """Pickle shared data. Also returns, by id, its objects whose identity must be kept."""
+        """Pickle the data that a batch's calls share.
+
+        Also returns the objects in it whose identity must be preserved, keyed by `id()`.
+        """
         parcel, packer = self._pack(value, inline_bytes_max, False, True)
         return parcel, packer.held()
 
@@ -200,7 +203,7 @@ class _Packer:
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
-        """The initializer's globals that occur inside the pickle of other globals."""
+        """Return the initializer's globals that were pickled as part of the globals in `keys`."""
         found: dict[int, Key] = {}
         prepared = self.sender.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
@@ -243,7 +246,7 @@ class _Packer:
         return now[0], number
 
     def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
-        """For a global that memoizes results, the globals that those may depend on."""
+        """Return the globals that a memoizing global's cached values may depend on."""
         if part.has_memo:
             return self._reached([part], keys)
         if self.sender.lifetime is Lifetime.PROCESS or not {*keys}.isdisjoint(self.sender.prepared):
@@ -268,7 +271,9 @@ class _Packer:
         ):
             return False
         if self.sender.round and key not in resettable:
-            resettable[key] = _script.may_be_reset(*key, {name for own in self.parts for _, name in own})
+            resettable[key] = _script.may_be_reset(
+                *key, {name for own in self.parts for _, name in own}
+            )
         return not resettable.get(key)
 
     def _reached(self, todo: list[_Part], keys: tuple[Key, ...]) -> list[Key]:

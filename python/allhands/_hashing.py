@@ -54,7 +54,7 @@ class Key:
         self.released = released if scope.notes and self.is_sound else None
 
     def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Return `read()`, ignoring changes that the cached calls made themselves.
+        """Return `read()`, a part of the cache key, ignoring changes made by the cached calls.
 
         Otherwise a function that counts its calls in its closure would never hit the cache.
         """
@@ -79,7 +79,10 @@ class Key:
 
 
 class _Scope:
-    """Collects a key's notes. `within` lists the definitions being hashed, to stop cycles."""
+    """Collects *notes*: extra inputs of a cache key that release 0.1.0 did not hash.
+
+    `within` lists the definitions being hashed, to stop cycles.
+    """
 
     def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
         self.key, self.within, self.is_own = key, within, is_own
@@ -97,14 +100,14 @@ class _Scope:
         return type(self)(self.key, (*self.within, owner), is_own)
 
     def is_by_name(self, value: Any) -> bool:
-        """Whether the name of a class or a memoized function is all that counts."""
+        """Whether a class or a memoized function is hashed by its name alone."""
         return _is_importable(value)
 
     def module(self, module: ModuleType) -> list[object]:
         return ["module", module.__name__]
 
     def whole(self, value: object, owner: object = None) -> str:
-        """The digest of a value that `owner` holds, with its notes."""
+        """Return the complete digest of a value that `owner` refers to."""
         inner = self.inner(owner)
         return inner.with_notes(inner.held(value, is_global=False))
 
@@ -148,7 +151,7 @@ class _Scope:
         return ""
 
     def unsound(self, note: object) -> None:
-        """Add a note that tells apart calls which had the same key in release 0.1.0."""
+        """Extend the cache key to distinguish calls whose keys collided in release 0.1.0."""
         self.notes.append(note)
         self.key.is_sound = False
 
@@ -175,7 +178,10 @@ class _Scope:
         return self.is_own and (not is_local or names[0] == names[1])
 
     def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Like `Key.steady`, but local arguments count as they are: a sampler may advance."""
+        """Return `read()`, ignoring changes that cached calls made to a named function's state.
+
+        Changes to a local function that is an argument do count: a sampler may have advanced.
+        """
         is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
         return self.key.steady(owner, part, read) if is_named else read()
 
@@ -339,9 +345,10 @@ def _hasher(has_numpy: bool) -> Any:
             return value
 
         def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
-            """Add a note for unsortable keys: joblib hashes functions and classes by name.
+            """Extend the cache key for dict or set keys that cannot be sorted.
 
-            Returns a replacement for the items if joblib cannot hash them.
+            joblib hashes functions and classes only by name. Returns a replacement for the items if
+            joblib cannot hash them.
             """
             if all(type(one) in _SIMPLE for one in keys):
                 return None

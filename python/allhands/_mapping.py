@@ -49,7 +49,7 @@ class Mapping:
         self._is_exhausted = False
 
     def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
-        """Encode the next `chunks` chunks, or all. They are sent when the window has room."""
+        """Encode the next `chunks` chunks of calls, or all. They are sent as others finish."""
         count, failures = None if chunks is None else chunks * self._chunksize, []
 
         def guarded() -> Iterator[Call]:

@@ -481,7 +481,7 @@ class NotMemorizedFunc(MemorizedFunc[P, T]):
 
 
 class _Call:
-    """One call of a cached function. Its entry is (value, metadata, an unused field)."""
+    """One call of a cached function. It is cached as (value, metadata, an unused field)."""
 
     def __init__(
         self, of: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any

@@ -1,4 +1,4 @@
-"""The extension module, of `python/src`. Times are seconds."""
+"""Type stubs for the Rust extension module in `python/src`. Times are in seconds."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, ParamSpec, TypeAlias, final
@@ -11,7 +11,7 @@ VERSION: str
 
 @final
 class Array:
-    """A handle on bytes that the cluster can map."""
+    """A handle on a shared array that tasks can memory-map."""
 
     @staticmethod
     def put(buffer: bytes | memoryview) -> Array: ...
@@ -20,19 +20,19 @@ class Array:
     @property
     def nbytes(self) -> int: ...
     def fingerprint(self) -> bytes:
-        """Equal for handles on the same bytes, if these were stored or opened in the same way."""
+        """Return an id that is equal for handles on the same bytes, stored in the same way."""
     def equals(self, buffer: bytes | memoryview) -> bool: ...
     def slice(self, start: int, end: int) -> Array: ...
     def map(self, writable: bool) -> Map:
-        """Fetch the bytes if need be. A writable map is a copy on write."""
+        """Memory-map the array, fetching it if needed. A writable map is copy-on-write."""
 
 @final
 class Copies:
-    """A new directory in `parent`, or among the temporary files. It goes with its last array."""
+    """A temporary directory for arrays, in `parent` if given. Removed with its last array."""
 
     def __init__(self, parent: str | None) -> None: ...
     def put(self, buffer: bytes | memoryview) -> Array:
-        """Copy it to a file that is used in place, and is removed with its last handle."""
+        """Copy the buffer to a file, which is removed when its last handle is dropped."""
 
 @final
 class Map:
@@ -40,7 +40,7 @@ class Map:
     def address(self) -> int: ...
     @property
     def array(self) -> Array | None:
-        """What is mapped, unless the map is writable or was inherited by a fork."""
+        """The mapped array, or None if the map is writable or was inherited through a fork."""
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final
@@ -50,13 +50,13 @@ class Execution:
     def failed(self) -> bool: ...
     def cancel(self) -> bool: ...
     def linger(self, seconds: float) -> None:
-        """Wait for its end for so long at most. A task keeps its slot meanwhile."""
+        """Wait up to `seconds` for the execution, without freeing the calling task's slot."""
     def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
-        """Whether it has returned, and its value or exception. None after the timeout."""
+        """Wait, and return (succeeded, pickled value or exception), or None on a timeout."""
 
 @final
 class Watch:
-    """Executions under numbers. `wait` gives each number once, when its execution has ended."""
+    """A set of numbered executions. `wait` returns each number once, when its execution ends."""
 
     def add(self, number: int, execution: Execution) -> None: ...
     def remove(self, number: int) -> bool: ...
@@ -88,20 +88,23 @@ class Options:
 
 @final
 class Cap:
-    """Calls with the same one share their `n_jobs`."""
+    """A concurrency limit: calls with the same `Cap` count toward the same `n_jobs`."""
 
 @final
 class Part:
-    """A function with what its calls in a run share."""
+    """The calls of one function within a `Run`, and the data that they share."""
 
 @final
 class Run:
-    """Calls that stream into batches. With `may_queue` a call waits here for the window."""
+    """Streams the calls of a `Parallel` or a `map` to the cluster.
+
+    The *window* limits the calls in flight. With `may_queue`, further calls are queued here.
+    """
 
     def __init__(
         self, options: Options, name: str | None, keep: float | None, ahead: tuple[int, int, bool]
     ) -> None:
-        """`ahead` is the first window: calls for each slot, calls in all, and whether it grows."""
+        """`ahead` limits the calls in flight: (per slot, in total, whether the limit may grow)."""
     def part(
         self,
         label: str,
@@ -113,7 +116,10 @@ class Run:
     def extend(
         self, part: Part | None, calls: Iterator[_Call], may_queue: bool
     ) -> tuple[bool, tuple[Any] | None]:
-        """Append plain calls of the part's function. Whether more follow, and one that is not."""
+        """Append calls of the part's function for as long as their arguments need no pickling.
+
+        Returns whether more calls follow, and the call that could not be appended, if any.
+        """
     def append_plain(
         self,
         part: Part,
@@ -132,33 +138,33 @@ class Run:
         may_queue: bool,
     ) -> None: ...
     def expect(self, total: int) -> None:
-        """How many calls there are in all."""
+        """Declare the total number of calls."""
     def room(self) -> int:
-        """How many more calls the window takes."""
+        """Return how many more calls may be in flight."""
     def has_grown(self) -> bool: ...
     def counts(self) -> tuple[int, int, int]:
-        """The calls that were sent, those of them that were not read, and the queued ones."""
+        """Return the numbers of calls that are (sent, sent but not yet read, queued)."""
     def send(self) -> None:
-        """Update the window, and send the appended calls that fit."""
+        """Send as many appended calls as the limit on calls in flight allows."""
     def pause(self, is_paused: bool) -> None: ...
     def complete(self, drop_queue: bool) -> None:
-        """No further call is appended."""
+        """Declare that no more calls will be appended."""
     def refusal(self) -> Exception | None:
-        """If it has ended and all outcomes were read: the error of a call that was not sent."""
+        """Return the error of a call that could not be sent, once all outcomes were read."""
     def cancel(self) -> None: ...
     def fail(self) -> None:
-        """Cancel. This process may take a named run up again."""
+        """Cancel the run after a failure. This process can still resume it if it has a name."""
     def read(self) -> list[tuple[int, Any]]:
-        """Outcomes that have arrived, by index. See `_calls.read_piece`."""
+        """Return the outcomes that have arrived, with their indices. See `_calls.read_piece`."""
     def wait(self, timeout: float | None) -> bool:
-        """Whether there is something to read."""
+        """Wait up to `timeout` for outcomes, and return whether any can be read."""
     def notify(self, watch: Watch, number: int) -> None:
-        """Give `number` to `watch` when there is something to read."""
+        """Make `watch.wait` return `number` when outcomes can be read."""
 
 @final
 class Context:
     def ids(self) -> tuple[str, str, int, str] | None:
-        """Task, attempt, job and idempotency key."""
+        """Return the task id, attempt id, job id and idempotency key, or None outside a task."""
     def seconds_left(self) -> float | None: ...
     def progress(self, done: int, total: int) -> None: ...
     def is_cancelled(self) -> bool: ...
@@ -187,7 +193,10 @@ class JobResults:
 
 @final
 class Function:
-    """A name for calls. It is never freed. `cache` is namespace, version and maximal age in ms."""
+    """A function name under which calls are submitted. It is never freed.
+
+    `cache` is (namespace, version, maximum age in milliseconds).
+    """
 
     def __init__(self, name: str, cache: tuple[str, int, int | None] | None) -> None: ...
     def submit(
@@ -202,7 +211,7 @@ class Function:
 
 @final
 class Results:
-    """The cached results of a function, for callers that compute them. A miss ends as an error."""
+    """Looks up and stores the cached results of one function. A miss is reported as an error."""
 
     def __init__(self, function: Function) -> None: ...
     def ask(
@@ -213,13 +222,13 @@ class Results:
 
 @final
 class Plan:
-    """Calls that wait in the program. They count for the total of its job until this is dropped.
+    """Adds calls that are not yet sent to the job's total, until this object is dropped.
 
-    It belongs to the session in which it is made. Without one it does nothing.
+    It belongs to the session in which it is created. Without a session it does nothing.
     """
 
     def set(self, total: int | None) -> None:
-        """None: nobody knows how many, and so the job has no total."""
+        """Set the number of planned calls. None means unknown, so the job shows no total."""
 
 @final
 class Lines:
@@ -238,7 +247,7 @@ def start(
 def shutdown() -> None: ...
 def shutdown_interrupted() -> None: ...
 def shutdown_at_exit(error: str | None) -> None:
-    """End the session with the process. `error` is the reason, should the status be a failure."""
+    """End the session when the process exits. `error` is reported if the exit status is not 0."""
 
 def forked() -> None: ...
 def slots() -> int: ...
@@ -249,19 +258,19 @@ def reduce_cache(
     namespace: str, function: str | None, results: int | None, bytes: int | None, age_ms: int | None
 ) -> int: ...
 def stack_requests() -> tuple[int, list[int]] | None:
-    """The file for the stacks of tasks, and the signals by which the worker asks for them."""
+    """Return the descriptor to write stack traces to, and the signals that request them."""
 
 def enter(runner: object) -> bool:
     """Run tasks until the executor ends. False if no worker has started this process."""
 
 def shared_parcels() -> list[_Parcel]:
-    """What the calls of the running task's batch share."""
+    """Return the pickled data that all calls of the running task's batch share."""
 
 def stay_ready(function: Callable[..., Any]) -> None:
-    """Let the next plain calls of the running task's batch go straight to `function`."""
+    """Call `function` directly for this batch's next calls whose arguments need no unpickling."""
 
 def note_output() -> None:
-    """The running task has logged or warned."""
+    """Record that the running task has emitted a log record or a warning."""
 
 def directory() -> str: ...
 def name_environment(
@@ -271,12 +280,15 @@ def name_environment(
     own: list[str],
     library_path: list[str],
 ) -> str:
-    """The value of the variable that names these files. `installed` begins with the interpreter."""
+    """Register the Python environment's files for workers, and return a string identifying them.
+
+    `installed` begins with the interpreter.
+    """
 
 def name_files(paths: list[str]) -> str:
-    """The value of the variable that names these files, as they are now."""
+    """Register files for workers, and return a string that identifies their current version."""
 
 def retire() -> None:
-    """End this executor after its task. If it has none, a signal has to wake its main thread."""
+    """Exit this executor after its current task. If it is idle, a signal must wake it."""
 
 def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

@@ -49,7 +49,7 @@ computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
 
 
 def ancestry() -> Ancestry | None:
-    """The ancestry for a call made now, or None for an ordinary top-level call."""
+    """Return the nesting information for a call made now, or None for a plain top-level call."""
     keys = computing.get()
     return Ancestry(thread.depth, keys) if keys or thread.depth else None
 
@@ -59,7 +59,7 @@ def is_deep() -> bool:
 
 
 def chain() -> tuple[dict[str, str], bool]:
-    """The environment for a deeply nested call, and whether it joins its caller's chain."""
+    """Return a deeply nested call's environment, and whether it runs in its caller's process."""
     own = os.environ.get(_CHAIN, "")
     if own and (thread.link is None or thread.link.done()):
         return SHARING | {_CHAIN: own}, True

@@ -246,7 +246,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
 
     @functools.wraps(configure)
     def configure_for_task(**options: Any) -> None:
-        """Skip the implicit call of `logging.info`, and calls during an import."""
+        """Replace `logging.basicConfig`, ignoring calls without options or during an import."""
         if options and not is_importing():
             configure(**options)
 
@@ -343,7 +343,7 @@ def _module(file: str) -> str:
 
 
 def _of_text(category: type[Warning]) -> type[Warning]:
-    """A variant of `category` that prints its text. Some build theirs from attributes."""
+    """Return a warning class whose `str()` is its message, even if `category` overrides that."""
     if category.__str__ is Warning.__str__:
         return category
     return type(category.__name__, (category,), {"__str__": Warning.__str__})

@@ -90,7 +90,7 @@ class Parallel:
     fail_after : int, optional
         Collect exceptions, but raise the first one when this many calls have failed.
     name : str, optional
-        Makes this a run that can be taken up again. A program that is started again gets the
+        Makes the run resumable under this name. A program that is started again gets the
         finished results, waits for the running calls, and runs only the missing and failed ones.
         On a cluster, the calls that were sent go on when the program is gone. A call is the same
         only if its function, the globals that it uses, and its arguments are. In a task, the name
@@ -318,7 +318,7 @@ class Parallel:
         return is_one and not (needs_cluster and _session.effective_n_jobs(2) == 2)
 
     def _is_named(self) -> bool:
-        """Whether the run can be taken up again. The calls of a task end with it."""
+        """Whether the run can be resumed: it has a name, and was not started by a task."""
         return self._name is not None and _session.entered is None
 
     def _digests(self, caller: Caller) -> "Digests | None":
@@ -484,7 +484,7 @@ class Parallel:
         return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
 
     def _ahead(self, is_listed: bool, size: int | None) -> tuple[int, int, bool]:
-        """The initial window: calls per slot, calls in total, and whether it may grow."""
+        """The initial limit on calls in flight: (per slot, in total, whether it may grow)."""
         batches = self._pre_dispatch()
         # Nobody sees how far a list was read.
         if batches == ALL or (batches is None and is_listed and self.return_as == "list"):

@@ -122,7 +122,10 @@ def _hooks(classes: Iterable[type]) -> dict[type, Any]:
 
 
 def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: Any) -> Any:
-    """Create an empty class without running the script's hooks, whose effects are pickled."""
+    """Create an empty class without running the script's metaclass or `__init_subclass__`.
+
+    The pickle already contains their effects.
+    """
     hooks = _hooks({one for base in bases for one in base.__mro__})
     library: Any = next(one for one in metaclass.__mro__ if not _is_of_script(one))
     try:
@@ -167,7 +170,10 @@ def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer
 
 @functools.lru_cache(maxsize=1024)
 def _marshalled(code: CodeType, _identity: int) -> bytes:
-    """The same bytes each time. Equal code may be of another file, hence its identity."""
+    """Serialize a code object reproducibly.
+
+    `_identity` keeps equal code objects from different files apart in the cache.
+    """
     try:
         return marshal.dumps(code, 2)
     except ValueError:
@@ -176,7 +182,7 @@ def _marshalled(code: CodeType, _identity: int) -> bytes:
 
 
 def _reduce_helper(value: Any) -> Any:
-    """Objects of `functools` and `typing` that hold a lock, or that only a name can find."""
+    """Pickle `functools` and `typing` objects that hold a lock, or must be found by name."""
     kind = type(value)
     if kind is functools.cached_property:
         return kind, (value.func,), {"attrname": value.attrname}
@@ -308,7 +314,7 @@ class Reduced:
 
 
 def _inner(data: bytes | None, first_buffer: int, writable: bool) -> Any:
-    """Load a nested pickle that is stored as an array, or whose buffers are."""
+    """Load a nested pickle whose bytes or buffers are stored as shared arrays."""
     arrays = _unpacking.get()[1]
     buffers = (array.map(writable) for array in arrays[first_buffer:])
     return pickle.loads(data or arrays[-1].map(False), buffers=buffers)

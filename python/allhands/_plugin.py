@@ -46,7 +46,9 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
     from joblib import parallel_config
 
     supported = {*inspect.signature(parallel_config).parameters, *Policy.__annotations__}
-    for name in sorted(config.keys() - supported - {"initializer", "initargs", "idle_worker_timeout"}):
+    for name in sorted(
+        config.keys() - supported - {"initializer", "initargs", "idle_worker_timeout"}
+    ):
         # joblib ignores these too, and programs of release 0.1.0 may pass them.
         warnings.warn(f"allhands.joblib ignores the unknown option {name!r}", stacklevel=2)
     context: AbstractContextManager[Any] = parallel_config("allhands", n_jobs=n_jobs, **config)

@@ -143,7 +143,7 @@ class Pool:
         return mapping
 
     def feed(self, mapping: Mapping, calls: Iterator[Call], chunks: int | None) -> None:
-        """Give a map more calls."""
+        """Submit more calls of an `Executor.map`."""
         with self._lock:
             mapping.is_feeding = True
             self._look_at(mapping)
@@ -228,7 +228,7 @@ class Pool:
         return self.round_trip > FAR_SECONDS and self._open < self._limit
 
     def surplus(self) -> float:
-        """The ratio of pending calls to the number that a nearby cluster would need."""
+        """The ratio of pending calls to the number needed if the cluster had no network latency."""
         usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
         return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
 

@@ -100,7 +100,7 @@ class Loaded:
         self._credit, self._since = credit - (now - begun), now
 
     def call_of(self, parcel: Parcel, place: bytes) -> Any:
-        """The function and the arguments of a row that has a pickle."""
+        """Unpickle the function and the arguments of one call."""
         if not place:
             token = _definitions.set(self.prelude.definitions)
             try:
@@ -133,7 +133,7 @@ def has_state(function: Any) -> bool:
 
 
 def _is_named(value: Any) -> bool:
-    """Whether `value` is a global, whose changes persist anyway."""
+    """Whether `value` is a class, a module or a global, which is not reset between calls."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     found = getattr(module, str(getattr(value, "__qualname__", "")), None)
     return isinstance(value, type | ModuleType) or found is value or bool(_script.place_of(value))

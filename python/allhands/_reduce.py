@@ -50,7 +50,11 @@ class _Node:
 
 
 class _Tree:
-    """Each result has one reader, so any rerun may replace one that was lost with its worker."""
+    """The tree of tasks of one `reduce`.
+
+    Each result has only one reader, so a result that is lost with its worker can be recomputed,
+    even if the new value differs.
+    """
 
     def __init__(self, caller: Caller, function: Callable[[Any, Any], Any]) -> None:
         self._caller, self._function = caller, function
@@ -70,7 +74,7 @@ class _Tree:
         return self._submit(node)
 
     def result(self, root: _Node, timeout: float | None, overdue: Callable[[], Exception]) -> Any:
-        """Raise the first exception at once: the tree would pass it on only when all have run."""
+        """Wait for the root's result. Raise a task's exception without waiting for the others."""
         while True:
             while self._running:
                 ended = self._watch.wait(timeout)

@@ -1,4 +1,4 @@
-"""The calls of a `Parallel` or a `map` as rows of a batch. Each call is a task.
+"""Encodes the calls of a `Parallel` or a `map` as rows of a batch, one task per call.
 
 What the calls of one function share is pickled once, as the *prelude* of their part: the function,
 the script's definitions among their arguments, and the globals that those use. A row has one of:
@@ -81,10 +81,9 @@ class _Part:
 class Rows:
     """Encodes calls and appends them to a run.
 
-    `together`: how many calls may share their objects, as in one of joblib's batches. With None it
-    depends on their duration.
-    `is_whole`: the calls have nothing in common, and each is its own bundle.
-    `lock` guards `caller`. A named run has `digests`.
+    `together` is the number of calls that may share objects, as in one of joblib's batches; with
+    None it depends on their duration. With `is_whole`, each call is pickled separately with its
+    function. `lock` guards `caller`. `digests` identifies the calls of a named run.
     """
 
     def __init__(
@@ -117,7 +116,7 @@ class Rows:
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
     def feed(self, calls: Iterator[Call]) -> bool:
-        """Append calls until the window is full or time is up. False if the input has ended."""
+        """Append calls until enough are in flight or time is up. False if the input has ended."""
         run, until = self._run, time.monotonic() + TURN_SECONDS
         run.send()
         self.release()
@@ -169,7 +168,7 @@ class Rows:
             self._append_bundle(bundle)
 
     def _is_due(self, part: _Part) -> bool:
-        """Whether to check the prelude for changes before the next call."""
+        """Whether to check the calls' shared data for changes before the next call."""
         if part.digest is None or (self._is_listed and self._read):
             return False
         is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
@@ -193,7 +192,7 @@ class Rows:
         return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
-        """The part for a call, and whether its prelude already contains the function."""
+        """Return the group of calls that a call joins, and whether they share its function."""
         if self._part is not None and _is_same(function, self._part):
             return self._part, True
         label = name_of(function)
@@ -231,14 +230,14 @@ class Rows:
         return part
 
     def _refreshed(self, part: _Part) -> _Part:
-        """Reopen a part if reading or pickling a call has imported modules that must be sent."""
+        """Start a new group of calls if newly imported modules must be sent with them."""
         setup = self._caller.look_around()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
         return self._open(part.label, part.function, part.definitions)
 
     def _key(self, part: _Part, is_own: bool, call: Call) -> bytes | None:
-        """In a named run, the digest of a call that takes its definitions from the prelude."""
+        """Return the digest that identifies a call when a named run is resumed."""
         if not (self._digests and part.identity):
             return None
         function, moment = part.identity
@@ -250,7 +249,7 @@ class Rows:
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
-        """Append a call with its own pickle. Returns False if it needs a bundle."""
+        """Append a call with its pickled arguments. False if it must be pickled as a whole."""
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
         try:
@@ -298,7 +297,7 @@ class Rows:
 
 
 class _Bundles:
-    """Chooses the size of the next bundle. It grows while the calls share most of their bytes."""
+    """Chooses how many calls to pickle together: more, while they share most of their bytes."""
 
     def __init__(self) -> None:
         self.size = 1
@@ -307,7 +306,7 @@ class _Bundles:
         self._pause, self._next_pause = 0, 2
 
     def note(self, calls: int, length: int) -> int:
-        """Record the number of calls and the byte length of a bundle. Returns its number."""
+        """Record the count and size of calls pickled together. Returns the pickle's number."""
         if calls == 1:
             self._alone_bytes, self._pause = length, self._pause - 1
             self.size = max(self.size, 1 if self._pause > 0 else 2)
@@ -328,7 +327,10 @@ class _ByValue(BaseException):
 
 
 class _RowPickler(ArgumentPickler):
-    """Refers to the prelude's functions and classes, and never pickles one by value."""
+    """Pickles arguments, referring to functions and classes in the batch's shared data.
+
+    It never pickles a function or a class by value.
+    """
 
     def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
         super().__init__(arrays)
@@ -363,7 +365,7 @@ def _weight(parcel: Parcel) -> int:
 
 
 def _is_same(function: Any, part: _Part) -> bool:
-    """Whether `function` equals the part's, though a bound method or lambda is a new object."""
+    """Whether `function` is equivalent to `part.function`, even as a new method or lambda."""
     previous: Any = part.function
     if type(function) is MethodType and type(previous) is MethodType:
         return function.__self__ is previous.__self__ and function.__func__ is previous.__func__
@@ -372,7 +374,9 @@ def _is_same(function: Any, part: _Part) -> bool:
     is_alike = function is previous or (
         function.__code__ is previous.__code__
         and function.__globals__ is previous.__globals__
-        and not (function.__defaults__ or function.__kwdefaults__ or vars(function) or vars(previous))
+        and not (
+            function.__defaults__ or function.__kwdefaults__ or vars(function) or vars(previous)
+        )
     )
     return is_alike and list(map(id, _cells(function))) == list(map(id, part.cells))
 

@@ -1,4 +1,4 @@
-"""What a worker starts instead of the program: it unpickles calls and runs them."""
+"""The main module of an executor process: it unpickles calls and runs them."""
 
 import faulthandler
 import io
@@ -66,7 +66,7 @@ def main() -> None:
 
 
 def _become_child() -> None:
-    """Code asks `multiprocessing` whether it runs in the main process."""
+    """Make `multiprocessing` report this executor as a child process, not the main one."""
     process: Any = multiprocessing.process
     # Nothing closes the pipe: the parent is alive for as long as this process is.
     process._parent_process = process._ParentProcess("MainProcess", os.getppid(), os.pipe()[0])
@@ -74,7 +74,10 @@ def _become_child() -> None:
 
 
 def _reduce_for_child(executor: int, value: Any) -> Any:
-    """A child that a task has spawned cannot import the script. A fork has it already."""
+    """Pickle the script's functions and classes by value for a process that a task spawns.
+
+    Such a process cannot import the script. A forked process already has it.
+    """
     if not isinstance(value, FunctionType | type) or _script.place_of(value) is None:
         return NotImplemented
     if os.getpid() != executor:
@@ -99,10 +102,10 @@ BATCHES_MAX = 8
 
 
 class _Runner:
-    """What the extension calls for each task.
+    """Runs tasks on behalf of the Rust extension.
 
-    A process that runs one task at a time stays set up for its last batch. The extension then makes
-    the plain calls of that batch itself.
+    A process that runs one task at a time stays set up for its last batch. The extension then calls
+    the function directly, if the arguments need no unpickling.
     """
 
     def __init__(self) -> None:
@@ -137,7 +140,7 @@ class _Runner:
             _leave()
 
     def run_row(self, batch: bytes, row: tuple[Any, Any, Parcel | None, bytes]) -> Any:
-        """An `EndedRow`, or a tuple of just the value, which may be plain."""
+        """Run one call of a batch. Returns an `EndedRow`, or `(value,)` for a simple value."""
         if self._is_intruder():
             return _row_raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         args, kwargs, parcel, place = row
@@ -166,12 +169,12 @@ class _Runner:
         return self._finish(loaded, value, True)
 
     def finish(self, result: Any, has_returned: bool) -> EndedRow:
-        """The outcome of a call of the batch that this process is set up for."""
+        """Encode the result or exception of a call that the extension made directly."""
         assert self._ready is not None
         return self._finish(self._ready, result, has_returned)
 
     def forget(self, batch: bytes) -> None:
-        """A batch has ended."""
+        """Drop the shared data of a batch that has ended."""
         loaded = self._batches.pop(batch, None)
         if loaded is not None and loaded is self._ready and not self._is_intruder():
             self._ready = None
@@ -231,7 +234,11 @@ class _Runner:
             _native.retire()
 
     def _adopt_settings(self) -> None:
-        """After the imports of the first call: most of the program's come before its changes."""
+        """Apply the program's module settings, once.
+
+        This runs after the first call's imports, because programs usually import modules before
+        they change settings.
+        """
         if self._settings and not self._has_settings:
             _settings.adopt(*unpack(self._settings))
             self._has_settings = True
@@ -313,9 +320,14 @@ def _row_raised(
     return parcel, [], raised
 
 
-def _raised(error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool) -> Ended:
+def _raised(
+    error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
+) -> Ended:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
     parts, trace = _exceptions.dump(error)
-    return pack(((parts, trace, breaks_pool), captured.take()), Arrays()), (error_text(error), retry)
+    return pack(((parts, trace, breaks_pool), captured.take()), Arrays()), (
+        error_text(error),
+        retry,
+    )

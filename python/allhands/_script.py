@@ -162,7 +162,7 @@ def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
 
 @functools.lru_cache(maxsize=64)
 def _used_again(code: CodeType) -> frozenset[str]:
-    """The globals in running code, except those that it only assigns, once and outside of loops."""
+    """The globals that running code uses, except those only assigned once, outside of loops."""
     steps = list(dis.get_instructions(code))
     loops = [range(one.argval, one.offset) for one in steps if "BACKWARD" in one.opname]
     uses = [one for one in steps if one.opname.endswith(("_NAME", "_GLOBAL"))]

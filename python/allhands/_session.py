@@ -67,20 +67,20 @@ class Session:
         self._observer = Observer(env, self.is_embedded, None if stays else Environment(), files)
 
     def uploads(self) -> dict[object, tuple[_native.Execution, Parcel]]:
-        """The long results of cached calls that no worker has taken yet."""
+        """Return the large cached results that are still being uploaded to a worker."""
         for key, (execution, _) in list(self._uploads.items()):
             if execution.done():
                 self._uploads.pop(key, None)
         return self._uploads
 
     def look_at_files(self) -> None:
-        """Let the next calls have the packages and the listed files as they are now."""
+        """Check the packages and the listed files for changes, so that later calls get them."""
         if not self.is_embedded:
             with _lock:
                 self._observer.look_at_files()
 
     def surroundings(self) -> Surroundings:
-        """The context as it is now, and the variables of executors."""
+        """Return the program's current context, and the environment variables for executors."""
         with _lock:
             if self.has_ended:
                 raise ClusterError(ENDED)
@@ -88,7 +88,7 @@ class Session:
 
 
 def _has_green_threads() -> bool:
-    """Whether gevent or eventlet has made threads take turns on one."""
+    """Whether gevent or eventlet has replaced threads with green threads."""
     return threading.get_ident.__module__.partition(".")[0] in ("gevent", "eventlet")
 
 
@@ -247,7 +247,7 @@ def in_task() -> bool:
 
 
 def can_call() -> bool:
-    """Threads and forks that a task has started cannot."""
+    """Whether this thread may submit calls. Threads and forks started by a task may not."""
     return entered is None or in_task()
 
 
@@ -256,7 +256,7 @@ def is_embedded() -> bool:
 
 
 def directory() -> str:
-    """The working directory. In a task on a machine that lacks the program's, the program's."""
+    """Return the working directory, or the program's if that does not exist on this worker."""
     if entered is not None and not FILES_ROOT and not os.path.isdir(entered.folder):
         return entered.folder
     return os.getcwd().removeprefix(FILES_ROOT)
@@ -270,12 +270,12 @@ def slots() -> int:
 
 
 def may_exceed(calls: int) -> bool:
-    """Whether the cluster may run more than so many calls at once. Workers can join at any time."""
+    """Whether the cluster could run more calls at once than the given number, as workers join."""
     return not is_embedded() or slots() > calls
 
 
 def slots_now() -> int:
-    """The same without beginning a session; 0 if there is none."""
+    """Return the cluster's number of slots without connecting, or 0 if not connected."""
     with _lock, suppress(ClusterError):
         return _native.slots() if _session else 0
     return 0

@@ -1,7 +1,8 @@
-"""What a forked pool would inherit: the settings that the program has given to its own modules.
+"""Sends tasks the module settings that the processes of a forked pool would inherit.
 
-A setting is a global of such a module, or an attribute of a class or an object in one, that has
-changed since the import. An executor imports the module anew, and then applies the settings.
+A setting is a global of one of the program's own modules, or an attribute of a class or an object
+in one, that has changed since the import. An executor imports the module, and then applies the
+settings.
 """
 
 import pickle
