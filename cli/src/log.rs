@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_off_silences_the_log() {
+    fn only_the_level_off_disables_logging() {
         for (text, means, mistake) in [
             ("off", "off", ""),
             (" ", "info", ""),

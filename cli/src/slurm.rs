@@ -77,14 +77,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_limit_may_have_hours_and_days() {
+    fn slurm_time_limit_parses_with_hours_and_days() {
         let read = ["0:59", "1:00:00", "2-00:00:01", "UNLIMITED", ""]
             .map(|text| Some(duration(text)?.as_secs()));
         assert_eq!(read, [Some(59), Some(3600), Some(172_801), None, None]);
     }
 
     #[test]
-    fn a_job_has_memory_by_node_or_by_core() {
+    fn slurm_job_memory_is_read_per_node_or_per_core() {
         let of = |field| memory_bytes(&format!("JobId=7\n   MinCPUsNode=1 {field} Nice=0"), 4);
         assert_eq!(of("MinMemoryNode=500M"), Some(500 << 20));
         assert_eq!(of("MinMemoryCPU=1.50G"), Some(6 << 30));

@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_environment_names_a_cluster_in_two_ways() {
+    fn environment_gives_the_cluster_as_addresses_or_as_a_directory() {
         assert_eq!(place(None, None).unwrap(), None);
         let both = place(Some("a:1,b:2".into()), Some("id".into())).unwrap();
         assert_eq!(both, Some(("a:1,b:2".into(), "id".into())));

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_is_forty_bytes() {
+    fn blob_reference_encodes_to_forty_bytes() {
         let reference = BlobRef { id: BlobId([7; 32]), bytes: 0x0102 };
         let bytes = reference.to_bytes();
         assert_eq!((bytes[31], &bytes[32..35]), (7, &[2, 1, 0][..]));

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_term_outranks_any_number_of_an_earlier_one() {
+    fn attempt_ids_are_ordered_by_term_first() {
         let old = AttemptId { term: Term(1), number: u64::MAX };
         let new = AttemptId { term: Term(2), number: 0 };
         assert!(old < new);

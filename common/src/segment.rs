@@ -588,7 +588,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_slice_holds_its_tasks(
+        fn segment_slice_contains_exactly_the_selected_tasks(
             tasks in prop::collection::vec(
                 (0u16..3, prop::collection::vec(prop::collection::vec(any::<u8>(), 0..4), 0..3)),
                 1..30,

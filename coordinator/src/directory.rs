@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_the_first_release_is_marked() {
+    fn directory_of_the_first_release_is_recorded_as_last_used() {
         let (_root, [first, second, identity]) = directories();
         fs::create_dir_all(first.join("raft/log")).unwrap();
         used(&first, &identity, false).unwrap();

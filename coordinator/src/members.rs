@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_votes_when_it_has_the_log() {
+    fn new_coordinator_votes_once_it_has_caught_up() {
         assert_eq!(step(4, 0, "1 2 3", &[1, 2, 3]), Ok(Step::AddLearner));
         assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3]), Ok(Step::Await));
         assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3, 4]), vote(&[1, 2, 3, 4]));

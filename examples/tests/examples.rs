@@ -21,7 +21,7 @@ fn transform_keeps_the_order() {
 }
 
 #[test]
-fn a_missing_file_is_an_error_value_among_the_others() {
+fn files_example_reports_a_missing_file_among_its_results() {
     let text = run("files");
     assert!(text.contains("one: THIS IS FILE ONE"), "{text}");
     assert!(text.contains("four: cannot be read: No such file"), "{text}");
@@ -29,14 +29,14 @@ fn a_missing_file_is_an_error_value_among_the_others() {
 }
 
 #[test]
-fn each_image_of_the_cube_has_its_mean() {
+fn cube_example_prints_the_mean_of_each_image() {
     let text = run("cube");
     assert!(text.starts_with("the first three means: [1.000, 2.000, 3.000]\n"), "{text}");
     assert!(text.contains("64 images of 1 MiB in "), "{text}");
 }
 
 #[test]
-fn one_model_serves_all_tasks() {
+fn broadcast_example_shares_one_model_among_all_tasks() {
     let text = run("broadcast");
     assert!(text.starts_with("the first three scores: [0.4"), "{text}");
     assert!(text.contains("200 predictions by "), "{text}");
@@ -56,7 +56,7 @@ fn two_tasks_example_prints_both_results() {
 }
 
 #[test]
-fn orders_are_made_in_three_ways() {
+fn orders_example_prints_the_same_order_for_all_three_call_styles() {
     let (text, errors) = run_to_its_end("orders");
     let order = "Order { text: \"product 42 for user 7\", cents: 4200 }";
     let lines: Vec<&str> = text.lines().collect();

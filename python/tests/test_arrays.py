@@ -164,7 +164,7 @@ def test_a_task_passes_arrays_to_its_calls(matrix):
     np.testing.assert_array_equal(call(outer, matrix), 3 * matrix + 3)
 
 
-def test_an_array_among_the_initargs_is_read_again():
+def test_later_call_sees_changes_to_an_array_that_is_also_in_initargs():
     table = np.zeros(200_000)
     with allhands.Executor(1, initializer=len, initargs=(table,)) as executor:
         table[:] = 1

@@ -292,7 +292,7 @@ def test_caching_works_if_the_folder_cannot_be_created():
     assert draw() == draw() == allhands.task(draw)()
 
 
-def test_a_coroutine_is_refreshed_and_shelved_in_a_loop_without_await(memory):
+def test_cached_coroutine_supports_call_and_shelve_without_await(memory):
     @memory.cache
     async def draw(items):
         return len(items), uuid4()

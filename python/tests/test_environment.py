@@ -125,7 +125,7 @@ def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
     assert laptop.run(begin) == "4\n"
 
 
-def test_named_files_travel_as_they_are_at_each_call(laptop):
+def test_calls_see_the_current_contents_of_listed_files(laptop):
     laptop.write("data/table.txt", "first")
     laptop.write("other.txt", "")
     laptop.write("credentials.py", "")
@@ -176,7 +176,7 @@ def test_a_detached_job_keeps_its_environment_and_files(laptop):
     assert printed == "package file\n"
 
 
-def test_a_library_for_a_newer_glibc_is_named(laptop):
+def test_error_names_a_library_that_needs_a_newer_glibc(laptop):
     library = Path(shutil.which("true") or "").read_bytes()
     (laptop.packages / "new.so").write_bytes(library.replace(b"GLIBC_2.", b"GLIBC_9."))
     printed = laptop.run(f"""
@@ -194,14 +194,14 @@ def test_an_environment_that_exceeds_the_store_is_refused(laptop):
     assert "--store-bytes" in printed
 
 
-def test_the_environment_stays_if_the_program_says_so(laptop):
+def test_sending_the_environment_can_be_disabled(laptop):
     text = f"""
             import allhands{SHOW_ERROR}"""
     printed = laptop.run(text, ALLHANDS_SEND_ENVIRONMENT="0")
     assert "install" in printed
 
 
-def test_a_worker_that_has_the_files_gets_nothing(program, dev, tmp_path):
+def test_files_are_not_sent_to_a_worker_that_has_them(program, dev, tmp_path):
     text = """
         import os, sys, allhands
         allhands.init(files=["program.py"])

@@ -69,7 +69,7 @@ def test_two_functions_example():
     assert run("two_functions.py") == "1229 primes, and the squares add up to 333283335000\n"
 
 
-def test_tasks_in_daemonic_processes():
+def test_tasks_can_be_submitted_from_daemonic_processes():
     assert run("airflow_tasks.py").splitlines() == OF_THE_DAG
 
 

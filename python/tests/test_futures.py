@@ -48,7 +48,7 @@ def test_executor_accepts_calls_from_many_threads(executor):
         )
 
 
-def test_map(executor):
+def test_map_supports_chunksize_and_endless_input(executor):
     assert list(executor.map(pow, range(7), [2] * 9, chunksize=3)) == [n * n for n in range(7)]
     endless = executor.map(abs, itertools.count(), buffersize=2)
     assert list(itertools.islice(endless, 5)) == [0, 1, 2, 3, 4]
@@ -59,7 +59,7 @@ def test_max_workers_limits_concurrent_calls(tmp_path):
         assert all(executor.map(alone, [tmp_path] * 6))
 
 
-def test_timeout_cancel_and_shutdown(tmp_path):
+def test_futures_honour_timeout_cancel_and_shutdown(tmp_path):
     executor = allhands.Executor(1)
     first = executor.submit(until, (tmp_path / "go").exists)
     second, third = (executor.submit((tmp_path / "ran").touch) for _ in range(2))

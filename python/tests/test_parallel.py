@@ -78,7 +78,7 @@ def test_unpicklable_argument_raises_pickling_error(parallel, place):
         parallel()(delayed(id)(threading.Lock() if n == place else n) for n in range(100))
 
 
-def test_timeout(parallel):
+def test_timeout_raises_multiprocessing_timeout_error(parallel):
     with pytest.raises(multiprocessing.TimeoutError):
         parallel(timeout=0.1)([delayed(time.sleep)(1000)])
 

@@ -119,11 +119,11 @@ def test_an_executor_of_one_worker_is_one_process():
     assert len(processes) == 1
 
 
-def test_a_task_is_in_a_child_process():
+def test_multiprocessing_sees_a_task_as_a_child_process():
     assert task(lambda: multiprocessing.parent_process().is_alive())()
 
 
-def test_max_tasks_per_child():
+def test_process_is_replaced_after_max_tasks_per_child():
     with Executor(1, max_tasks_per_child=2) as executor:
         processes = list(executor.map(lambda _: os.getpid(), range(6)))
     assert max(map(processes.count, processes)) <= 2

@@ -37,7 +37,7 @@ def imported(): return LOCK and random() < 1 and deep()
 """
 
 
-def test_killed_run_is_taken_up(cluster, program, tmp_path):
+def test_killed_run_is_resumed(cluster, program, tmp_path):
     name, ran = uuid.uuid4().hex, tmp_path / "ran"
     (tmp_path / "program.py").write_text(KILLED)
     with subprocess.Popen([sys.executable, "program.py", name], cwd=tmp_path) as first:
@@ -53,7 +53,7 @@ def test_killed_run_is_taken_up(cluster, program, tmp_path):
     assert len(ran.read_text().split()) < (21 if cluster == "remote" else 32)
 
 
-def test_any_change_runs_a_call_anew(monkeypatch, program, tmp_path):
+def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     script = """
         import dataclasses, random
@@ -94,7 +94,7 @@ def test_any_change_runs_a_call_anew(monkeypatch, program, tmp_path):
     assert changed[-1] == first[-1]
 
 
-def test_equal_calls_are_separate_calls(cluster):
+def test_named_run_does_not_deduplicate_equal_calls(cluster):
     parallel = Parallel(name=uuid.uuid4().hex)
     draws = [parallel(delayed(os.urandom)(8) for _ in range(5)) for _ in range(2)]
     assert len({*draws[0], *draws[1]}) == 10
@@ -107,7 +107,7 @@ def _once(folder, n):
     return n
 
 
-def test_failed_run_is_taken_up_by_the_same_program(cluster, tmp_path):
+def test_failed_run_is_resumed_by_the_same_program(cluster, tmp_path):
     parallel = Parallel(1, name=uuid.uuid4().hex, keep=600)
     with pytest.raises(KeyError):
         parallel(delayed(_once)(tmp_path, n) for n in range(3))

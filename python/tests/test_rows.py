@@ -131,7 +131,7 @@ def test_argument_keeps_its_identity_with_a_captured_object():
 
 
 @each_way
-def test_arguments_of_local_classes_and_new_functions(run):
+def test_local_class_instances_and_lambdas_work_as_arguments(run):
     @dataclasses.dataclass
     class Point:
         x: int

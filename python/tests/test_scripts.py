@@ -403,7 +403,7 @@ def test_a_failed_reload_leaves_the_loaded_code(script):
     """)
 
 
-def test_a_module_that_a_task_has_imported_first_follows_the_program(script):
+def test_task_reloads_a_module_when_the_program_imports_a_newer_version(script):
     script("""
         import pathlib
         pathlib.Path("model.py").write_text("size = 1")
@@ -466,7 +466,7 @@ def test_aliases_of_a_global_see_the_initializers_changes(program):
     """)
 
 
-def test_an_empty_global_can_be_emptied_again(program):
+def test_program_can_reset_a_global_that_tasks_filled(program):
     program("""
         import pathlib
         from allhands import Parallel, delayed
@@ -598,7 +598,7 @@ def test_a_name_that_was_imported_before_a_reload_keeps_its_value(program, tmp_p
     """)
 
 
-def test_a_task_of_an_executor_catches_a_warning_that_is_an_error(program):
+def test_executor_task_inherits_a_filter_that_turns_warnings_into_errors(program):
     program("""
         import multiprocessing, warnings, allhands
         warnings.simplefilter("error", UserWarning)

@@ -76,7 +76,7 @@ def test_failed_task_is_retried(tmp_path, retries, tries):
         fail()
 
 
-def test_timeout_and_resources():
+def test_task_applies_timeout_and_resources_options():
     with pytest.raises(allhands.TaskTimeoutError, match=r"time\.sleep"):
         task(time.sleep, timeout=0.1)(1000)
     assert task(abs, resources={"cpus": 1, "memory": "1M"})(-1) == 1

@@ -179,7 +179,7 @@ def test_reduce_recomputes_a_lost_nondeterministic_result(program, tmp_path):
         assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
 
 
-def test_ctrl_c_while_an_array_is_fetched(program, tmp_path):
+def test_ctrl_c_interrupts_an_array_fetch(program, tmp_path):
     text = """
         import os, signal, sys, allhands
         def tell_workers(what):

@@ -88,13 +88,13 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_counts_from_the_last_task() {
+    fn idle_timeout_counts_from_the_last_task() {
         let looks = [(5, Tie::Tasks), (14, Tie::Nothing), (15, Tie::Nothing)];
         assert_eq!(wishes(&looks), [(15, Wish::Leave)]);
     }
 
     #[test]
-    fn a_worker_with_data_stays_and_may_work_again() {
+    fn idle_worker_holding_data_stays_and_can_take_new_tasks() {
         let looks = [
             (10, Tie::Data),
             (900, Tie::Data),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_outlasts_an_election_but_not_its_cluster() {
+    fn idle_worker_waits_out_an_election_but_exits_if_the_cluster_is_gone() {
         let looks =
             [(59, Tie::NoLeader), (60, Tie::Nothing), (119, Tie::NoLeader), (120, Tie::NoLeader)];
         assert_eq!(wishes(&looks), [(120, Wish::Leave)]);

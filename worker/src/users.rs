@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_identity_keeps_an_id_that_nobody_else_has() {
+    fn each_identity_gets_a_unique_and_stable_user_id() {
         let folder = tempfile::tempdir().unwrap();
         let open =
             || Users::of_identities(7..=9, folder.path().join("users"), |id| id == 8).unwrap();

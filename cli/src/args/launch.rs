@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_may_have_an_address() {
+    fn host_argument_may_include_an_address() {
         let read = |text: &str| text.parse().map(|Destination { name, address }| (name, address));
         assert_eq!(read("me@a"), Ok(("me@a".into(), None)));
         assert_eq!(read("a=[fd00::1]"), Ok(("a".into(), Some("[fd00::1]".into()))));

@@ -110,7 +110,7 @@ fn refused_revoke_or_token_request_gives_the_reason() {
 }
 
 #[test]
-fn an_old_cluster_gets_an_issuer() {
+fn issuer_can_be_added_to_an_existing_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("x");
     output(allhands(["init", "--coordinators", "1"]).arg(&dir));

@@ -78,7 +78,7 @@ impl Drop for Laptop {
 }
 
 #[test]
-fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
+fn up_skips_bad_hosts_adds_them_later_and_down_leaves_no_files() {
     let laptop = Laptop::new();
     let (code, out, stderr) = laptop.up("unknown a=127.0.0.1 locked --idle-timeout 5min");
     assert_eq!(code, Some(6), "{stderr}");
@@ -137,7 +137,7 @@ fn a_cluster_that_cannot_start_leaves_nothing() {
 
 #[test]
 #[ignore = "slow"]
-fn a_forgotten_cluster_ends_by_itself() {
+fn idle_cluster_shuts_itself_down() {
     let laptop = Laptop::new();
     // On a busy machine it may end before `up` has seen it.
     let (_, _, stderr) = laptop.up("--dedicated --idle-timeout 2s a=127.0.0.1");

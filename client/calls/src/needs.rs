@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_tasks_with_equal_chunks_form_one_run() {
+    fn adjacent_tasks_that_need_the_same_chunks_are_grouped() {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_common_to_all_tasks_appear_in_every_run() {
+    fn chunks_needed_by_all_tasks_appear_in_every_group() {
         let mut gathering = Gathering::default();
         let common = parts(9, 0, 100);
         assert_eq!(runs(&gathering.take(7, &common).unwrap()), [(7, vec![(9, 0, 100)])]);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_runs_are_merged_without_losing_chunks() {
+    fn excess_task_groups_are_merged_without_losing_chunks() {
         let mut gathering = Gathering::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
         (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_delimiters_is_transparent() {
+    fn invisible_token_group_does_not_change_the_digest() {
         let inner: Tokens = "1 + 2".parse().unwrap();
         let group = TokenTree::Group(Group::new(Delimiter::None, inner.clone()));
         let of = |tokens| constant(tokens, "", &quote!(p)).to_string();

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_add_up_unless_one_is_unknown() {
+    fn planned_call_counts_add_up_unless_one_is_unknown() {
         let session = Arc::new(Session::default());
         let (mut first, mut second) = (session.plan(), session.plan());
         first.set(Some(5000));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_job_has_none_of_the_old_plans() {
+    fn new_job_does_not_inherit_planned_call_counts() {
         let session = Arc::new(Session::default());
         let mut old = session.plan();
         old.set(None);

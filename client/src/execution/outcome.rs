@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn types_are_compared_only_when_their_names_are_conclusive() {
+    fn result_types_are_compared_by_name_only_if_the_names_are_unambiguous() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(differ("u64", "f64") && differ(vec, "alloc::vec::Vec<(u32, i8)>"));
         assert!(!differ(vec, vec));

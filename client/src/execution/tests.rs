@@ -45,7 +45,7 @@ fn stuck() -> crate::Cluster {
 }
 
 #[test]
-fn two_executions_feed_a_third() {
+fn task_takes_the_results_of_two_executions_as_arguments() {
     let cluster = cluster(Manner::default());
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let other = cluster.submit(delayed(add)(3, 4)).unwrap();
@@ -72,7 +72,7 @@ fn chain_is_submitted_in_order_without_waiting() {
 }
 
 #[test]
-fn function_error_is_a_value_but_fails_dependants_that_need_ok() {
+fn returned_err_fails_only_dependants_that_need_the_ok_value() {
     let cluster = cluster(Manner::default());
     let good = cluster.submit(delayed(checked)(3)).unwrap();
     let bad = cluster.submit(delayed(checked)(30)).unwrap();

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_grow_up_to_the_window_size() {
+    fn calls_are_sent_in_growing_groups_up_to_the_read_ahead_limit() {
         assert_eq!(ends(&Parallel::new(), true), [16, 32, 48, 72, 108, 162, 243, 364]);
         let mut groups = Groups::of(&Parallel::new().options, false);
         (0..100).for_each(|_| groups.next());

@@ -36,7 +36,7 @@ mod tests {
     use crate::payload::{Codec, decode_received, encode};
 
     #[test]
-    fn a_claimed_length_is_not_allocated() {
+    fn forged_length_prefix_causes_no_large_allocation() {
         for claimed in [1u64 << 20, 1 << 40, 1 << 60, u64::MAX] {
             let bytes = claimed.to_le_bytes();
             decode_received::<String>(Codec::Bincode, &bytes).unwrap_err();
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_values_decode_at_every_budget_step() {
+    fn valid_values_of_any_size_decode_within_the_allocation_limit() {
         for length in [3usize, 63 << 10, 70 << 10, 17 << 20] {
             let value = "ä".repeat(length / 2);
             let mut bytes = Vec::new();

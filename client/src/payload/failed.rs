@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn an_execution_is_forwarded_alone_or_in_an_ok() {
+    fn returned_execution_is_followed_only_if_bare_or_wrapped_in_ok() {
         let task = TaskId { batch: allhands_common::id::BatchId([7; 16]), index: 3 };
         let execution = || crate::execution::tests::unknown::<u8>(task);
         assert_eq!(forwarded(&execution()), Some(task));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn references_are_classified_by_their_target() {
+    fn reference_to_an_err_counts_as_a_failure_too() {
         assert!(is_failed(&&Err::<u8, u8>(1)));
         assert!(is_failed(&Box::new(Err::<u8, u8>(1))));
     }

@@ -138,7 +138,7 @@ fn omitted_field_is_rejected_during_encoding() {
 }
 
 #[test]
-fn asymmetric_field_is_detected_by_decoding_again() {
+fn serialize_and_deserialize_mismatch_is_detected_by_a_round_trip() {
     round(Codec::Bincode, &Halved { a: 1, b: 2 }).unwrap_err();
     assert_eq!(round(Codec::Cbor, &Halved { a: 1, b: 2 }), Ok(Halved { a: 0, b: 2 }));
 }

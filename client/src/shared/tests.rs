@@ -81,7 +81,7 @@ fn invalid_array_input_is_named_in_the_error() {
 }
 
 #[test]
-fn a_handle_is_small_and_finds_its_map_again() {
+fn serialized_handle_is_small_and_resolves_to_the_same_memory_map() {
     let (_file, all) = numbers(4096);
     let part = all.slice(1024..2048).reshape(&[32, 32]).unwrap();
     for codec in [Codec::Bincode, Codec::Cbor] {

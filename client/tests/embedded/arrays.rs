@@ -144,7 +144,7 @@ fn a_file_that_changes_under_a_task_is_noticed() {
 }
 
 #[allhands::test]
-fn a_file_that_is_cut_under_a_task_is_noticed() {
+fn file_truncated_while_a_task_reads_it_is_detected() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), vec![1u8; 1 << 20]).unwrap();
     let cluster = Cluster::embedded().slots(2).start().unwrap();
@@ -196,7 +196,7 @@ fn a_long_array_behind_an_arc_is_stored_once_for_all_calls() {
 }
 
 #[allhands::test]
-fn long_arguments_by_value_and_short_ones_mix() {
+fn large_and_small_arguments_can_be_mixed_in_one_call() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     fn join(a: String, b: Vec<u32>, c: u8) -> (usize, u64, u8) {
         (a.len(), b.iter().map(|n| u64::from(*n)).sum(), c)
@@ -265,7 +265,7 @@ fn error_carries_large_finished_results() {
 }
 
 #[allhands::test]
-fn every_task_checks_a_file_in_the_context() {
+fn every_task_checks_a_shared_context_file_for_changes() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();

@@ -274,7 +274,7 @@ fn failure_to_clear_the_cache_is_reported() {
 }
 
 #[allhands::test]
-fn timeout_is_shared_with_callers_that_allow_no_more_time() {
+fn equal_cached_calls_share_a_timeout_unless_their_limit_is_longer() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
@@ -696,7 +696,7 @@ fn equal_calls_of_a_named_run_are_separate_calls() {
 }
 
 #[allhands::test]
-fn context_is_part_of_the_calls_of_a_named_run() {
+fn changed_context_reruns_the_calls_of_a_named_run() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("context");
     let divide = |by: u64| parallel.map_with(by, [1, 0], |by, n: u64| by / n).unwrap_err();

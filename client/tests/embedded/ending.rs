@@ -113,7 +113,7 @@ fn wait_until_empty(folder: &Path) {
 }
 
 #[allhands::test]
-fn a_signal_leaves_no_file_of_an_array() {
+fn program_killed_by_a_signal_leaves_no_array_files() {
     use rustix::process::{Pid, Signal, kill_process};
 
     if role().is_some() {
@@ -124,7 +124,11 @@ fn a_signal_leaves_no_file_of_an_array() {
     for signal in [Signal::INT, Signal::KILL] {
         let folder = tempfile::tempdir().unwrap();
         let mut program = Command::new(std::env::current_exe().unwrap());
-        program.args(["--exact", "ending::a_signal_leaves_no_file_of_an_array", "--nocapture"]);
+        program.args([
+            "--exact",
+            "ending::program_killed_by_a_signal_leaves_no_array_files",
+            "--nocapture",
+        ]);
         program.env(ROLE, "waits").env("TMPDIR", folder.path()).env_remove("ALLHANDS_CLUSTER");
         let mut program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();

@@ -42,7 +42,7 @@ fn sleeps(ms: u64) -> u64 {
 }
 
 #[allhands::test]
-fn two_executions_feed_a_third() {
+fn task_takes_the_results_of_two_executions_as_arguments() {
     let (one, other) = (add::submit(1, 2).unwrap(), add::submit(3, 4).unwrap());
     let sum = add::submit(&one, &other).unwrap();
     assert_eq!(sum.result().unwrap(), 10);

@@ -49,7 +49,7 @@ fn out_of_memory_kills_a_task_before_its_program() {
 
 /// The attribute of the other tests is enough.
 #[test]
-fn one_test_attribute_serves_the_whole_test_binary() {
+fn plain_test_can_use_the_cluster_if_another_has_the_allhands_attribute() {
     assert_eq!(Parallel::new().map(0..3u64, |n| n + 1).unwrap(), [1, 2, 3]);
 }
 

@@ -166,7 +166,7 @@ fn failed_round_ends_a_recurrent_task() {
 }
 
 #[allhands::test]
-fn each_round_makes_its_calls_again() {
+fn each_round_of_a_recurrent_task_repeats_its_child_calls() {
     let (_directory, file) = file();
     assert_eq!(asks::submit(&*file).unwrap().result().unwrap(), 3);
     assert_eq!(counted(&file), 3);

@@ -129,7 +129,7 @@ fn compiler_errors_suggest_fixes_that_work() {
 
 /// Whatever is generic is compiled again after each edit of a user's program.
 #[test]
-fn a_small_program_is_little_work_for_the_compiler() {
+fn small_program_generates_little_code() {
     const LINES_MAX: usize = 60_000;
     let compiler = Compiler::find();
     let mut rustc = compiler.rustc(Path::new("tests/ui/pass_small.rs"));

@@ -339,7 +339,7 @@ fn tasks_accept_values_convertible_to_their_parameters() {
 }
 
 #[test]
-fn references_are_owned_by_the_executor_and_lent() {
+fn task_with_reference_parameters_borrows_from_the_executor() {
     let point = Point { x: 1.5, y: 0.0 };
     let names = ["a".to_owned(), "b".to_owned()];
     assert_eq!(run(tasks::words::delayed("hi", "/tmp", point, &names)), "hi /tmp 1.5 a+b");
@@ -483,7 +483,7 @@ mod included {
 }
 
 #[test]
-fn digests_tell_sources_apart() {
+fn different_task_sources_have_different_digests() {
     let digest = |call: Delayed<u8>| {
         let label = parts(&call).label;
         TASKS.iter().find(|task| task.name == label).map(|task| task.digest).unwrap()

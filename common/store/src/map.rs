@@ -225,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn a_map_begins_at_any_byte() {
+    fn memory_map_can_start_at_any_offset() {
         let bytes: Vec<u8> = (0..10_000u32).map(|at| at as u8).collect();
         let range = FileRange { file: file(&bytes), offset: 4097, bytes: 5000 };
         assert_eq!(*range.map().unwrap(), bytes[4097..9097]);
     }
 
     #[test]
-    fn a_map_outlives_descriptor_and_name() {
+    fn memory_map_survives_closing_and_deleting_its_file() {
         let map = FileRange { file: file(b"abc"), offset: 0, bytes: 3 }.map().unwrap();
         assert_eq!(&*map, b"abc");
     }

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn range_stays_marked_until_descriptor_and_map_are_dropped() {
+    fn range_counts_as_in_use_until_descriptor_and_map_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, [7; 5 * 4096]).unwrap();

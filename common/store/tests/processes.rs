@@ -26,7 +26,7 @@ fn is_child() -> bool {
 }
 
 #[test]
-fn another_process_takes_from_the_same_cell() {
+fn another_process_takes_tasks_from_the_same_shared_memory() {
     if is_child() {
         let cell = Cell::open(io::stdin().as_fd().try_clone_to_owned().unwrap()).unwrap();
         while cell.take(1, 0, false).is_some_and(|index| index < 4) {}
@@ -34,7 +34,7 @@ fn another_process_takes_from_the_same_cell() {
     }
     let cell = Cell::create().unwrap();
     cell.arm(1, 1000);
-    let status = again("another_process_takes_from_the_same_cell")
+    let status = again("another_process_takes_tasks_from_the_same_shared_memory")
         .stdin(cell.as_fd().try_clone_to_owned().unwrap())
         .stdout(Stdio::null())
         .status()

@@ -29,7 +29,7 @@ fn headers_match_golden_bytes() {
 }
 
 #[test]
-fn codes_are_dense_and_stable() {
+fn frame_kind_codes_are_consecutive_and_stable() {
     for (index, kind) in Kind::ALL.into_iter().enumerate() {
         assert_eq!(usize::from(kind.code()), index + 1);
         assert_eq!(Kind::from_code(kind.code()), Some(kind));

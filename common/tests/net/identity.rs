@@ -78,7 +78,7 @@ fn a_loaded_authority_issues_identities_of_the_same_cluster() {
 }
 
 #[test]
-fn nothing_is_overwritten() {
+fn identity_files_are_never_overwritten() {
     let dir = init(1);
     let error = authority(2).save(dir.path()).unwrap_err();
     assert!(chain(&error).contains("ca.key; nothing is ever overwritten"), "{}", chain(&error));

@@ -105,7 +105,7 @@ async fn a_link_refuses_to_send_too_much() {
 
 /// A sender that is dropped did not finish: frames may be missing, and the other side must know.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_sender_is_not_an_orderly_end() {
+async fn dropped_sender_is_reported_as_an_aborted_link() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));

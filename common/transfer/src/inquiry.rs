@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn inquiry_repeats_until_a_holder_is_named() {
+    async fn blob_location_request_repeats_until_a_holder_is_named() {
         let inquiry = Inquiry::default();
         let mut answers = inquiry.answers();
         assert_eq!(answers.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn inquiry_needs_a_fresh_answer_after_holders_fail() {
+    async fn blob_location_is_requested_again_after_all_holders_fail() {
         let inquiry = Inquiry::default();
         inquiry.answered(holders());
         let mut answers = inquiry.answers();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_holders_come_only_from_a_newer_answer() {
+    async fn new_holders_are_taken_only_from_a_newer_location_reply() {
         let inquiry = Inquiry::default();
         inquiry.answered(Vec::new());
         let mut answers = inquiry.answers();

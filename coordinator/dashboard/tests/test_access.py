@@ -35,7 +35,7 @@ def serve_on_all_addresses(cluster, *flags):
     cluster.ask("status")
 
 
-def test_loopback_shows_all_and_cancels_nothing(cluster):
+def test_loopback_without_login_can_view_but_not_cancel(cluster):
     job = cluster.run("singles", 1)
     assert status(cluster, f"GET /jobs/{job}") == 200
     assert status(cluster, f"POST /jobs/{job}/cancel") == 403
@@ -43,7 +43,7 @@ def test_loopback_shows_all_and_cancels_nothing(cluster):
     assert status(cluster, "GET /metrics", Host="proxy.example") == 200
 
 
-def test_an_address_needs_tls_and_a_login(tmp_path, page):
+def test_non_loopback_address_needs_tls_and_a_login(tmp_path, page):
     with Cluster(tmp_path, coordinators=1) as cluster:
         job = cluster.run("singles", 1)
         subprocess.run([BUILD / "allhands", "init", cluster.dir, "--add", "client:ann"], check=True)

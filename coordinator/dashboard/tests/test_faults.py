@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 from cluster import Cluster, eventually
 
 
-def test_the_leader_is_killed_while_pages_are_open(tmp_path, page):
+def test_open_pages_survive_the_loss_of_the_leader(tmp_path, page):
     with Cluster(tmp_path) as cluster:
         job = cluster.start("even", 1000)
         leader = cluster.ask("status")["leader"]
@@ -37,7 +37,7 @@ def test_a_lost_worker_is_named(cluster, page):
     expect(page.locator(".causes")).to_contain_text("A worker was lost. worker-2 was declared lost")
 
 
-def test_a_job_is_the_same_after_a_restart_also_where_its_history_was_lost(tmp_path, page):
+def test_job_history_survives_a_restart_and_the_loss_of_one_copy(tmp_path, page):
     def seen(coordinator):
         paths = [f"/jobs/{job}/{tab}" for tab in ["timeline", "graph", "errors", "logs"]]
         return [page.request.get(cluster.url(coordinator) + path).text() for path in paths]

@@ -17,7 +17,7 @@ def survey(cluster):
     return cluster.run("survey", 6)
 
 
-def test_each_page_while_a_job_runs_and_until_it_is_cancelled(cluster, page):
+def test_pages_show_a_running_job_until_it_is_cancelled(cluster, page):
     main = page.locator("main")
     page.goto(cluster.url())
     job = cluster.start("troubled", 600)
@@ -67,7 +67,7 @@ def test_one_task_is_explained_and_cancelled(cluster, page):
     assert cluster.over(job)["cancelled"] == 1
 
 
-def test_a_graph_is_grouped_and_opens(cluster, page, survey):
+def test_graph_groups_tasks_by_function_and_expands_on_click(cluster, page, survey):
     page.goto(f"{cluster.url()}/jobs/{survey}/graph")
     expect(page.locator(".node .name")).to_have_text(["survey", "region", "load", "clean", "merge"])
     arrows = Counter(page.locator(".edge text").all_text_contents())
@@ -78,7 +78,7 @@ def test_a_graph_is_grouped_and_opens(cluster, page, survey):
     expect(page.locator("main")).to_contain_text("called by survey")
 
 
-def test_a_timeline_by_keys_and_by_mouse(cluster, page, survey):
+def test_timeline_responds_to_keyboard_and_mouse(cluster, page, survey):
     page.goto(f"{cluster.url()}/jobs/{survey}")
     for key, url in [("t", "timeline"), ("c", "by=calls")]:
         page.keyboard.press(key)
@@ -97,14 +97,14 @@ def test_a_timeline_by_keys_and_by_mouse(cluster, page, survey):
     assert int(page.locator(".timeline").get_attribute("data-to")) == pytest.approx(whole / 2, rel=0.02)
 
 
-def test_what_tasks_wait_for_is_named(cluster, page):
+def test_pages_show_what_tasks_are_waiting_for(cluster, page):
     memory = cluster.ask("status")["workers"][0]["memory_bytes"] >> 20
     for shape, number, text in [("memory", memory, "queued for memory"), ("data", 64, "waits for data")]:
         page.goto(f"{cluster.url()}/jobs/{cluster.run(shape, number)}")
         expect(page.locator(".legend")).to_contain_text(text)
 
 
-def test_tabs_share_one_stream_and_pass_it_on(cluster, page):
+def test_tabs_share_one_event_stream_and_hand_it_over(cluster, page):
     streams = []
     page.context.on("request", lambda request: request.url.endswith("/changes") and streams.append(request))
     with page.expect_request("**/changes"):
@@ -120,7 +120,7 @@ def test_tabs_share_one_stream_and_pass_it_on(cluster, page):
     assert len(streams) == 2
 
 
-def test_a_trace_is_what_perfetto_reads(cluster, page, survey, tmp_path):
+def test_perfetto_can_read_the_exported_trace(cluster, page, survey, tmp_path):
     cluster.command("job", survey, "--trace", tmp_path / "trace")
     written = (tmp_path / "trace").read_bytes()
     packets = Trace.FromString(written).packet
@@ -143,7 +143,7 @@ def test_a_trace_is_what_perfetto_reads(cluster, page, survey, tmp_path):
     eventually(lambda: opened.value.title() == str(len(written)))
 
 
-def test_odd_links_get_an_answer(cluster, page, survey):
+def test_malformed_urls_cause_no_server_error(cluster, page, survey):
     most = 2**64 - 1
     answers = {
         f"/jobs/{most}": 404,

@@ -313,7 +313,7 @@ mod tests {
     use crate::sample::{at, details, ran, run};
 
     #[test]
-    fn a_task_is_found_in_a_range_and_in_its_own_retry() {
+    fn task_is_found_both_in_its_original_range_and_in_its_retry() {
         let mut range = ran(0, 1, 0..2);
         (range.stretch.range.end, range.stretch.failed) = (100, 2);
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn each_leader_has_its_own_clock() {
+    fn timeline_accounts_for_each_leaders_own_clock() {
         let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(

@@ -73,7 +73,7 @@ async fn link_is_reused_after_a_late_answer() {
 }
 
 #[tokio::test]
-async fn only_the_ports_of_coordinators_skip_the_queue_of_newcomers() {
+async fn only_coordinators_bypass_the_connection_admission_queue() {
     let endpoint = bind(&Authority::create(ClusterId([1; 16])).unwrap(), 1);
     let given = BTreeMap::from([(2, Place::new("c2:7110").unwrap())]);
     let peers = QuicPeers::new(endpoint, Ipv4Addr::LOCALHOST.into(), given);

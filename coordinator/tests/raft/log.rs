@@ -74,7 +74,7 @@ async fn reads_are_bounded_by_bytes_but_give_at_least_one() {
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_cut_wherever_it_is_torn() {
+async fn partly_written_log_tail_is_truncated_at_any_offset() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     append(&mut log, (0..3).map(|index| entry(index, 50))).await;

@@ -19,21 +19,21 @@ fn each_promise_names_a_test_that_exists() {
 }
 
 #[test]
-fn mistakes_of_a_page_are_found() {
+fn checker_finds_mistakes_in_the_promises_page() {
     let page = "In `tests/tests/whole/promises.rs`, and not in `tests/gone.rs`:
 
 | Fault | Tests |
 |---|---|
-| right | `mistakes_of_a_page_are_found`; chaos `storm` |
+| right | `checker_finds_mistakes_in_the_promises_page`; chaos `storm` |
 | a helper | `tests/tests/whole/promises.rs`: `is_test` |
-| elsewhere | `tests/tests/whole/sim.rs`: `mistakes_of_a_page_are_found` |
-| no such fault | `tests/tests/whole/promises.rs`: `mistakes_of_a_page_are_found`; chaos `calm` |
+| elsewhere | `tests/tests/whole/sim.rs`: `checker_finds_mistakes_in_the_promises_page` |
+| no such fault | `tests/tests/whole/promises.rs`: `checker_finds_mistakes_in_the_promises_page`; chaos `calm` |
 | a file alone | `tests/tests/whole/promises.rs` |";
     let expected = [
         "line 1: there is no tests/gone.rs",
         "line 6: `is_test` is no test of tests/tests/whole/promises.rs, and no fault",
         "line 6: it names no test",
-        "line 7: `mistakes_of_a_page_are_found` is no test of tests/tests/whole/sim.rs, and no fault",
+        "line 7: `checker_finds_mistakes_in_the_promises_page` is no test of tests/tests/whole/sim.rs, and no fault",
         "line 7: it names no test",
         "line 8: `calm` is no test of tests/tests/whole/promises.rs, and no fault",
         "line 9: it names no test",

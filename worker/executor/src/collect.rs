@@ -408,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queueing_behind_other_loads_is_not_run_time() {
+    fn time_queued_behind_other_ranges_is_not_run_time() {
         let now = Instant::now();
         let mut load =
             LoadOutcomes::new(0, TaskRange::new(0, 1), Clock::Since(now - Duration::from_secs(1)));

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_into_the_zone_database_names_the_zone() {
+    fn time_zone_is_derived_from_a_zoneinfo_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let (link, copy) = (dir.path().join("link"), dir.path().join("copy"));
         std::os::unix::fs::symlink("../usr/share/zoneinfo/Europe/Berlin", &link).unwrap();

@@ -37,7 +37,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn window_covers_the_range_and_ends_with_the_content() {
+    fn mapped_window_covers_the_range_and_stops_at_the_end_of_the_blob() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_holds_many_windows() {
+    fn mapped_window_is_a_small_fraction_of_the_store() {
         assert_eq!(bytes_in(1 << 40), GIB);
         assert_eq!(bytes_in(10 * GIB), GIB / 8);
         assert_eq!(bytes_in(0), 1 << 20, "not less than a chunk");

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tail_keeps_the_end() {
+    fn output_buffer_keeps_the_last_bytes() {
         let mut tail = Tail::default();
         tail.push(&[b'a'; 3 * STDERR_TAIL_BYTES_MAX]);
         tail.push("ä end\n".as_bytes());

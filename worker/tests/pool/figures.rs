@@ -18,8 +18,8 @@ fn no_op(n: u64) -> u64 {
 
 #[test]
 #[ignore = "prints figures, proves nothing"]
-fn figures() {
-    with_pool("figures::figures", async |rig| {
+fn benchmark_executor_pool() {
+    with_pool("figures::benchmark_executor_pool", async |rig| {
         let start = Instant::now();
         rig.spawn(ExecutorId(9), 1);
         let _ = rig.event().await;

@@ -65,8 +65,8 @@ fn values_come_back_in_order() {
 }
 
 #[test]
-fn multi_segment_load_and_the_next_load_both_run() {
-    with_pool("outcomes::multi_segment_load_and_the_next_load_both_run", async |rig| {
+fn range_in_several_segments_and_the_next_range_both_run() {
+    with_pool("outcomes::range_in_several_segments_and_the_next_range_both_run", async |rig| {
         let executor = rig.executor(1).await;
         let (first, second) =
             (calls((0..10).map(delayed(square))), calls((10..30).map(delayed(square))));

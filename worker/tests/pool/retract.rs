@@ -11,10 +11,10 @@ fn spin(n: u32) -> u32 {
 }
 
 #[test]
-fn every_task_runs_exactly_once_while_tails_move_between_executors() {
+fn every_task_runs_once_while_work_is_stolen_between_executors() {
     const TASKS: u32 = 200_000;
     with_pool(
-        "retract::every_task_runs_exactly_once_while_tails_move_between_executors",
+        "retract::every_task_runs_once_while_work_is_stolen_between_executors",
         async |rig| {
             let executors = [rig.executor(1).await, rig.executor(2).await];
             let calls = calls((0..TASKS).map(delayed(spin)));
@@ -60,8 +60,8 @@ fn every_task_runs_exactly_once_while_tails_move_between_executors() {
 }
 
 #[test]
-fn unstarted_load_is_retracted_whole() {
-    with_pool("retract::unstarted_load_is_retracted_whole", async |rig| {
+fn unstarted_range_is_taken_back_whole() {
+    with_pool("retract::unstarted_range_is_taken_back_whole", async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let gate = directory.path().join("gate");
         let executor = rig.executor(1).await;

@@ -43,8 +43,8 @@ fn stuck(n: u32) -> u32 {
 }
 
 #[test]
-fn tasks_of_one_load_run_at_once_and_all_come_back() {
-    with_pool("threads::tasks_of_one_load_run_at_once_and_all_come_back", async |rig| {
+fn tasks_of_one_range_run_concurrently_and_all_return() {
+    with_pool("threads::tasks_of_one_range_run_concurrently_and_all_return", async |rig| {
         let executor = rig.executor_of(1, LANES).await;
         rig.load(executor, 1, &calls((0..4 * u32::from(LANES)).map(delayed(meet))));
         let outcomes = rig.finish(1).await;
@@ -54,8 +54,8 @@ fn tasks_of_one_load_run_at_once_and_all_come_back() {
 }
 
 #[test]
-fn many_short_tasks_in_many_loads_come_back_once_each() {
-    with_pool("threads::many_short_tasks_in_many_loads_come_back_once_each", async |rig| {
+fn many_short_tasks_in_many_ranges_each_return_once() {
+    with_pool("threads::many_short_tasks_in_many_ranges_each_return_once", async |rig| {
         let executor = rig.executor_of(1, LANES).await;
         let calls = calls((0..2000).map(delayed(same)));
         // Two at a time; the later one may end first.

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_arguments_count_until_their_tasks_end() {
+    fn stored_arguments_count_as_pending_bytes_until_their_tasks_end() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
         pending.commit(2, 1);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_found_in_its_segment() {
+    fn task_arguments_are_found_by_index_in_their_segment() {
         let pending = three();
         assert_eq!(pending.of(29).unwrap().range, TaskRange::new(10, 30));
         assert!(pending.of(60).is_none());

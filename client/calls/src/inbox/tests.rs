@@ -16,7 +16,7 @@ fn outcomes(tags: &[u16]) -> Outcomes {
 }
 
 #[test]
-fn failures_are_counted_according_to_the_rules() {
+fn returned_errors_count_toward_the_failure_limit_only_if_configured() {
     for (errors_count, stopped) in [(false, false), (true, true)] {
         let inbox = Inbox::new(Rules { errors_count, ..RULES }, Default::default());
         inbox.deliver(0, TaskRange::new(0, 3), outcomes(&[DONE, FAILED, ERROR]));

@@ -41,7 +41,7 @@ fn single_task_notifies_the_session_once() {
 }
 
 #[test]
-fn first_task_notifies_and_a_partial_segment_flushes_on_second_tick() {
+fn first_task_wakes_the_session_and_a_partial_segment_is_flushed_later() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", false), Notify::Tell);
     assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
@@ -96,7 +96,7 @@ fn full_segment_notifies_the_session() {
 }
 
 #[test]
-fn a_segment_has_one_codec_and_fits_an_entry() {
+fn segment_has_one_codec_and_fits_a_log_entry() {
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
     _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"b"[..]), &[]), false);
@@ -111,7 +111,7 @@ fn a_segment_has_one_codec_and_fits_an_entry() {
 }
 
 #[test]
-fn functions_are_fixed_once_the_session_has_the_batch() {
+fn no_function_can_be_added_once_the_batch_is_submitted() {
     let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function { name, label: "f".into(), returns: "u64".into(), shape: 0 };

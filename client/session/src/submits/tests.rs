@@ -138,7 +138,7 @@ fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
 }
 
 #[test]
-fn batch_that_is_not_kept_is_joined_and_sealed_without_leftovers() {
+fn single_calls_share_a_batch_that_leaves_no_state_once_closed() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);
@@ -188,7 +188,7 @@ fn idle_batch_is_sealed_and_released_with_its_last_execution() {
 }
 
 #[test]
-fn outcome_settles_its_promise_which_is_found_while_awaited() {
+fn outcome_resolves_the_promise_that_all_its_handles_share() {
     let session = session();
     let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let batch = promises[0].of().task.batch;

@@ -115,7 +115,7 @@ fn closures_are_named_after_their_source_location() {
 }
 
 #[test]
-fn arguments_are_shown_without_a_task_too() {
+fn arguments_are_displayed_for_functions_without_the_task_attribute() {
     assert_eq!(delayed(add)(1, 2).call.debug_text(), "(1, 2)");
 }
 
@@ -166,7 +166,7 @@ fn delayed_call_is_not_evaluated_until_it_runs() {
 }
 
 #[test]
-fn waited_arguments_depend_on_their_executions_ending() {
+fn wait_option_makes_the_call_depend_on_its_execution_arguments() {
     use allhands_common::id::{BatchId, TaskId};
 
     let [a, b] = [1, 2].map(|index| {

@@ -122,7 +122,7 @@ fn entry_decodes_arguments_runs_and_encodes_the_result() {
 }
 
 #[test]
-fn a_bad_argument_is_named() {
+fn error_names_the_argument_that_cannot_be_decoded() {
     let entry = entry(twin_a);
     let run = |args: &[&[u8]]| entry.call()(Codec::Bincode, args, &mut Vec::new());
     let CallStatus::BadArgument { position: 0, message } = run(&[&[1, 2]]) else { panic!() };

@@ -190,7 +190,7 @@ fn single_task_calls_share_segments_that_fit_a_log_entry() {
 }
 
 #[test]
-fn one_task_part_is_not_treated_as_a_single_task_call() {
+fn one_task_batch_of_a_larger_call_is_not_merged_with_single_calls() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
@@ -200,7 +200,7 @@ fn one_task_part_is_not_treated_as_a_single_task_call() {
 }
 
 #[test]
-fn fixed_batch_size_overrides_the_window() {
+fn fixed_batch_size_overrides_the_read_ahead_limit() {
     let cluster = cluster(Manner { whole: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster).batch_size(1000);
     let results = parallel.run_iter((0..10_500).map(delayed(square)));
@@ -300,7 +300,7 @@ fn the_context_travels_with_the_batch() {
 }
 
 #[test]
-fn an_endless_iterator_is_consumed_as_far_as_the_window() {
+fn endless_iterator_is_consumed_only_up_to_the_read_ahead_limit() {
     let cluster = cluster(Manner::default());
     let pulled = Mutex::new(0usize);
     let calls = (0u64..).inspect(|_| *pulled.lock().unwrap() += 1).map(delayed(square));
@@ -347,7 +347,7 @@ fn blocking_iterator_does_not_delay_earlier_items() {
 }
 
 #[test]
-fn batches_wait_stream_and_cancel() {
+fn batch_can_be_awaited_streamed_and_cancelled() {
     let cluster = cluster(Manner { delay: Duration::from_millis(1), ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let batches: Vec<_> =
@@ -489,7 +489,7 @@ fn several_threads_share_one_cluster() {
 }
 
 #[test]
-fn the_end_never_overtakes_the_last_outcomes() {
+fn batch_end_is_never_delivered_before_its_last_outcomes() {
     let cluster = cluster(Manner { chunk: 3, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     for n in 0..400u64 {

@@ -634,7 +634,7 @@ proptest! {
 /// A coordinator that leads again reads what was said to it before. Had that opened a batch of executions without its
 /// first segment, the one with it would change nothing, and who names those tasks would name what nobody knows.
 #[test]
-fn replayed_old_message_does_not_hide_named_tasks() {
+fn replayed_old_message_does_not_break_the_order_of_dependencies() {
     let hear = |who| Do::Hear(who, false);
     let read = |who| Do::Read(who, false);
     let steps = [

@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queued_batch_is_small() {
+    fn queued_batch_uses_little_memory() {
         assert!(size_of::<Batch>() <= 96, "{}", size_of::<Batch>());
     }
 }

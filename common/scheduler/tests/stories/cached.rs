@@ -173,7 +173,7 @@ fn unshareable_outcome_triggers_a_new_cache_lookup() {
 }
 
 #[test]
-fn a_new_leader_computes_nothing_that_a_worker_holds() {
+fn new_leader_does_not_recompute_a_cached_call_that_a_worker_holds() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, cached());
     leader.answer(0, vec![key(7)], None);

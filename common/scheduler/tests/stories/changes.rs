@@ -44,7 +44,7 @@ fn a_task_that_loses_four_workers_is_lost() {
 }
 
 #[test]
-fn a_value_of_a_lost_worker_counts_once() {
+fn result_from_a_lost_worker_is_counted_once() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 1, single());
     leader.wait(1500);
@@ -84,7 +84,7 @@ fn worker_declared_lost_rejoins_on_its_next_message() {
 }
 
 #[test]
-fn rejoined_worker_owes_no_outcome_it_already_reported() {
+fn rejoined_worker_need_not_resend_reported_outcomes() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..single() });
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
@@ -147,7 +147,7 @@ fn new_leader_waits_two_seconds_for_known_workers() {
 }
 
 #[test]
-fn a_client_gets_each_outcome_once_per_cursor() {
+fn reconnected_client_gets_only_the_outcomes_it_has_not_read() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, single());
     assert_eq!(delivered(&leader.finish(1, attempt(0), 0, range(0, 1))), [(0, range(0, 1))]);

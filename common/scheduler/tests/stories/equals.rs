@@ -236,7 +236,7 @@ fn memoized_call_that_returns_itself_is_a_cycle() {
 }
 
 #[test]
-fn calls_in_a_batch_that_is_not_kept_are_not_memoized() {
+fn calls_without_execution_handles_are_not_memoized() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, memo());
     leader.submit(1, 1, memo());

@@ -229,7 +229,7 @@ fn outcomes_that_reference_each_other_are_removed_together() {
 }
 
 #[test]
-fn a_closed_session_leaves_no_pins() {
+fn closed_session_retains_no_outcomes() {
     let mut leader = waiting(&[Need::Value]);
     leader.kept(2, 1, &[value(0, task(9, 0)), value(0, task(1, 0))]);
     leader.client(FromClient::Detach);

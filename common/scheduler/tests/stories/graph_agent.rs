@@ -520,7 +520,7 @@ fn gpu_is_freed_when_the_executor_of_a_blocked_task_dies() {
 }
 
 #[test]
-fn worker_leaves_memory_of_blocked_tasks_to_the_leader() {
+fn leader_not_worker_accounts_for_the_memory_of_blocked_tasks() {
     let resources = Resources::cpus(1).memory(10);
     let mut worker = working_with(resources.clone(), &resources);
     block(&mut worker, task(0, 0));

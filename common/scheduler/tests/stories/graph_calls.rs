@@ -114,7 +114,7 @@ fn restarted_worker_gets_no_answers_meant_for_its_old_tasks() {
 }
 
 #[test]
-fn late_outcome_keeps_the_calls_of_its_attempt() {
+fn late_outcome_does_not_cancel_the_child_calls_of_its_attempt() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -344,7 +344,7 @@ fn retried_task_repeats_its_failed_calls() {
 }
 
 #[test]
-fn isolated_tasks_beyond_a_few_start_only_after_a_pause() {
+fn starts_are_throttled_when_many_tasks_wait_in_their_own_processes() {
     let mut leader = Leader::with_workers(1, 1);
     let parent = task(0, 0);
     let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;

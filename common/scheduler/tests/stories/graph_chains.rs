@@ -42,7 +42,7 @@ fn back(leader: &mut Leader, attempt: AttemptId, tasks: TaskRange) -> Vec<Action
 }
 
 #[test]
-fn a_chain_is_one_order_and_one_outcome() {
+fn task_chain_is_dispatched_and_reported_as_one_unit() {
     let (mut leader, first) = chained(Policy::default());
     let next = leader.end(1, first, 1, range(0, 4), made(values(range(0, 4)), range(0, 4)));
     assert_eq!(runs(&next), []);

@@ -112,7 +112,7 @@ fn child_tasks_are_cancelled_together_or_with_their_caller() {
 }
 
 #[test]
-fn batches_of_one_call_share_its_cap() {
+fn batches_of_one_call_share_its_n_jobs_limit() {
     let policy = || Policy { n_jobs: 2, ..Policy::default() };
     let (mut leader, parent, given) = with_many(2, policy());
     assert_eq!(given.len(), 2);

@@ -33,7 +33,7 @@ fn client_that_asks_later_gets_its_own_grace_period() {
 }
 
 #[test]
-fn a_worker_that_repeats_its_wait_does_not_prolong_it() {
+fn repeated_wait_does_not_extend_the_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[]);
     leader.tell(1, attempt(0), task(1, 0), blocked(&[task(0, 0)]));

@@ -70,7 +70,7 @@ fn joining_worker_gets_the_remaining_threads() {
 }
 
 #[test]
-fn new_leader_grants_no_extra_threads_without_thread_reports() {
+fn new_leader_reserves_threads_for_workers_that_have_not_reported() {
     let mut leader = Leader::with_workers(3, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     let mut leader = leader.succeed();
@@ -372,7 +372,7 @@ fn n_jobs_caps_all_batches_of_a_call_together() {
 }
 
 #[test]
-fn threads_use_up_a_cap_that_equals_the_slots() {
+fn threads_count_toward_n_jobs_even_if_it_equals_the_slot_count() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open_part(JobId(0), 0, 0, threaded(2));
     assert_eq!(threads(&leader.append(0, range(0, 2))), [(1, 2)].into());

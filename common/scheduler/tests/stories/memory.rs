@@ -44,7 +44,7 @@ fn task_that_must_not_run_twice_does_not_try_a_larger_worker() {
 }
 
 #[test]
-fn later_tasks_go_where_the_measured_need_fits() {
+fn later_tasks_go_to_workers_with_enough_memory_for_their_measured_use() {
     let mut leader = leader(1);
     leader.submit(0, 20, singly());
     let needs = [Measurement::Needs(vec![(attempt(0), 90)])].into_iter().collect();

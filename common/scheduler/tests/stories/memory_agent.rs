@@ -122,7 +122,7 @@ impl Host {
 }
 
 #[test]
-fn tasks_wait_once_their_peers_show_what_they_need() {
+fn tasks_wait_for_memory_once_similar_tasks_were_measured() {
     let mut host = Host::new(Policy::default());
     host.run(0);
     host.sample(&[(0, 600)], 0);
@@ -133,7 +133,7 @@ fn tasks_wait_once_their_peers_show_what_they_need() {
 }
 
 #[test]
-fn idle_executors_go_first_and_then_the_youngest_task() {
+fn memory_shortage_stops_idle_executors_before_the_youngest_task() {
     let mut host = Host::new(Policy::default());
     (0..3).for_each(|index| _ = host.run(index));
     host.sample(&[(0, 10), (1, 10), (2, 10)], 0);
@@ -148,7 +148,7 @@ fn idle_executors_go_first_and_then_the_youngest_task() {
 }
 
 #[test]
-fn task_that_must_not_run_twice_is_left_to_the_kernel_and_fails_with_its_figure() {
+fn non_idempotent_task_is_not_evicted_and_reports_its_memory_if_oom_killed() {
     let mut host = Host::new(Policy { idempotent: false, ..Policy::default() });
     (0..2).for_each(|index| _ = host.run(index));
     assert_eq!(host.sample(&[(0, 1000), (1, 999)], 0), [0; 0]);
@@ -157,7 +157,7 @@ fn task_that_must_not_run_twice_is_left_to_the_kernel_and_fails_with_its_figure(
 }
 
 #[test]
-fn task_that_the_kernel_kills_runs_again_alone_and_fails_only_then() {
+fn oom_killed_task_is_retried_alone_before_it_fails() {
     let mut host = Host::new(Policy::default());
     (0..2).for_each(|index| _ = host.run(index));
     host.sample(&[(0, 100), (1, 1600)], 0);
@@ -182,7 +182,7 @@ fn small_tasks_go_on_when_other_programs_fill_the_memory() {
 }
 
 #[test]
-fn task_that_other_programs_leave_too_little_does_not_run_again_for_ever() {
+fn task_starved_of_memory_by_other_programs_is_not_retried_forever() {
     let mut host = Host::new(Policy::default());
     let ends = (0..2).map(|id| {
         host.run(0);

@@ -76,7 +76,7 @@ fn each_phase_of_a_range_has_a_timestamp() {
 }
 
 #[test]
-fn consecutive_similar_outcomes_merge_into_one_span() {
+fn consecutive_similar_outcomes_merge_into_one_record_entry() {
     for kept in [false, true] {
         let mut leader = Leader::with_workers(1, 1);
         let policy = Policy { batch_size: Some(10), ..Policy::default() };
@@ -160,7 +160,7 @@ fn record_shows_dependencies_and_when_they_were_ready() {
 }
 
 #[test]
-fn each_retry_is_recorded_as_its_own_span() {
+fn each_retry_has_its_own_record_entry() {
     let mut leader = Leader::with_workers(1, 1);
     let backoff = Backoff { first_ms: 100, max_ms: 100 };
     leader.submit(0, 1, Policy { retries: 1, backoff, ..Policy::default() });
@@ -294,7 +294,7 @@ fn dependencies_follow_their_tasks_when_a_range_is_split() {
 }
 
 #[test]
-fn a_page_fits_a_reply() {
+fn page_of_the_job_record_fits_in_one_reply() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = || Policy { n_jobs: 1, ..Policy::default() };
     leader.keep(0, 2000, true, &[], policy());

@@ -60,7 +60,7 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
 }
 
 #[test]
-fn values_of_a_long_range_wait_for_a_heartbeat_an_error_or_its_end() {
+fn results_of_a_long_range_are_buffered_until_heartbeat_error_or_end() {
     let joined = [&[][..], &[], &[(0, 2)], &[], &[(2, 3), (3, 4)], &[], &[(4, 6)]];
     assert_eq!(reports(20, false), joined);
 }

@@ -59,7 +59,7 @@ fn recurrent_task_reruns_after_its_delay_until_it_has_a_result() {
 }
 
 #[test]
-fn round_is_not_recorded_as_a_failure() {
+fn round_of_a_recurrent_task_is_not_recorded_as_a_failure() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap();
@@ -103,7 +103,7 @@ fn a_round_that_is_reported_twice_counts_once() {
 }
 
 #[test]
-fn new_leader_continues_the_rounds() {
+fn new_leader_continues_a_recurrent_task() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let mut leader = leader.succeed();

@@ -37,7 +37,7 @@ fn slots_of_a_starting_job_are_lent_to_another_job() {
 }
 
 #[test]
-fn lent_slots_count_again_after_the_next_heartbeat() {
+fn slots_lent_during_executor_start_are_reclaimed_at_the_next_heartbeat() {
     let mut leader = filled();
     starting(&mut leader, 1, &[attempt(0), attempt(1)]);
     leader.heartbeat(1, 1, 0, Vec::new());

@@ -134,7 +134,7 @@ fn measured(did: &Did) -> Vec<Measurement> {
 }
 
 #[test]
-fn slow_executor_start_lends_its_slot_without_double_use() {
+fn slot_is_lent_while_an_executor_starts_and_never_used_twice() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(machine.run(1, 1, 1).spawned, []);
@@ -181,7 +181,7 @@ fn slots_are_reserved_for_a_wide_task_for_a_limited_time() {
 }
 
 #[test]
-fn a_slow_start_that_fails_twice_refuses_its_tasks() {
+fn tasks_are_refused_after_their_executor_twice_fails_to_start() {
     let mut machine = Machine::new(1);
     let mut did = machine.run(0, 1, 1);
     for _ in 0..2 {

@@ -31,7 +31,7 @@ fn stack() -> AgentEvent {
 }
 
 #[test]
-fn running_task_is_listed_and_marked_once_its_peers_were_quicker() {
+fn running_task_is_listed_and_flagged_as_a_straggler() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, Policy { batch_size: Some(1), ..Policy::default() });
     for message in host().worker.sent.into_iter().filter(|it| matches!(it, FromWorker::Measured(_)))

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_a_host_and_may_have_a_command() {
+    fn gateway_line_parses_as_a_host_and_an_optional_command() {
         let lines: Vec<_> = parse("# bastion\nme@a\n\n b\t '/my home/allhands'\n")
             .iter()
             .map(Gateway::to_string)

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_datagrams_are_dropped_for_their_age() {
+    async fn tunnel_drops_stale_datagrams_but_not_control_frames() {
         let (outbox, mut queued) = queue();
         let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + PATIENCE);
         let lookup = || Frame::Lookup("a:1".into());
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn text_in_the_stream_is_an_error() {
+    async fn stray_text_in_the_tunnel_stream_is_an_error() {
         assert!(read(&mut &b"You have new mail.\n"[..], PATIENCE).await.is_err());
     }
 }

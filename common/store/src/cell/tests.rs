@@ -37,7 +37,7 @@ fn tasks_are_taken_in_order_up_to_the_limit() {
 }
 
 #[test]
-fn two_task_loads_are_independent() {
+fn two_task_ranges_in_shared_memory_are_independent() {
     let (worker, executor) = twice();
     worker.arm(1, 1);
     worker.arm(2, 2);
@@ -140,7 +140,7 @@ fn foreign_file_is_rejected() {
 #[test]
 #[ignore = "prints a figure, proves nothing"]
 #[expect(clippy::print_stderr, reason = "the figure is the point")]
-fn figures_for_taking_a_task() {
+fn timing_figures_for_taking_a_task_from_shared_memory() {
     let (worker, executor) = twice();
     const TASKS: u32 = 20_000_000;
     for timed in [false, true] {

@@ -73,7 +73,7 @@ fn file_change_is_detected() {
 }
 
 #[test]
-fn other_bytes_of_the_same_length_are_not_served() {
+fn file_modified_without_a_size_change_is_not_served() {
     let (_dir, path) = file(b"some bytes");
     let file = FileInPlace::open(&path).unwrap();
     let manifest = file.manifest().unwrap();

@@ -54,7 +54,7 @@ async fn only_the_chunks_of_a_range_are_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn trailing_node_closes_its_connection_and_can_redial() {
+async fn node_following_another_download_closes_its_connection_and_can_redial() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));

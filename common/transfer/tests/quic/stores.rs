@@ -146,7 +146,7 @@ const RECEIVE: &str = "ALLHANDS_TEST_RECEIVE";
 /// The receiver as a process: `directory address blob length`, of the cluster whose authority is in the directory.
 /// Says `open` when it has the store, and `done` at the end; goes on until its input ends.
 #[test]
-fn receiver_child_process() {
+fn helper_process_for_the_killed_receiver_test() {
     let Ok(words) = std::env::var(RECEIVE) else { return };
     let words: Vec<&str> = words.split(' ').collect();
     let [dir, address, blob, length] = words[..] else { panic!("{words:?}") };
@@ -188,7 +188,12 @@ impl Receiver {
     fn start(dir: &Path, address: SocketAddr, put: Put) -> Self {
         let words = format!("{} {address} {} {}", dir.display(), put.blob, put.length);
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "stores::receiver_child_process", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "stores::helper_process_for_the_killed_receiver_test",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(RECEIVE, words)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -192,7 +192,7 @@ fn missing_arguments_do_not_shift_other_results() {
 }
 
 #[test]
-fn only_values_are_published() {
+fn only_successful_results_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     let mut builder = SegmentBuilder::new(1);

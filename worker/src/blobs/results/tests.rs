@@ -101,7 +101,7 @@ fn claimed_result_lives_until_the_claim_is_dropped() {
 }
 
 #[test]
-fn equal_results_are_claimed_by_task() {
+fn identical_results_are_retained_separately_for_each_task() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let kept = [0, 1, 2].map(|task| blobs.keep(of(task), sealed(b"the same"), 8).unwrap())[0];

@@ -61,7 +61,7 @@ fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
 }
 
 #[test]
-fn arguments_bypass_the_log_if_each_is_worth_the_round_trip() {
+fn arguments_bypass_the_log_only_if_large_enough_for_the_latency() {
     let bypass = |round_trip_ms, tasks, task_bytes| {
         let (mut bench, batch) = opened(Some(round_trip_ms));
         stubs(&append(&mut bench, batch, tasks, task_bytes)) == [true]
@@ -92,7 +92,7 @@ fn outcomes_are_declined_while_the_buffer_is_full() {
 }
 
 #[test]
-fn a_stub_without_its_bytes_ends_the_call_with_an_error() {
+fn committed_outcome_whose_bytes_never_arrived_fails_the_call() {
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
     assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");

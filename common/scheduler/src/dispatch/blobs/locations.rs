@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn recall_forgets_only_chunks_that_have_not_arrived() {
+    fn recalled_transfer_forgets_only_chunks_that_have_not_arrived() {
         let mut locations = ChunkLocations::default();
         locations.send(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));

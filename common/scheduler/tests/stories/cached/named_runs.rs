@@ -61,7 +61,7 @@ fn later_run_replaces_the_unstarted_calls_of_a_program_that_is_gone() {
 }
 
 #[test]
-fn run_is_not_replaced_while_its_program_is_there() {
+fn named_run_is_not_replaced_while_its_program_is_connected() {
     let mut leader = begun();
     begin_another(&mut leader, 101, "ann", "sweep");
     assert_eq!(ended(&leader), [false; 3]);

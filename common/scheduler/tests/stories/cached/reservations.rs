@@ -54,7 +54,7 @@ fn echoed(actions: &[Action]) -> Vec<(TaskId, bool)> {
 }
 
 #[test]
-fn a_stored_result_needs_no_worker_and_ends_the_wait() {
+fn storing_a_result_needs_no_worker_and_wakes_waiting_callers() {
     let mut callers = Callers::new();
     let second = callers.contend();
     let (find, actions) = callers.step(1, CacheStep::Find);
@@ -65,7 +65,7 @@ fn a_stored_result_needs_no_worker_and_ends_the_wait() {
 }
 
 #[test]
-fn a_waiter_gets_the_outcome_of_an_upload() {
+fn waiting_caller_gets_the_result_that_another_caller_uploads() {
     let mut callers = Callers::new();
     let second = callers.contend();
     let (upload, actions) = callers.step(0, CacheStep::Upload { task_us: 1 });
@@ -75,7 +75,7 @@ fn a_waiter_gets_the_outcome_of_an_upload() {
 }
 
 #[test]
-fn only_its_caller_releases_a_key() {
+fn only_the_caller_that_reserved_a_cache_key_can_release_it() {
     let mut callers = Callers::new();
     let second = callers.contend();
     assert_eq!(looked_for(&callers.step(1, CacheStep::Release).1), []);
@@ -84,7 +84,7 @@ fn only_its_caller_releases_a_key() {
 }
 
 #[test]
-fn a_reservation_ends_with_its_caller() {
+fn cache_key_reservation_ends_with_its_caller() {
     let mut callers = Callers::new();
     let second = callers.contend();
     let (again, actions) = callers.step(0, CacheStep::Reserve);

@@ -103,7 +103,7 @@ fn partial_and_complete_blobs_survive_a_restart() {
 }
 
 #[test]
-fn a_store_has_one_owner() {
+fn store_can_be_opened_by_only_one_process() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let second = Store::open(dir.path(), CLUSTER, AMPLE);
@@ -234,7 +234,7 @@ fn cleanup_removes_orphans_and_keeps_foreign_files() {
 }
 
 #[test]
-fn a_durable_blob_is_complete() {
+fn only_a_complete_blob_can_be_made_durable() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 2 * CHUNK);

@@ -12,7 +12,7 @@ fn verified(bytes: &[u8]) -> Verified {
 }
 
 #[test]
-fn proof_covers_a_single_chunk() {
+fn chunk_is_verified_against_its_hash_whole_or_in_pieces() {
     let bytes = content(1, 100);
     assert_eq!(Verified::check(bytes.clone().into(), &ChunkId::of(b"other")), None);
     let pieces = [Bytes::copy_from_slice(&bytes[..40]), Bytes::copy_from_slice(&bytes[40..])];

@@ -530,7 +530,7 @@ fn check(chunks: u64, operations: &[Operation]) {
 }
 
 #[test]
-fn stream_may_evict_its_own_blob() {
+fn streamed_put_may_evict_an_earlier_copy_of_the_same_blob() {
     check(3, &[Operation::Reserve(5), Operation::Pin(5, Owner::Cache), Operation::PutStream(5)]);
 }
 

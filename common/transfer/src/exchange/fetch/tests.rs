@@ -170,7 +170,7 @@ fn manifest_requests_count_toward_the_request_limit() {
 }
 
 #[test]
-fn trailing_node_fetches_sequentially_from_its_holder_only() {
+fn node_following_another_download_fetches_in_order_from_it_alone() {
     let exchange = Exchange::new(Config { place: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });

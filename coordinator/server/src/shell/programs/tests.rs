@@ -211,7 +211,7 @@ async fn reconnected_uploader_is_asked_again() {
         let link = rig.shell.links.clients.remove(&LinkId(1)).unwrap();
         rig.shell.links.clients.insert(LinkId(9), link);
         rig.shell.links.sessions.insert(CLIENT, LinkId(9));
-        // Said again over each link.
+        // Resent over each link.
         rig.shell.offered_program(LinkId(9), program(BYTES));
         rig.work().await;
         assert_eq!(rig.asked(), Some(Piece::Manifest));
@@ -338,7 +338,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
 }
 
 #[tokio::test]
-async fn worker_is_redirected_to_a_live_earlier_one_unless_outdated() {
+async fn program_download_is_redirected_to_an_earlier_worker_if_supported() {
     let (mut rig, id) = with_long_program().await;
     let first_answer = |rig: &mut Rig, worker, version| {
         let mut heard = register(&mut rig.shell, WorkerId(worker), version);
@@ -358,7 +358,7 @@ async fn worker_is_redirected_to_a_live_earlier_one_unless_outdated() {
 }
 
 #[tokio::test]
-async fn a_chunk_for_a_worker_waits_until_an_earlier_one_has_arrived() {
+async fn program_chunks_in_flight_to_workers_are_limited() {
     let (mut rig, id) = with_long_program().await;
     (0..10).for_each(|chunk| rig.shell.serve_program(WORKER, id, Piece::Chunk(chunk)));
     let mut under_way = Vec::new();

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn workers_form_a_binary_tree_and_climb_it_after_failures() {
+    fn program_downloads_form_a_tree_and_fall_back_to_ancestors() {
         let mut tree = Tree::default();
         let mut above = |worker| tree.above(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
         let first: Vec<_> = (10..17).map(|worker| above(worker).first().copied()).collect();

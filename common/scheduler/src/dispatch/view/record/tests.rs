@@ -70,12 +70,12 @@ fn ready_time_is_recorded_when_a_range_is_split_off() {
 }
 
 #[test]
-fn recorded_span_is_small_in_memory() {
+fn recorded_stretch_is_small_in_memory() {
     assert!(size_of::<Stretch>() <= 288, "{}", size_of::<Stretch>());
 }
 
 #[test]
-fn history_receives_an_attempt_that_outlives_the_record() {
+fn history_gets_a_running_attempt_that_the_leader_evicted_from_memory() {
     let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
