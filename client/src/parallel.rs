@@ -34,7 +34,7 @@ pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
 pub(crate) use options::Options;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::failure::Cause;
 use futures_util::{Stream, StreamExt};
@@ -82,7 +82,7 @@ use crate::parallel::batch::Batch;
 /// [`pre_dispatch`](Self::pre_dispatch). A task that runs again makes the same groups, and so
 /// reuses their results.
 #[derive(Debug, Clone)]
-#[must_use = "it does nothing until `run` or another method is called"]
+#[must_use = "a `Parallel` does nothing until `run` or another method is called"]
 pub struct Parallel<M = FailFast> {
     pub(crate) options: Options,
     pub(crate) mode: M,
@@ -305,7 +305,7 @@ impl<M: OnError> Parallel<M> {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
         let label = Some(std::any::type_name::<F>().to_owned());
-        let shared = MapContext { context: bytes, named: mention::take(), label, canonical };
+        let shared = MapContext { context: bytes, named: handles::take(), label, canonical };
         let calls = map::calls::<C, I, F, R, K>(items, f);
         self.gather(calls, shared)
     }
@@ -410,7 +410,9 @@ fn fail(reason: Reason) -> RunError {
 
 /// The error for an `Err` that the executor did not detect. Only its index is known.
 fn unnoticed(index: usize) -> RunError {
-    let cause = Cause::BadResult { message: "it is an `Err` that was not written as one".into() };
+    let cause = Cause::BadResult {
+        message: "the function returned an `Err` that was not serialized as an `Err`".into(),
+    };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()
 }
 

@@ -83,9 +83,9 @@ impl Directory {
     /// Opens `dir` if the mark in the folder `identity` names it, or if there is no mark. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
         let (path, mark) = (dir.join(INCARNATION), identity.join(MARK));
-        let known = read(&path)?.and_then(|text| parse(&text));
-        let (incarnation, log) = match known {
-            Some(known) => known,
+        let recorded = read(&path)?.and_then(|text| parse(&text));
+        let (incarnation, log) = match recorded {
+            Some(recorded) => recorded,
             None => {
                 let random = random::bytes().map_err(failed(&path))?;
                 // The first release wrote no such file.
@@ -123,7 +123,7 @@ impl Directory {
         self.log = log;
         self.save()?;
         let marked = format!("{}\n{}\n", self.incarnation, self.dir.display());
-        if fs::read_to_string(&self.mark).is_ok_and(|known| known == marked) {
+        if fs::read_to_string(&self.mark).is_ok_and(|text| text == marked) {
             return Ok(());
         }
         // The mark is not essential: admission also asks the other coordinators.
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_the_first_release_is_marked() {
+    fn directory_of_the_first_release_is_recorded_as_last_used() {
         let (_root, [first, second, identity]) = directories();
         fs::create_dir_all(first.join("raft/log")).unwrap();
         used(&first, &identity, false).unwrap();

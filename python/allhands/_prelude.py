@@ -100,7 +100,7 @@ class Loaded:
         self._credit, self._since = credit - (now - begun), now
 
     def call_of(self, parcel: Parcel, place: bytes) -> Any:
-        """The function and the arguments of a row that has a pickle."""
+        """Unpickle the function and the arguments of one call."""
         if not place:
             token = _definitions.set(self.prelude.definitions)
             try:
@@ -109,16 +109,16 @@ class Loaded:
                 _definitions.reset(token)
             return self._unchanged() if function is None else function, args, kwargs
         number, index = PLACE.unpack(place)
-        known, calls = self._bundle
-        if known != (number, _installer.assignments) or calls[index] is None:
+        version, calls = self._bundle
+        if version != (number, _installer.assignments) or calls[index] is None:
             calls = self._load(parcel)
         elif self._is_alone and self._is_due():
             begun = perf_counter()
             calls = self._load(parcel)
             self._spend(begun)
         call, calls[index] = calls[index], None
-        known = number, _installer.assignments
-        self._bundle = (known, calls) if index + 1 < len(calls) else (None, [])
+        version = number, _installer.assignments
+        self._bundle = (version, calls) if index + 1 < len(calls) else (None, [])
         return call
 
 
@@ -133,7 +133,7 @@ def has_state(function: Any) -> bool:
 
 
 def _is_named(value: Any) -> bool:
-    """Whether `value` is a global, whose changes persist anyway."""
+    """Whether `value` is a class, a module or a global, which is not reset between calls."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     found = getattr(module, str(getattr(value, "__qualname__", "")), None)
     return isinstance(value, type | ModuleType) or found is value or bool(_script.place_of(value))
@@ -155,7 +155,7 @@ class _StatePickler(pickle.Pickler):
 def _is_compared(buffer: pickle.PickleBuffer) -> bool:
     view = memoryview(buffer)
     if not view.readonly and view.nbytes > INLINE_BYTES_MAX:
-        raise OverflowError("to map it again is quicker")
+        raise OverflowError("the buffer is too large to compare")
     return not view.readonly
 
 

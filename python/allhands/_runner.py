@@ -1,4 +1,4 @@
-"""What a worker starts instead of the program: it unpickles calls and runs them."""
+"""The main module of an executor process: it unpickles calls and runs them."""
 
 import faulthandler
 import io
@@ -66,7 +66,7 @@ def main() -> None:
 
 
 def _become_child() -> None:
-    """Code asks `multiprocessing` whether it runs in the main process."""
+    """Make `multiprocessing` report this executor as a child process, not the main one."""
     process: Any = multiprocessing.process
     # Nothing closes the pipe: the parent is alive for as long as this process is.
     process._parent_process = process._ParentProcess("MainProcess", os.getppid(), os.pipe()[0])
@@ -74,7 +74,10 @@ def _become_child() -> None:
 
 
 def _reduce_for_child(executor: int, value: Any) -> Any:
-    """A child that a task has spawned cannot import the script. A fork has it already."""
+    """Pickle the script's functions and classes by value for a process that a task spawns.
+
+    Such a process cannot import the script. A forked process already has it.
+    """
     if not isinstance(value, FunctionType | type) or _script.place_of(value) is None:
         return NotImplemented
     if os.getpid() != executor:
@@ -99,10 +102,10 @@ BATCHES_MAX = 8
 
 
 class _Runner:
-    """What the extension calls for each task.
+    """Runs tasks on behalf of the Rust extension.
 
-    A process that runs one task at a time stays set up for its last batch. The extension then makes
-    the plain calls of that batch itself.
+    A process that runs one task at a time stays set up for its last batch. The extension then calls
+    the function directly, if the arguments need no unpickling.
     """
 
     def __init__(self) -> None:
@@ -122,7 +125,7 @@ class _Runner:
     def run_single(self, parcels: list[Parcel]) -> Ended:
         if self._is_intruder():
             return _raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
-        said, self._ready = _output.begin(self._is_alone), None
+        captured, self._ready = _output.begin(self._is_alone), None
         retry_when, is_loaded = None, False
         try:
             self._enter(parcels[1:])
@@ -130,18 +133,18 @@ class _Runner:
             self._begin(ancestry)
             is_loaded, begun = True, time.perf_counter()
             value = _coroutines.result(function(*args, **kwargs))
-            return _returned(value, said, time.perf_counter() - begun), None
+            return _returned(value, captured, time.perf_counter() - begun), None
         except BaseException as error:
-            return _raised(error, said, retry_when, not is_loaded)
+            return _raised(error, captured, retry_when, not is_loaded)
         finally:
             _leave()
 
     def run_row(self, batch: bytes, row: tuple[Any, Any, Parcel | None, bytes]) -> Any:
-        """An `EndedRow`, or a tuple of just the value, which may be plain."""
+        """Run one call of a batch. Returns an `EndedRow`, or `(value,)` for a simple value."""
         if self._is_intruder():
             return _row_raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         args, kwargs, parcel, place = row
-        said, self._ready = _output.begin(self._is_alone), None
+        captured, self._ready = _output.begin(self._is_alone), None
         try:
             with self._loading:
                 loaded = self._enter_batch(batch)
@@ -152,7 +155,7 @@ class _Runner:
                 self._begin(loaded.prelude.ancestry)
         except BaseException as error:
             _leave()
-            return _row_raised(error, said, None, True)
+            return _row_raised(error, captured, None, True)
         if self._is_alone:
             self._ready = loaded
             if parcel is None and self._tasks_left < 0:
@@ -161,30 +164,30 @@ class _Runner:
             value = function(*args, **kwargs or {})
         except BaseException as error:
             return self._finish(loaded, error, False)
-        if self._is_alone and type(value) in MAY_BE_PLAIN and said.is_empty():
+        if self._is_alone and type(value) in MAY_BE_PLAIN and captured.is_empty():
             return (value,)
         return self._finish(loaded, value, True)
 
     def finish(self, result: Any, has_returned: bool) -> EndedRow:
-        """The outcome of a call of the batch that this process is set up for."""
+        """Encode the result or exception of a call that the extension made directly."""
         assert self._ready is not None
         return self._finish(self._ready, result, has_returned)
 
     def forget(self, batch: bytes) -> None:
-        """A batch has ended."""
+        """Drop the shared data of a batch that has ended."""
         loaded = self._batches.pop(batch, None)
         if loaded is not None and loaded is self._ready and not self._is_intruder():
             self._ready = None
             _leave()
 
     def _finish(self, loaded: Loaded, result: Any, has_returned: bool) -> EndedRow:
-        said = _output.thread.said or _output.Said()
+        captured = _output.thread.captured or _output.Said()
         try:
             if has_returned:
-                return _row_returned(_coroutines.result(result), said)
-            return _row_raised(result, said, loaded.prelude.retry_when, False)
+                return _row_returned(_coroutines.result(result), captured)
+            return _row_raised(result, captured, loaded.prelude.retry_when, False)
         except BaseException as error:
-            return _row_raised(error, said, loaded.prelude.retry_when, False)
+            return _row_raised(error, captured, loaded.prelude.retry_when, False)
         finally:
             if self._is_alone:
                 _output.begin(True)
@@ -231,7 +234,11 @@ class _Runner:
             _native.retire()
 
     def _adopt_settings(self) -> None:
-        """After the imports of the first call: most of the program's come before its changes."""
+        """Apply the program's module settings, once.
+
+        This runs after the first call's imports, because programs usually import modules before
+        they change settings.
+        """
         if self._settings and not self._has_settings:
             _settings.adopt(*unpack(self._settings))
             self._has_settings = True
@@ -288,34 +295,39 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
         _session.thread.is_loading, _nesting.thread.depth = False, depth
 
 
-def _returned(value: object, said: _output.Said, seconds: float) -> Parcel:
-    if type(value) in PLAIN and said.is_empty():
+def _returned(value: object, captured: _output.Said, seconds: float) -> Parcel:
+    if type(value) in PLAIN and captured.is_empty():
         return pickle.dumps((value, None)) + SECONDS.pack(seconds), [], []
     try:
-        data, arrays, executions = pack((value, said.take()), Arrays(writable=True))
+        data, arrays, executions = pack((value, captured.take()), Arrays(writable=True))
     except Exception as error:
         raise unpicklable("the result of the task", error)  # noqa: B904
     return data + SECONDS.pack(seconds), arrays, executions
 
 
-def _row_returned(value: object, said: _output.Said) -> EndedRow:
+def _row_returned(value: object, captured: _output.Said) -> EndedRow:
     arrays = Attached()
     try:
-        return pack((value, said.take()), arrays, math.inf), arrays.buffers, None
+        return pack((value, captured.take()), arrays, math.inf), arrays.buffers, None
     except Exception as error:
         raise unpicklable("the result of the task", error)  # noqa: B904
 
 
 def _row_raised(
-    error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool
+    error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
 ) -> EndedRow:
-    parcel, raised = _raised(error, said, retry_when, breaks_pool)
+    parcel, raised = _raised(error, captured, retry_when, breaks_pool)
     return parcel, [], raised
 
 
-def _raised(error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool) -> Ended:
+def _raised(
+    error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
+) -> Ended:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
     parts, trace = _exceptions.dump(error)
-    return pack(((parts, trace, breaks_pool), said.take()), Arrays()), (error_text(error), retry)
+    return pack(((parts, trace, breaks_pool), captured.take()), Arrays()), (
+        error_text(error),
+        retry,
+    )

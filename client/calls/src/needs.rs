@@ -8,22 +8,22 @@ use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, Needs, PARTS_MAX, RUNS_MAX, Run};
 
-use crate::arrays::mention::NamedArray;
+use crate::arrays::handles::NamedArray;
 
 /// The chunks that a task maps, by blob, largest range first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
-    /// The chunks of the arrays `named`, and of the blob arguments `lifted`.
-    pub fn of(named: &[NamedArray], lifted: impl IntoIterator<Item = BlobRef>) -> Self {
+    /// The chunks of the arrays `named`, and of the blob arguments `offloaded`.
+    pub fn of(named: &[NamedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
         for NamedArray { mapping, bytes } in named {
             if let Some(blob) = mapping.known_blob() {
                 parts.add_bytes(blob, mapping.content().bytes(), bytes.clone());
             }
         }
-        for BlobRef { id, bytes } in lifted {
+        for BlobRef { id, bytes } in offloaded {
             parts.add_bytes(id, bytes, 0..bytes);
         }
         parts.cut();
@@ -47,9 +47,9 @@ impl ChunkNeeds {
 
     /// Extends the blob's range to cover `chunks`.
     fn add(&mut self, blob: BlobId, chunks: ChunkRange) {
-        match self.0.iter_mut().find(|(known, _)| *known == blob) {
-            Some((_, known)) => {
-                *known = ChunkRange::new(known.start.min(chunks.start), known.end.max(chunks.end));
+        match self.0.iter_mut().find(|(other, _)| *other == blob) {
+            Some((_, other)) => {
+                *other = ChunkRange::new(other.start.min(chunks.start), other.end.max(chunks.end));
             }
             None => self.0.push((blob, chunks)),
         }
@@ -105,8 +105,8 @@ impl Gathering {
         let mut needs = Needs::default();
         for (tasks, ChunkNeeds(parts)) in rest.runs {
             let parts = parts.into_iter().filter_map(|(blob, chunks)| {
-                let known = needs.blobs.iter().position(|known| *known == blob);
-                let place = known.unwrap_or_else(|| {
+                let other = needs.blobs.iter().position(|other| *other == blob);
+                let place = other.unwrap_or_else(|| {
                     needs.blobs.push(blob);
                     needs.blobs.len() - 1
                 });
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_tasks_with_equal_chunks_form_one_run() {
+    fn adjacent_tasks_that_need_the_same_chunks_are_grouped() {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_common_to_all_tasks_appear_in_every_run() {
+    fn chunks_needed_by_all_tasks_appear_in_every_group() {
         let mut gathering = Gathering::default();
         let common = parts(9, 0, 100);
         assert_eq!(runs(&gathering.take(7, &common).unwrap()), [(7, vec![(9, 0, 100)])]);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_runs_are_merged_without_losing_chunks() {
+    fn excess_task_groups_are_merged_without_losing_chunks() {
         let mut gathering = Gathering::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
         (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));

@@ -60,8 +60,8 @@ pub fn exit_with(exit: Option<Exit>) {
 
 /// How the program ends, if it is known to. A panic drops sessions before anybody can say so.
 pub(super) fn exit() -> Option<Exit> {
-    let said = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    said.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
+    let exit = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
 }
 
 impl Session {
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_add_up_unless_one_is_unknown() {
+    fn planned_call_counts_add_up_unless_one_is_unknown() {
         let session = Arc::new(Session::default());
         let (mut first, mut second) = (session.plan(), session.plan());
         first.set(Some(5000));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_job_has_none_of_the_old_plans() {
+    fn new_job_does_not_inherit_planned_call_counts() {
         let session = Arc::new(Session::default());
         let mut old = session.plan();
         old.set(None);

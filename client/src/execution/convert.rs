@@ -20,7 +20,7 @@ use super::{Execution, Untyped, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
 use crate::function::into_arg::IntoArg;
-use crate::function::registry::known;
+use crate::function::registry::state_of;
 use crate::payload::{ArgWriter, Codec, EncodeError, needs_names};
 use crate::task_ref::Slice;
 
@@ -115,13 +115,13 @@ conversions! {
 /// Whether a conversion's input or output needs a codec with field names. Computed once per conversion.
 fn needs_cbor<C: Conversion>() -> bool {
     let entry = Converts::<C>::ENTRY;
-    let known = known(entry);
-    let codec = known.codec().unwrap_or_else(|| {
+    let state = state_of(entry);
+    let codec = state.codec().unwrap_or_else(|| {
         let codec = match needs_names::<C::Reads>() || needs_names::<C::Writes>() {
             true => Codec::Cbor,
             false => Codec::Bincode,
         };
-        known.set_codec(codec);
+        state.set_codec(codec);
         codec
     });
     codec == Codec::Cbor
@@ -147,8 +147,8 @@ fn put<'a, C: Conversion>(
         }
         Layers::ResultOfExecution => {
             return Err(refused(
-                "an execution that returns a `Result` of an execution was given where that is wanted: give \
-                 its value, `execution.result()?`, or let the parameter be of what it leads to",
+                "cannot pass an execution of `Result<Execution<T>, E>` to a parameter of that \
+                 `Result` type: pass `execution.result()?`, or change the parameter's type to `T`",
             ));
         }
     }
@@ -157,7 +157,7 @@ fn put<'a, C: Conversion>(
         return writer.put(&value);
     }
     if writer.codec() == Codec::Bincode && needs_cbor::<C>() {
-        return Err(refused("the value of the execution needs a codec with field names"));
+        return Err(refused("the execution's value needs a self-describing codec, such as CBOR"));
     }
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();

@@ -45,7 +45,7 @@ fn stuck() -> crate::Cluster {
 }
 
 #[test]
-fn two_executions_feed_a_third() {
+fn task_takes_the_results_of_two_executions_as_arguments() {
     let cluster = cluster(Manner::default());
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let other = cluster.submit(delayed(add)(3, 4)).unwrap();
@@ -68,11 +68,11 @@ fn chain_is_submitted_in_order_without_waiting() {
     assert_eq!(last.result().unwrap(), 400);
     let told = told.lock().unwrap();
     assert!(told.opened.len() < 20, "{} batches", told.opened.len());
-    assert_eq!(told.mentions.len(), 400);
+    assert_eq!(told.dependencies.len(), 400);
 }
 
 #[test]
-fn function_error_is_a_value_but_fails_dependants_that_need_ok() {
+fn returned_err_fails_only_dependants_that_need_the_ok_value() {
     let cluster = cluster(Manner::default());
     let good = cluster.submit(delayed(checked)(3)).unwrap();
     let bad = cluster.submit(delayed(checked)(30)).unwrap();
@@ -139,7 +139,7 @@ fn nested_execution_resolves_in_every_supported_way() {
     let error = bad.result().unwrap_err();
     assert_eq!(error.downcast::<String>().as_deref(), Some("nowhere"), "{error}");
     let told = told.lock().unwrap();
-    assert!(told.mentions.iter().any(|mention| mention.need == Need::Handle));
+    assert!(told.dependencies.iter().any(|dependency| dependency.need == Need::Handle));
     assert!(told.awaited.iter().any(|awaited| awaited.follow));
 }
 
@@ -247,7 +247,7 @@ fn parallel_accepts_executions_as_arguments() {
     let calls = (0..1000).map(|n| call(add, (&base, n)));
     let sums = Parallel::new().on(&cluster).run(calls).unwrap();
     assert_eq!(sums, (3..1003).collect::<Vec<u64>>());
-    assert_eq!(told.lock().unwrap().mentions.len(), 1000);
+    assert_eq!(told.lock().unwrap().dependencies.len(), 1000);
     let inline = Parallel::new().on(&cluster).n_jobs(1);
     assert_eq!(inline.run([call(add, (&base, &base))]).unwrap(), [6]);
     let bad = cluster.submit(delayed(checked)(30)).unwrap();
@@ -278,7 +278,7 @@ fn serialized_handle_resolves_to_its_execution() {
     assert_eq!((read.id(), read.result().unwrap()), (one.id(), 3));
     let other: Execution<String> = serde_json::from_str(&text).unwrap();
     let text = other.result().unwrap_err().to_string();
-    assert!(text.contains("was read as one of `alloc::string::String`"), "{text}");
+    assert!(text.contains("with the result type `alloc::string::String`"), "{text}");
     let before = serde_json::to_string(&one).unwrap();
     drop((one, read, other));
     // It stays for as long as the batch is not released: it is asked for again.

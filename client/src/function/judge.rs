@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::hash::{Hash, Hasher};
 use std::ptr;
 
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_common::function::FunctionName;
 use allhands_executor::judge::{PANICKED, RETURNED};
 use serde::Serialize;
@@ -28,7 +28,7 @@ use crate::payload::{Codec, decode, encode, kind_status};
 ///
 /// `K` selects the form, and is inferred. Timeouts are retried without asking the predicate.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot say when a task that returns `{R}` is tried again",
+    message = "`{Self}` is not a retry predicate for a task that returns `{R}`",
     label = "not a predicate on its error",
     note = "for a task that returns `Result<T, E>` it is a `fn(&E) -> bool`, or, where `E` is `Display`, a \
             `fn(&str) -> bool`; as a closure it captures nothing and says the type of its parameter"
@@ -151,7 +151,7 @@ pub(crate) fn call_recurs<R: Recurs>(
     let start = out.len();
     // Collect the executions and arrays that the value refers to, as for a task's result.
     let encoded = allhands_calls::promise::named::during(0, || {
-        mention::during(|| encode(codec, &value, out))
+        handles::during(|| encode(codec, &value, out))
     });
     match encoded {
         Ok(()) => kind_status(&value),

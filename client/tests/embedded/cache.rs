@@ -274,7 +274,7 @@ fn failure_to_clear_the_cache_is_reported() {
 }
 
 #[allhands::test]
-fn timeout_is_shared_with_callers_that_allow_no_more_time() {
+fn equal_cached_calls_share_a_timeout_unless_their_limit_is_longer() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
@@ -538,9 +538,9 @@ fn long_results_and_arrays_outlive_their_program() {
     ask_for_long(&place);
     let mut another = std::process::Command::new(std::env::current_exe().unwrap());
     another.args(["--exact", "cache::long_results_and_arrays_outlive_their_program"]);
-    let said = another.env(FOUND_BY_ANOTHER, &place.folder).output().unwrap();
-    let said = String::from_utf8_lossy(&said.stdout);
-    assert!(said.contains("1 passed"), "{said}");
+    let printed = another.env(FOUND_BY_ANOTHER, &place.folder).output().unwrap();
+    let printed = String::from_utf8_lossy(&printed.stdout);
+    assert!(printed.contains("1 passed"), "{printed}");
     assert_eq!(place.counted(), 3);
 }
 
@@ -696,7 +696,7 @@ fn equal_calls_of_a_named_run_are_separate_calls() {
 }
 
 #[allhands::test]
-fn context_is_part_of_the_calls_of_a_named_run() {
+fn changed_context_reruns_the_calls_of_a_named_run() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("context");
     let divide = |by: u64| parallel.map_with(by, [1, 0], |by, n: u64| by / n).unwrap_err();

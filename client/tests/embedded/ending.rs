@@ -113,7 +113,7 @@ fn wait_until_empty(folder: &Path) {
 }
 
 #[allhands::test]
-fn a_signal_leaves_no_file_of_an_array() {
+fn program_killed_by_a_signal_leaves_no_array_files() {
     use rustix::process::{Pid, Signal, kill_process};
 
     if role().is_some() {
@@ -124,7 +124,11 @@ fn a_signal_leaves_no_file_of_an_array() {
     for signal in [Signal::INT, Signal::KILL] {
         let folder = tempfile::tempdir().unwrap();
         let mut program = Command::new(std::env::current_exe().unwrap());
-        program.args(["--exact", "ending::a_signal_leaves_no_file_of_an_array", "--nocapture"]);
+        program.args([
+            "--exact",
+            "ending::program_killed_by_a_signal_leaves_no_array_files",
+            "--nocapture",
+        ]);
         program.env(ROLE, "waits").env("TMPDIR", folder.path()).env_remove("ALLHANDS_CLUSTER");
         let mut program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
@@ -283,10 +287,10 @@ fn exiting_program_waits_for_its_tasks_or_warns_about_them() {
     }
     let test = "ending::exiting_program_waits_for_its_tasks_or_warns_about_them";
     let folder = tempfile::tempdir().unwrap();
-    let said = again(test, "leaves", folder.path());
-    assert!(said.contains("allhands: unfinished executions were cancelled: 3"), "{said}");
-    let said = again(test, "waits", folder.path());
-    assert!(!said.contains("unfinished executions"), "{said}");
+    let printed = again(test, "leaves", folder.path());
+    assert!(printed.contains("allhands: unfinished executions were cancelled: 3"), "{printed}");
+    let printed = again(test, "waits", folder.path());
+    assert!(!printed.contains("unfinished executions"), "{printed}");
     assert!(folder.path().join("written").exists(), "also what nobody waits for has run");
 }
 
@@ -305,8 +309,8 @@ fn failure_is_not_reported_twice() {
     let test = "ending::failure_is_not_reported_twice";
     let Some(role) = role() else {
         let folder = tempfile::tempdir().unwrap();
-        let said = |role| again(test, role, folder.path()).contains("never awaited: 1");
-        assert_eq!((said("heard"), said("unheard")), (false, true));
+        let warns = |role| again(test, role, folder.path()).contains("never awaited: 1");
+        assert_eq!((warns("heard"), warns("unheard")), (false, true));
         return;
     };
     let doubled = double::submit(breaks::submit(7).unwrap()).unwrap();

@@ -119,8 +119,10 @@ impl FileInPlace {
     /// As [`FileInPlace::map`].
     pub fn file_range(&self, range: Range<u64>) -> Result<FileRange, InPlaceError> {
         let bytes = self.check_range(&range)?;
-        let file =
-            self.file.try_clone().map_err(|source| self.io("copying its descriptor", source))?;
+        let file = self
+            .file
+            .try_clone()
+            .map_err(|source| self.io("duplicating the file descriptor", source))?;
         Ok(FileRange { file: file.into(), offset: range.start, bytes })
     }
 
@@ -138,8 +140,8 @@ impl FileInPlace {
     }
 
     fn manifest_at(&self, now: Timespec) -> Result<Arc<Manifest>, InPlaceError> {
-        let known = self.manifest.get().cloned();
-        if let Some(manifest) = known.or_else(|| remembered().get(&self.identity).cloned()) {
+        let cached = self.manifest.get().cloned();
+        if let Some(manifest) = cached.or_else(|| remembered().get(&self.identity).cloned()) {
             self.check()?;
             return Ok(manifest);
         }

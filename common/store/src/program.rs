@@ -105,7 +105,7 @@ pub enum AssemblyError {
     #[error("chunk {chunk} was damaged in transit or at its source")]
     Damaged { chunk: u32 },
     /// The program is longer than announced.
-    #[error("it has {bytes} bytes, and {bytes_max} were announced")]
+    #[error("the program has {bytes} bytes, but only {bytes_max} were announced")]
     TooLong { bytes: u64, bytes_max: u64 },
     /// An I/O error.
     #[error(transparent)]
@@ -124,8 +124,9 @@ impl Assembly {
         manifest: &[u8],
         bytes_max: u64,
     ) -> Result<Self, AssemblyError> {
-        let said: Manifest = codec::decode(manifest).map_err(|_| AssemblyError::OtherManifest)?;
-        let whole = Manifest::new(said.bytes(), said.chunks().to_vec());
+        let decoded: Manifest =
+            codec::decode(manifest).map_err(|_| AssemblyError::OtherManifest)?;
+        let whole = Manifest::new(decoded.bytes(), decoded.chunks().to_vec());
         let manifest = whole.ok().filter(|manifest| id_of(manifest) == program);
         let manifest = Arc::new(manifest.ok_or(AssemblyError::OtherManifest)?);
         let bytes = manifest.bytes();

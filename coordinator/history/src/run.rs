@@ -159,7 +159,7 @@ impl Run {
     }
 
     pub fn worker_name(&self, worker: WorkerId) -> String {
-        self.workers.get(&worker).map_or_else(|| worker.to_string(), |known| known.name.clone())
+        self.workers.get(&worker).map_or_else(|| worker.to_string(), |info| info.name.clone())
     }
 
     /// The lines that tasks have logged, in order.
@@ -223,7 +223,9 @@ impl Run {
             (Some(End::Ran), None) => {
                 format!("it has ended, as one of {} tasks of which {failed} failed", range.len())
             }
-            _ if last.queued_for == QueuedFor::Cache => "it has ended as an equal call did".into(),
+            _ if last.queued_for == QueuedFor::Cache => {
+                "it has ended with the outcome of an identical call".into()
+            }
             (Some(End::Hopeless), None) => "it did not run: a task that it needs failed".into(),
             (Some(_), None) => "it was stopped before it had a value".into(),
         };
@@ -267,7 +269,7 @@ impl Run {
         let workers = details.workers.into_iter();
         self.workers.extend(workers.map(|(id, name, slots)| (id, Worker { name, slots })));
         let place = |name: String| {
-            self.functions.iter().position(|known| *known == name).unwrap_or_else(|| {
+            self.functions.iter().position(|other| *other == name).unwrap_or_else(|| {
                 self.functions.push(name);
                 self.functions.len() - 1
             }) as u32
@@ -311,15 +313,15 @@ mod tests {
     use crate::sample::{at, details, ran, run};
 
     #[test]
-    fn a_task_is_found_in_a_range_and_in_its_own_retry() {
+    fn task_is_found_both_in_its_original_range_and_in_its_retry() {
         let mut range = ran(0, 1, 0..2);
         (range.stretch.range.end, range.stretch.failed) = (100, 2);
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
         let task = |index| TaskId { index, ..run.spans[0].stretch.first() };
         assert_eq!([0, 7, 99, 100].map(|index| run.tries(task(index)).len()), [1, 2, 1, 0]);
-        let said = run.explain(task(7)).unwrap();
+        let explanation = run.explain(task(7)).unwrap();
         assert_eq!(
-            said[..2],
+            explanation[..2],
             ["it has ended, with a value", "it was started 2 times, last on worker w2"]
         );
     }
@@ -338,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn each_leader_has_its_own_clock() {
+    fn timeline_accounts_for_each_leaders_own_clock() {
         let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(

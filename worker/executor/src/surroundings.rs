@@ -68,8 +68,8 @@ fn zone_of(link: &Path) -> Option<String> {
 
 /// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
-    let said = [STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
-    said.into_iter().flatten().fold(*STACK_OF_MAIN, usize::max)
+    let setting = [STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
+    setting.into_iter().flatten().fold(*STACK_OF_MAIN, usize::max)
 }
 
 /// The extra environment of executors. `elsewhere` means that they are not children of this process.
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_into_the_zone_database_names_the_zone() {
+    fn time_zone_is_derived_from_a_zoneinfo_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let (link, copy) = (dir.path().join("link"), dir.path().join("copy"));
         std::os::unix::fs::symlink("../usr/share/zoneinfo/Europe/Berlin", &link).unwrap();

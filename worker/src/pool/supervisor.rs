@@ -321,8 +321,8 @@ impl Supervisor {
                 format!("cannot accept the executor's connection: {}", open_files::explain(&error))
             }
             Err(_) => format!(
-                "it did not enter the executor within {} s: call allhands::init() first in main, \
-                 before anything that takes long",
+                "the program did not reach allhands::init() within {} s: call allhands::init() \
+                 first in main, before anything that takes long",
                 start_timeout.as_secs()
             ),
         };
@@ -469,6 +469,6 @@ async fn send_notes(
 ) {
     if !notes.is_empty() {
         // As for `Supervisor::emit`.
-        _ = events.send((executor, ExecutorEvent::Said(notes))).await;
+        _ = events.send((executor, ExecutorEvent::Notes(notes))).await;
     }
 }

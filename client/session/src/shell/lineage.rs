@@ -89,10 +89,10 @@ impl Shell {
         let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
         tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
         let (spec, context, segment) = lineage.call();
-        let (call, mentions) = (sequence, lineage.mentions());
+        let (call, dependencies) = (sequence, lineage.dependencies());
         self.events.extend([
             Event::Open { batch, sequence, call, spec, context, kept: false },
-            Event::Append { batch, tasks: 1, segment, mentions, needs: None },
+            Event::Append { batch, tasks: 1, segment, dependencies, needs: None },
             Event::Seal { batch },
         ]);
         let waiting = vec![requester];
@@ -144,7 +144,7 @@ impl Shell {
         let why = match (end, error_of_end(end)) {
             (End::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
             (_, Some(error)) => chain(&error),
-            (_, None) => "it has no outcome".into(),
+            (_, None) => "the task produced no outcome".into(),
         };
         self.not_again(blob, waiting, &format!("its task was run again, and ended: {why}"));
         true

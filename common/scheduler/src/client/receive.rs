@@ -83,7 +83,8 @@ impl Client {
                 if !is_whole {
                     self.unreadable(
                         id,
-                        "the log names results that no worker has delivered".into(),
+                        "results were committed, but no worker delivered them to this program"
+                            .into(),
                         out,
                     );
                 }
@@ -118,7 +119,7 @@ impl Client {
                 }
             }
             ToClient::Slots { slots } => self.count_slots(slots, out),
-            ToClient::Said(notes) => out.push(Action::Said(notes)),
+            ToClient::Notes(notes) => out.push(Action::Notes(notes)),
             ToClient::Workers(names) => out.push(Action::Workers(names)),
             ToClient::Wanted { blob, by } => {
                 if self.offered.get(&blob).is_some_and(|offer| offer.changed.is_none()) {
@@ -130,7 +131,7 @@ impl Client {
             }
             ToClient::CacheSays { request, answer } => self.cache_answered(request, answer, out),
             ToClient::Lost { blob } => self.lost(blob, out),
-            ToClient::Entrusted(news) => self.placed(news, out),
+            ToClient::Placements(news) => self.placed(news, out),
             ToClient::Hold(blobs) => self.hold(blobs, true, out),
             ToClient::LetGo(blobs) => self.hold(blobs, false, out),
             ToClient::Given(given) => self.given(given, out),
@@ -212,7 +213,7 @@ impl Client {
         }
         if batch.is_wanted() {
             out.push(Action::End { batch: id, end });
-            self.cancel(id, "part of it was refused".into());
+            self.cancel(id, "the cluster refused part of the batch".into());
         }
     }
 

@@ -31,7 +31,7 @@ fn stack() -> AgentEvent {
 }
 
 #[test]
-fn running_task_is_listed_and_marked_once_its_peers_were_quicker() {
+fn running_task_is_listed_and_flagged_as_a_straggler() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, Policy { batch_size: Some(1), ..Policy::default() });
     for message in host().worker.sent.into_iter().filter(|it| matches!(it, FromWorker::Measured(_)))
@@ -80,7 +80,7 @@ fn timeout_with_a_stack_is_an_outcome_that_every_release_reads() {
     let outcome = Segment::parse(segment.bytes.clone()).unwrap();
     let failed: Failed = allhands_common::codec::decode(outcome.value(0).unwrap().1).unwrap();
     assert_eq!(failed.cause, cause);
-    assert!(outcome.said(0).unwrap().ends_with("\nhere"));
+    assert!(outcome.description(0).unwrap().ends_with("\nhere"));
 
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..Policy::default() });

@@ -115,7 +115,9 @@ pub(super) async fn read(
     let reading = async {
         let length = from.read_u32_le().await? as usize;
         if length > FRAME_BYTES_MAX {
-            return Err(io::Error::other("something else writes to the tunnel's stream"));
+            return Err(io::Error::other(
+                "invalid data in the ssh tunnel: another process is writing to its stream",
+            ));
         }
         let mut bytes = vec![0; length];
         from.read_exact(&mut bytes).await?;
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_datagrams_are_dropped_for_their_age() {
+    async fn tunnel_drops_stale_datagrams_but_not_control_frames() {
         let (outbox, mut queued) = queue();
         let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + PATIENCE);
         let lookup = || Frame::Lookup("a:1".into());
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn text_in_the_stream_is_an_error() {
+    async fn stray_text_in_the_tunnel_stream_is_an_error() {
         assert!(read(&mut &b"You have new mail.\n"[..], PATIENCE).await.is_err());
     }
 }

@@ -43,7 +43,7 @@ type Outcome = Result<Fetched, FetchError>;
 pub(super) struct NewWant {
     pub(super) want: Want,
     pub(super) fetch: Fetch,
-    pub(super) known: Option<Opened>,
+    pub(super) local: Option<Opened>,
     /// Whether the want replaces a damaged chunk.
     pub(super) repair: bool,
     /// See [`Transfer::trail`](super::Transfer::trail).
@@ -237,7 +237,7 @@ impl Shell {
                 }
             }
         }
-        self.endpoint.close("the node no longer transfers").await;
+        self.endpoint.close("the node's transfer service has stopped").await;
     }
 
     fn now(&self) -> time::Instant {
@@ -266,7 +266,7 @@ impl Shell {
             && !self.askers.contains_key(&peer)
             && let Some((_, _, Some(connection))) = self.peers.route_to(peer)
         {
-            connection.close(CloseCode::Done, "nothing more is wanted");
+            connection.close(CloseCode::Done, "no more chunks are needed");
         }
     }
 

@@ -146,7 +146,7 @@ const RECEIVE: &str = "ALLHANDS_TEST_RECEIVE";
 /// The receiver as a process: `directory address blob length`, of the cluster whose authority is in the directory.
 /// Says `open` when it has the store, and `done` at the end; goes on until its input ends.
 #[test]
-fn receiver_child_process() {
+fn helper_process_for_the_killed_receiver_test() {
     let Ok(words) = std::env::var(RECEIVE) else { return };
     let words: Vec<&str> = words.split(' ').collect();
     let [dir, address, blob, length] = words[..] else { panic!("{words:?}") };
@@ -181,27 +181,32 @@ fn receiver_child_process() {
 
 struct Receiver {
     child: std::process::Child,
-    said: std::io::Lines<BufReader<std::process::ChildStdout>>,
+    stdout: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
 impl Receiver {
     fn start(dir: &Path, address: SocketAddr, put: Put) -> Self {
         let words = format!("{} {address} {} {}", dir.display(), put.blob, put.length);
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "stores::receiver_child_process", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "stores::helper_process_for_the_killed_receiver_test",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(RECEIVE, words)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let said = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, said }
+        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self { child, stdout }
     }
 
     /// The next thing that it says; the test harness around it says other things.
     fn says(&mut self) -> String {
         loop {
-            let line = self.said.next().expect("it ended without a word").unwrap();
+            let line = self.stdout.next().expect("it ended without a word").unwrap();
             if let Some((_, what)) = line.split_once("says ") {
                 return what.to_owned();
             }

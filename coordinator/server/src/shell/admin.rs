@@ -38,8 +38,8 @@ impl Shell {
                 let now_ms = dispatcher.cluster_time(self.now()).0;
                 explained(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
             }
-            Question::Said(job) => match dispatcher.said(self.now(), state, *job) {
-                Some(said) => Answer::Said(said),
+            Question::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
+                Some(notes) => Answer::Notes(notes),
                 None => self.unknown_job(*job),
             },
             Question::Record { job, from } => {
@@ -122,7 +122,8 @@ impl Shell {
                 };
                 let one = TaskRange::new(task.index, task.index.saturating_add(1));
                 if task.index >= batch.tasks {
-                    let text = format!("batch {} has {} tasks so far", task.batch, batch.tasks);
+                    let text =
+                        format!("batch {} has only {} tasks so far", task.batch, batch.tasks);
                     return Answer::Unknown(text);
                 }
                 if batch.over() || batch.unfinished(one).is_empty() {
@@ -135,7 +136,10 @@ impl Shell {
             Question::CancelTasks(id, range) => {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
                 if range.is_empty() || range.end > batch.tasks {
-                    return Answer::Unknown(format!("batch {id} has {} tasks so far", batch.tasks));
+                    return Answer::Unknown(format!(
+                        "batch {id} has only {} tasks so far",
+                        batch.tasks
+                    ));
                 }
                 let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
                 if batch.over() || batch.unfinished(*range).is_empty() {
@@ -176,7 +180,7 @@ impl Shell {
                 return self.batches_like(*prefix, Some(&owner));
             }
             Question::Job(job)
-            | Question::Said(job)
+            | Question::Notes(job)
             | Question::Record { job, .. }
             | Question::Tasks { job, .. }
             | Question::Live(job)
@@ -312,7 +316,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("its batch was stopped: {reason}")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
-            let how = if *running { "it runs" } else { "it waits as next" };
+            let how = if *running { "it runs" } else { "it is queued" };
             vec![format!("{how} on worker {name}, attempt {attempt}, for {}", time(*since_ms))]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::blob_socket;
-use allhands_calls::arrays::mention;
+use allhands_calls::arrays::handles;
 use allhands_calls::arrays::task;
 use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::blob::{BlobRef, Content};
@@ -65,10 +65,10 @@ impl Functions {
                 .collect(),
             all: found.into_iter().map(|found| found.map(Callable::call)).collect(),
             begin: if any_begins { begin } else { Vec::new() },
-            retry_when: common
-                .retry_when
-                .map(|name| find_call(name, "what says when it is tried again")),
-            recurs: common.recurs.map(|name| find_call(name, "what says whether it has a result")),
+            retry_when: common.retry_when.map(|name| find_call(name, "the retry predicate")),
+            recurs: common
+                .recurs
+                .map(|name| find_call(name, "the result check of a recurrent task")),
         }
     }
 
@@ -142,15 +142,16 @@ pub(super) fn run(
     out.clear();
     names.clear();
     // Arrays that an earlier task serialized are not part of this result.
-    drop(mention::take());
+    drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
     let (answer, named) = named::gather(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment
             .row(row, &mut strings)
             .ok_or_else(|| damaged("its arguments were damaged in transit"))?;
-        let codec = Codec::from_byte(segment.codec())
-            .ok_or_else(|| damaged("its arguments are in a codec that this program lacks"))?;
+        let codec = Codec::from_byte(segment.codec()).ok_or_else(|| {
+            damaged("cannot decode the task's arguments: this program does not support their codec")
+        })?;
         let (function, stand_ins) = split_argument_tag(tag);
         let call = functions.get(function)?;
         let status = match stand_ins {
@@ -238,7 +239,7 @@ pub(super) fn conclude(
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
-    let arrays = mention::take();
+    let arrays = handles::take();
     // The common case. `answer` is large, so inspecting it in place is faster than moving it.
     let is_plain = matches!(answer, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
     if is_plain && out.len() <= RESULT_BYTES_SENT {
@@ -275,7 +276,7 @@ pub(super) fn conclude(
 /// Encodes the list of arrays that a result refers to.
 #[cold]
 fn write_arrays(
-    named: &[mention::NamedArray],
+    named: &[handles::NamedArray],
     status: CallStatus,
     identity: Identity,
     names: &mut Vec<u8>,
@@ -347,7 +348,7 @@ fn stored(identity: Identity, names: &mut Vec<u8>) -> u16 {
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::has_returned();
-    let no_task = || Cause::BadResult { message: "no task runs on its thread".into() };
+    let no_task = || Cause::BadResult { message: "no task is running on this thread".into() };
     let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
     loop {
         match blob_socket::deposit(task, result) {

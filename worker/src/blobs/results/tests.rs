@@ -101,7 +101,7 @@ fn claimed_result_lives_until_the_claim_is_dropped() {
 }
 
 #[test]
-fn equal_results_are_claimed_by_task() {
+fn identical_results_are_retained_separately_for_each_task() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let kept = [0, 1, 2].map(|task| blobs.keep(of(task), sealed(b"the same"), 8).unwrap())[0];
@@ -166,7 +166,7 @@ fn a_streamed_array_is_kept_only_once_it_is_finished() {
     blobs.forget(BATCH);
 
     let cause = streamed(false).unwrap_err();
-    assert!(cause.to_string().contains("has not finished it"), "{cause}");
+    assert!(cause.to_string().contains("before it was complete"), "{cause}");
     assert_eq!(blobs.store().unwrap().list(), []);
     let files = std::fs::read_dir(dir.path().join("blobs/incoming"));
     assert!(files.is_ok_and(|files| files.count() == 0), "no file stays");

@@ -75,27 +75,27 @@ impl Supervisor {
                     self.begun(task)?;
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
-                    return Err(format!("it sent an outcome that is not that of task {index}"));
+                    return Err(format!("the executor sent an invalid outcome for task {index}"));
                 }
                 self.handle.begun.borrow_mut().remove(&task);
                 self.emit(self.outcomes(batch, attempt, part)).await;
             }
-            FromExecutor::Said(said) => {
-                let fits = |said: &TaskMessage| match said {
+            FromExecutor::Notes(messages) => {
+                let fits = |one: &TaskMessage| match one {
                     TaskMessage::Line(line) => line.fits(),
                     TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => true,
                 };
-                let said = said.into_iter().filter(|(_, said)| fits(said));
-                let notes = said.filter_map(|(task, said)| {
+                let messages = messages.into_iter().filter(|(_, one)| fits(one));
+                let notes = messages.filter_map(|(task, one)| {
                     let StartedTask { attempt, task, .. } = self.handle.find(task)?;
-                    Some(Note { task, attempt, said })
+                    Some(Note { task, attempt, said: one })
                 });
                 send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
                     .await;
             }
             FromExecutor::Watch { task, of } => {
                 if of.len() > WATCHED_MAX {
-                    return Err(format!("a task of it watches {} outcomes at once", of.len()));
+                    return Err(format!("a task watches too many outcomes at once: {}", of.len()));
                 }
                 // The watch of a task that has ended is ignored.
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
@@ -130,16 +130,18 @@ impl Supervisor {
                     context,
                     tasks,
                     segment,
-                    mentions,
+                    dependencies,
                     arrays,
                 } = *submitted;
                 let StartedTask { attempt, task: parent, .. } = self
                     .handle
                     .find(parent)
-                    .ok_or("it sent a call of a task that it does not run")?;
+                    .ok_or("the executor sent a call from a task that it is not running")?;
                 let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
                 if tasks == 0 || parsed != Ok(tasks) {
-                    return Err(format!("it sent a call of {tasks} tasks without their arguments"));
+                    return Err(format!(
+                        "the executor sent a call of {tasks} tasks without their arguments"
+                    ));
                 }
                 let spec = Arc::new(spec);
                 let blobs = &self.config.blobs;
@@ -153,7 +155,7 @@ impl Supervisor {
                     context,
                     tasks,
                     segment,
-                    mentions,
+                    dependencies,
                     arrays,
                 };
                 self.emit(ExecutorEvent::Called(child)).await;
@@ -170,13 +172,13 @@ impl Supervisor {
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
         if on.len() > BLOCKED_ON_MAX {
-            return Err(format!("a task of it names {} outcomes for which it waits", on.len()));
+            return Err(format!("a task waits for too many outcomes at once: {}", on.len()));
         }
         let why = || format!("the executor reported on task {}, which it does not run", task.place);
-        let known = self.handle.find(task).ok_or_else(why)?;
-        let StartedTask { attempt, task: TaskId { index, .. }, .. } = known;
+        let running = self.handle.find(task).ok_or_else(why)?;
+        let StartedTask { attempt, task: TaskId { index, .. }, .. } = running;
         let mut returned = TaskRange::default();
-        if self.handle.begun.borrow_mut().insert(task, known).is_none() {
+        if self.handle.begun.borrow_mut().insert(task, running).is_none() {
             let mut loads = self.handle.loads.borrow_mut();
             if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
@@ -191,8 +193,8 @@ impl Supervisor {
 
     /// Looks up an unfinished task that has blocked before.
     fn begun(&self, task: Begun) -> Result<StartedTask, String> {
-        let known = self.handle.begun.borrow().get(&task).copied();
-        known.ok_or_else(|| {
+        let running = self.handle.begun.borrow().get(&task).copied();
+        running.ok_or_else(|| {
             format!("the executor reported on task {}, which was not waiting", task.place)
         })
     }
@@ -207,14 +209,14 @@ impl Supervisor {
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
         let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
-            format!("it sent outcomes of a load {sequence} that it does not have")
+            format!("the executor sent outcomes for the unknown work unit {sequence}")
         })?;
         let load = &mut loads[at];
         for Part { range, segment, .. } in parts {
             let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
             let fresh = load.ended.intersection(*range).next().is_none();
             if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
-                return Err(format!("it sent outcomes that are not those of tasks {range}"));
+                return Err(format!("the executor sent invalid outcomes for tasks {range}"));
             }
             load.ended.insert(*range);
         }
@@ -224,7 +226,9 @@ impl Supervisor {
             let (taken, limit) = self.handle.cell.taken(sequence);
             let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
             if taken != limit || !load.ended.covers(whole) {
-                return Err(format!("it ended a load of tasks {whole} with some of them missing"));
+                return Err(format!(
+                    "the executor finished tasks {whole}, but some outcomes are missing"
+                ));
             }
             returned = TaskRange::new(whole.end, load.range.start + load.window.get().max(limit));
             loads.remove(at);
@@ -234,12 +238,12 @@ impl Supervisor {
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
     fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: Part) -> ExecutorEvent {
-        let Part { range, segment, run_us, mentions } = part;
+        let Part { range, segment, run_us, dependencies } = part;
         let segment = segment.bytes;
         if let Ok(outcomes) = Segment::parse(segment.clone()) {
             let first = TaskId { batch, index: range.start };
             self.config.blobs.concluded(attempt, first, &outcomes);
         }
-        ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions }
+        ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies }
     }
 }

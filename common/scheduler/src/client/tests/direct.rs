@@ -31,7 +31,7 @@ fn opened(round_trip_ms: Option<u64>) -> (Bench, BatchId) {
 
 fn append(bench: &mut Bench, batch: BatchId, tasks: u32, task_bytes: usize) -> Vec<Action> {
     let segment = segment(tasks, task_bytes);
-    bench.step(Event::Append { batch, tasks, segment, mentions: Vec::new(), needs: None })
+    bench.step(Event::Append { batch, tasks, segment, dependencies: Vec::new(), needs: None })
 }
 
 /// For each segment that `actions` send, whether it is a stub.
@@ -49,7 +49,7 @@ fn stubs(actions: &[Action]) -> Vec<bool> {
 fn deliver(bench: &mut Bench, batch: BatchId, range: TaskRange, segment: &Bytes) -> bool {
     let segment = segment.clone().into();
     let outcomes = WorkerToClient::Outcomes { attempt: ATTEMPT, batch, range, segment };
-    match bench.step(Event::Worker(LINK, WorkerEvent::Said(outcomes)))[..] {
+    match bench.step(Event::Worker(LINK, WorkerEvent::Received(outcomes)))[..] {
         [Action::Answer { message: ClientToWorker::Received { is_kept, .. }, .. }] => is_kept,
         ref other => panic!("{other:?}"),
     }
@@ -61,7 +61,7 @@ fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
 }
 
 #[test]
-fn arguments_bypass_the_log_if_each_is_worth_the_round_trip() {
+fn arguments_bypass_the_log_only_if_large_enough_for_the_latency() {
     let bypass = |round_trip_ms, tasks, task_bytes| {
         let (mut bench, batch) = opened(Some(round_trip_ms));
         stubs(&append(&mut bench, batch, tasks, task_bytes)) == [true]
@@ -92,7 +92,7 @@ fn outcomes_are_declined_while_the_buffer_is_full() {
 }
 
 #[test]
-fn a_stub_without_its_bytes_ends_the_call_with_an_error() {
+fn committed_outcome_whose_bytes_never_arrived_fails_the_call() {
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
     assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");

@@ -28,11 +28,11 @@ type Source = (u64, Vec<(Holder, bool)>);
 
 impl Sources {
     pub(super) fn learn(&self, blob: BlobRef, holders: Vec<(Holder, bool)>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= SOURCES_MAX && !known.contains_key(&blob.id) {
-            known.pop_first();
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if entries.len() >= SOURCES_MAX && !entries.contains_key(&blob.id) {
+            entries.pop_first();
         }
-        known.insert(blob.id, (blob.bytes, holders));
+        entries.insert(blob.id, (blob.bytes, holders));
     }
 
     fn of(&self, blob: BlobId) -> Option<Source> {
@@ -115,5 +115,9 @@ impl ChunkStore for PassThrough {
 
 /// The error for writes to this store. Fetched chunks go to the cache instead.
 fn keeps_nothing() -> StoreError {
-    StoreError { what: "a relay keeps nothing".into(), retry_can_help: false, source: None }
+    StoreError {
+        what: "cannot store chunks on a relay".into(),
+        retry_can_help: false,
+        source: None,
+    }
 }
