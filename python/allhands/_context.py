@@ -116,7 +116,7 @@ class Observer:
     def look(self) -> Surroundings:
         """Return the program's current context. It runs for every call, so it must be cheap."""
         folder = _native.directory()
-        tracker = _tracker_pipe() if _TRACKER in sys.modules else ""
+        tracker = tracker_pipe() if _TRACKER in sys.modules else ""
         places = {} if self._is_embedded else _folders.places(folder)
         now = folder, places, _native.slots(), tracker, _plugin.imports, len(sys.modules)
         if (
@@ -139,7 +139,7 @@ class Observer:
         later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
         if self._is_embedded:
             authkey = bytes(multiprocessing.current_process().authkey)
-            local = Local(sys.path, authkey, _tracker_pipe())
+            local = Local(sys.path, authkey, tracker_pipe())
         names = _launcher.name(), list(map(str, sys.argv)), _output.run
         context = Context(
             *names, _native.slots(), _output.levels(), folder, later, places, local, sources
@@ -165,13 +165,22 @@ class Observer:
         return hashlib.sha256(files).digest(), [array]
 
     def _changed_variables(self) -> Variables:
-        first, now = self._first_variables, dict(posix.environ)
-        return {
-            name: now.get(name)
-            for name in first | now
-            if first.get(name) != now.get(name)
-            if self._is_embedded or not _OF_MACHINE.fullmatch(name)
-        }
+        return _changed_since(self._first_variables, with_machine=self._is_embedded)
+
+
+def own_variables() -> list[tuple[bytes, bytes | None]]:
+    """The environment variables that the program itself has set or removed."""
+    return sorted(_changed_since(_inherited_variables(), with_machine=False).items())
+
+
+def _changed_since(first: dict[bytes, bytes], *, with_machine: bool) -> Variables:
+    now = dict(posix.environ)
+    return {
+        name: now.get(name)
+        for name in first | now
+        if first.get(name) != now.get(name)
+        if with_machine or not _OF_MACHINE.fullmatch(name)
+    }
 
 
 def _inherited_variables() -> dict[bytes, bytes]:
@@ -182,7 +191,7 @@ def _inherited_variables() -> dict[bytes, bytes]:
     return _AT_IMPORT
 
 
-def _tracker_pipe() -> str:
+def tracker_pipe() -> str:
     module = sys.modules.get(_TRACKER)
     pipe = getattr(getattr(module, "_resource_tracker", None), "_fd", None)
     return "" if pipe is None else f"/proc/{os.getpid()}/fd/{pipe}"

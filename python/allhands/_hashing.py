@@ -84,6 +84,9 @@ class _Scope:
     `within` lists the definitions being hashed, to stop cycles.
     """
 
+    #: The dicts whose order counts.
+    ordered: type[dict[Any, Any]] = OrderedDict
+
     def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
         self.key, self.within, self.is_own = key, within, is_own
         self.notes: list[object] = []
@@ -315,7 +318,7 @@ def _hasher(has_numpy: bool) -> Any:
             self._scope.unsound((self.stream.tell(), self._scope.whole(value)))
 
         def _note(self, value: Any) -> Any:
-            if isinstance(value, OrderedDict) and _sorted(value) != list(value):
+            if isinstance(value, self._scope.ordered) and _sorted(value) != list(value):
                 self._unsound(list(value))
             elif type(value) is set and _sorted(value) is None:
                 return self._unordered(value, value) or value

@@ -20,6 +20,7 @@ from allhands._arrays import Folder
 from allhands._cache import is_usable
 from allhands._calls import Call, Caller, name_of, named, read_piece
 from allhands._chunking import chunked
+from allhands._context import own_variables
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._globals import Lifetime
 from allhands._rows import Rows
@@ -330,7 +331,8 @@ class Parallel:
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         paths = _session.session().files
         files = _native.digest_files(paths) if paths else None
-        return Digests((env, files, self._settings["initializer"], self._settings["initargs"]))
+        initializer = self._settings["initializer"], self._settings["initargs"]
+        return Digests((env, own_variables(), files, initializer))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Yield an empty list once the first calls are sent, then lists of results."""

@@ -1,16 +1,18 @@
 """Digests of the calls of a named run. They are the cache's keys, but leave nothing out.
 
-The cache sees only a function's own code. Here its globals count too, and all that it uses of the
-program's own modules. Each such *definition* is described once, with the others that it refers to.
+The cache sees only a function's own code. Here its globals count too. Each *definition* that it
+uses is described once, with the others that it refers to. The program's own packages count with
+their whole text: an import can change a result in ways that no reference shows.
 """
 
 import dis
 import hashlib
 import importlib.util
+import os
+import pkgutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -20,8 +22,9 @@ from allhands._code import code_frame, code_text
 from allhands._hashing import Key, _is_importable, _Scope, _settings
 from allhands._sources import is_installed, loaded_text
 
-#: A function with one of these names may reach any attribute of a module.
-_DYNAMIC = frozenset({"getattr", "vars", "__dict__", "eval", "exec"})
+#: Code with one of these names may import any module, or reads variables.
+_IMPORTERS = frozenset({"import_module", "__import__"})
+_VARIABLE_READERS = frozenset({"environ", "getenv"})
 
 
 class _Described(NamedTuple):
@@ -29,6 +32,8 @@ class _Described(NamedTuple):
     value: object
     digest: str
     uses: list[Any]
+    #: The names and strings in its code.
+    words: set[str]
 
 
 #: Definitions as they were at one moment, by their ids.
@@ -52,14 +57,14 @@ class Digests:
     def of(self, value: object, moment: Moment) -> str:
         """The digest of a value. Definitions that `moment` has count as they were then."""
         walk = _Walk(self)
-        found = [_Described(value, _Whole(walk).whole(value), walk.uses)]
+        found = [_Described(value, _Whole(walk).whole(value), walk.uses, walk.words)]
         places: dict[int, int] = {}
         for described in found:
             for used in described.uses:
                 if places.setdefault(id(used), len(found)) == len(found):
                     found.append(self._described(used, moment))
         graph = [(one.digest, [places[id(used)] for used in one.uses]) for one in found]
-        return hashlib.sha256(repr(graph).encode()).hexdigest()
+        return hashlib.sha256(repr((graph, _variables(found))).encode()).hexdigest()
 
     def _described(self, definition: Any, moment: Moment) -> _Described:
         known = self._imported if _is_importable(definition) else moment
@@ -67,7 +72,7 @@ class Digests:
             walk = _Walk(self)
             parts = _Whole(walk).describe(definition)
             digest = hashlib.sha256(repr(parts).encode()).hexdigest()
-            known[id(definition)] = _Described(definition, digest, walk.uses)
+            known[id(definition)] = _Described(definition, digest, walk.uses, walk.words)
         return known[id(definition)]
 
     def sources(self, modules: set[str]) -> list[str]:
@@ -84,7 +89,7 @@ class _Walk(Key):
     """Collects the definitions that one value refers to."""
 
     def __init__(self, digests: Digests) -> None:
-        self.digests, self.uses = digests, list[Any]()
+        self.digests, self.uses, self.words = digests, list[Any](), set[str]()
 
     def refer(self, definition: object) -> list[object]:
         place = next((at for at, one in enumerate(self.uses) if one is definition), len(self.uses))
@@ -94,6 +99,7 @@ class _Walk(Key):
 
 class _Whole(_Scope):
     key: _Walk
+    ordered = dict
 
     def function(self, function: FunctionType) -> list[object]:
         return self.key.refer(function)
@@ -109,19 +115,24 @@ class _Whole(_Scope):
 
     def describe(self, definition: Any) -> list[object]:
         parts: list[object] = [definition.__module__, definition.__qualname__]
+        # A library's decorator gives its wrapper the name of the program's module.
+        home = definition.__module__ or ""
+        modules = {home} if _script.namespace(home) is None else set()
         if isinstance(definition, type):
-            return [*parts, self._members(definition)]
+            return [*parts, self._members(definition), self.key.digests.sources(modules)]
         code, module = definition.__code__, definition.__globals__.get("__name__") or ""
         values: dict[str, Any] = {"": (definition.__defaults__, definition.__kwdefaults__)}
         for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True):
             # The cell may be empty.
             with suppress(ValueError):
                 values[f"cell {name}"] = cell.cell_contents
-        modules: set[str] = set()
         if not is_installed(code.co_filename):
             values |= {f".{k}": v for k, v in vars(definition).items() if not k.startswith("__")}
             values |= _globals(definition, modules)
             modules |= {name or module for name in _imports(code)}
+            parts.append(_command_line(code))
+            constants = [*values.values(), *(inner.co_consts for inner in _codes(code))]
+            self.key.words.update(_names(code), *map(_strings, constants))
         elif _is_importable(definition):
             values = {}
         # A module's own objects need not be picklable. Its text stands for those.
@@ -136,19 +147,38 @@ class _Whole(_Scope):
         return [*parts, code_text(code), code_frame(code), self.key.digests.sources(modules)]
 
 
-def _globals(function: FunctionType, whole: set[str]) -> dict[str, Any]:
-    """The globals that a function uses. Modules that it may use in any way are added to `whole`."""
+def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
+    """The globals that a function uses. The names of modules among them are added to `modules`."""
     code, found = function.__code__, function.__globals__
     names, attributes = _script.global_names(code), _script.attribute_names(code)
+    if "__subclasses__" in attributes and (script := _script.script_of(function)):
+        names += tuple(_script.subclass_names(script))
     values: dict[str, Any] = {name: found[name] for name in names if name in found}
     values |= _settings(values, attributes)
-    is_dynamic = not _DYNAMIC.isdisjoint((*names, *attributes))
     for name, value in values.items():
         if isinstance(value, ModuleType):
             values[name] = value.__name__
-            if is_dynamic or not _is_only_prefix(code, name.rpartition(".")[2]):
-                whole.add(value.__name__)
+            modules.add(value.__name__)
     return values
+
+
+def _command_line(code: CodeType) -> list[str]:
+    """The program's arguments, if some code reads them."""
+    return sys.argv[1:] if _names(code) & {"argv", "parse_args", "parse_known_args"} else []
+
+
+def _variables(definitions: list[_Described]) -> list[tuple[str, str]]:
+    """The environment variables that some code names. Many others differ at each login."""
+    if all(_VARIABLE_READERS.isdisjoint(one.words) for one in definitions):
+        return []
+    named = os.environ.keys() & set().union(*(one.words for one in definitions))
+    return [(name, os.environ[name]) for name in sorted(named)]
+
+
+def _strings(value: object) -> list[str]:
+    if type(value) is tuple:
+        return [text for item in value for text in _strings(item)]
+    return [value] if isinstance(value, str) else []
 
 
 def _is_random(value: object) -> bool:
@@ -159,15 +189,8 @@ def _is_random(value: object) -> bool:
     return any(getattr(module, value.__name__, None) is value for module in modules)
 
 
-def _is_only_prefix(code: CodeType, name: str) -> bool:
-    """Whether `name` is followed by a dot wherever it is used."""
-    for inner in _codes(code):
-        steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
-        for step, after in pairwise(steps):
-            is_load = step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
-            if is_load and step.argval == name and after.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
-                return False
-    return True
+def _names(code: CodeType) -> set[str]:
+    return {name for inner in _codes(code) for name in inner.co_names}
 
 
 def _codes(code: CodeType) -> Iterator[CodeType]:
@@ -180,6 +203,9 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
 def _imports(code: CodeType) -> set[str]:
     """The packages that some code imports. "" is its own, which a relative import names."""
     names = set()
+    if _IMPORTERS & _names(code):
+        own = [path for path in map(os.path.abspath, sys.path) if not is_installed(f"{path}/")]
+        names = {module.name for module in pkgutil.iter_modules(own)}
     for inner in _codes(code):
         steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
         # The level is loaded first, then the names that follow `import`.
@@ -217,5 +243,7 @@ def _read_package(name: str) -> tuple[str, set[str]]:
             with suppress(OSError, SyntaxError, ValueError):
                 text = loaded.get(str(path)) or path.read_bytes()
                 digest.update(repr((path.name, text)).encode())
-                imports |= _imports(compile(text, path, "exec", dont_inherit=True))
+                code = compile(text, path, "exec", dont_inherit=True)
+                digest.update(repr(_command_line(code)).encode())
+                imports |= _imports(code)
     return digest.hexdigest(), imports - {""}

@@ -94,6 +94,56 @@ def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):
     assert changed[-1] == first[-1]
 
 
+def test_indirect_change_reruns_a_named_run(monkeypatch, program, tmp_path):
+    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+    files = {
+        "wrapped.py": "import functools\ndef get(_): return @\nget = functools.singledispatch(get)",
+        "effect.py": "import math\nmath.own = @\ndef get(): return math.own",
+        "spaced/inner.py": "def get(): return @",
+        "computed.py": "VALUE = @",
+        "folder@/input": "@",
+    }
+    script = """
+        import importlib, os, random, sys
+        import effect, spaced.inner, wrapped
+        from allhands import Parallel, delayed
+
+        def run(function):
+            call = delayed(lambda: (function(), random.random()))()
+            print(*Parallel(name="indirect")([call])[0])
+
+        def setting(name): return os.environ[name]
+        class Base: pass
+        class Derived(Base): value = @
+        ORDER = dict.fromkeys([@, 1, 2])
+
+        run(lambda: wrapped.get(0))
+        run(effect.get)
+        run(lambda: spaced.inner.get())
+        run(lambda: importlib.import_module("COMPUTED".lower()).VALUE)
+        run(lambda: Base.__subclasses__()[0].value)
+        run(lambda: next(iter(ORDER)))
+        run(lambda: sys.argv[1])
+        run(lambda: setting("INHERITED"))
+        os.environ["OWN"] = "@"
+        run(lambda: os.path.expandvars("$OWN"))
+        del os.environ["OWN"]
+        os.chdir("folder@")
+        run(lambda: open("input").read())
+    """
+
+    def results(value):
+        for name, text in files.items():
+            path = tmp_path / name.replace("@", value)
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text.replace("@", value))
+        env = {"PYTHONDONTWRITEBYTECODE": "1", "INHERITED": value}
+        return program(script.replace("@", value), value, **env).stdout.split()
+
+    first, changed, restored = map(results, "121")
+    assert (first[::2], changed[::2], restored) == (["1"] * 10, ["2"] * 10, first)
+
+
 def test_changed_input_file_reruns_a_named_run(cluster, program):
     script = """
         import random, sys, allhands

@@ -378,7 +378,7 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// A call is the same only if the build of the program, its arguments, its context,
+    /// A call is the same only if the build of the program, its arguments, its context, the working directory,
     /// [`env`](Self::env) and the contents of its [`files`](Self::files) are. Equal calls of one
     /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
     /// option has no effect inside a task, nor on [`reduce`](Self::reduce) and [`fold`](Self::fold).

@@ -1,7 +1,7 @@
 //! Named runs: their calls are cached under keys that only the same call of the same run has.
 //!
 //! ```text
-//! call = the cache's key of the arguments, with the run's name, its variables, files and context, and the build of the program
+//! call = the cache's key of the arguments, with the run's name, its variables, directory, files and context, and the build of the program
 //! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
 //! ```
 //! The cache does the rest: it has the finished results, and lets a call wait for an equal one that runs.
@@ -46,7 +46,9 @@ impl Keys {
     pub(super) fn of(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
         let mut shared = blake3::Hasher::new();
-        shared.update(format!("{:?}", options.env).as_bytes()).update(context);
+        // The same relative path is another file in another directory.
+        let directory = std::env::current_dir().ok();
+        shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
         if !options.files.is_empty() {
             shared.update(&digest_files(&options.files)?);
         }
