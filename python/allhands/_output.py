@@ -62,6 +62,8 @@ class Said:
     """A task's log records and warnings. Results cached by 0.1.0 lack most attributes."""
 
     run = ""
+    #: Set by the first task in a process of an `Executor(1)`: the ids of both.
+    process: tuple[str, bytes] | None = None
 
     def __init__(self) -> None:
         self.warned: dict[Warned, None] = {}
@@ -69,18 +71,20 @@ class Said:
         self.sent: deque[Record] | None = None
 
     def is_empty(self) -> bool:
-        return not (self.warned or self.held or self.sent)
+        return not (self.warned or self.held or self.sent or self.process)
 
     def take(self) -> "Said | None":
         """Return a copy, or None if empty. Pickling the original could add warnings to it."""
         if self.is_empty():
             return None
         copy = Said()
-        copy.warned, copy.run = dict(self.warned), run
+        copy.warned, copy.run, copy.process = dict(self.warned), run, self.process
         copy.held = sorted([*self.held, *(self.sent or ())], key=lambda record: record.id)
         return copy
 
     def repeat(self) -> None:
+        if self.process and _first_processes.setdefault(*self.process) != self.process[1]:
+            warnings.warn(_REPLACED, RuntimeWarning, stacklevel=1)
         for record in self.held if self.run == run else ():
             if thread.captured is None:
                 _handle(record)
@@ -105,6 +109,12 @@ thread = _Thread()
 _only: Said | None = None
 
 _registries: dict[str, dict[Any, Any]] = {}
+
+_first_processes: dict[str, bytes] = {}
+_REPLACED = (
+    "the process of an Executor(1) was replaced, and has lost what earlier calls left in it: it "
+    "died, its worker needed the room, or the cluster moved it. Set up such state in an initializer"
+)
 
 
 def begin(is_alone: bool) -> Said:

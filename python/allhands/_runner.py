@@ -116,6 +116,8 @@ class _Runner:
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
         self._main_thread = threading.get_ident()
         self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
+        #: Of an `Executor(1)` that expects one process, until its program is told of this one.
+        self._affinity = os.environ.get("ALLHANDS_AFFINITY") if self._tasks_left < 0 else None
         self._batches: dict[bytes, Loaded] = {}
         #: Held while a call of a batch is unpickled: threads may run several.
         self._loading = threading.RLock()
@@ -229,6 +231,8 @@ class _Runner:
         _nesting.thread.depth = depth + 1
         if computing != _nesting.computing.get():
             _nesting.computing.set(computing)
+        if self._affinity and depth == 0 and _output.thread.captured:
+            _output.thread.captured.process, self._affinity = (self._affinity, os.urandom(8)), None
         self._tasks_left -= depth == 0
         if self._tasks_left == 0:
             _native.retire()

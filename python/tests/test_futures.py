@@ -7,6 +7,7 @@ import json
 import os
 import pickle
 import queue
+import signal
 import subprocess
 import sys
 import threading
@@ -181,3 +182,12 @@ def test_exceptions_keep_their_picklable_attributes(executor):
     assert (http.code, file.errno, file.filename, decoding.pos) == (404, 2, "file", 2)
     assert (type(file), called.output) == (FileNotFoundError, b"said")
     assert "HTTP Error 404" in "".join(traceback.format_exception(group))
+
+
+def test_executor_with_one_worker_warns_if_its_process_is_replaced():
+    with allhands.Executor(1) as executor:
+        first = executor.submit(os.getpid).result()
+        os.kill(first, signal.SIGKILL)
+        until(lambda: not os.path.exists(f"/proc/{first}"))
+        with pytest.warns(RuntimeWarning, match="was replaced"):
+            assert executor.submit(os.getpid).result() != first

@@ -89,12 +89,21 @@ struct Reader {
     /// When the last search began, and the newest process then.
     searched: Option<(std::time::Instant, Option<i32>)>,
     pause: Duration,
+    /// Whether new processes could fill the memory before the next regular search.
+    is_tight: bool,
 }
 
 impl Reader {
     fn new() -> Self {
         let (ancestors, families) = Default::default();
-        Self { gauge: Gauge::new(), ancestors, families, searched: None, pause: PAUSE_MIN }
+        Self {
+            gauge: Gauge::new(),
+            ancestors,
+            families,
+            searched: None,
+            pause: PAUSE_MIN,
+            is_tight: false,
+        }
     }
 
     fn read(&mut self, subjects: Vec<Subject>) -> Sample {
@@ -114,6 +123,7 @@ impl Reader {
         let executors: Vec<ExecutorSample> = executors.collect();
         let room = self.gauge.read();
         let until_full = room.free_bytes / GROWTH_BYTES_PER_MS / executors.len().max(1) as u64;
+        self.is_tight = Duration::from_millis(until_full) < SEARCH_EVERY;
         let cost = thread_time().saturating_sub(began);
         self.pause = Duration::from_millis(until_full).clamp(PAUSE_MIN, PAUSE_MAX);
         self.pause = self.pause.max(cost * COST_SHARE);
@@ -125,7 +135,7 @@ impl Reader {
     /// A search is most of the cost of sampling, on a machine with many processes.
     fn is_search_due(&self) -> bool {
         self.searched.is_none_or(|(at, newest)| match at.elapsed() {
-            age if age < SEARCH_EVERY => false,
+            age if age < SEARCH_EVERY && !self.is_tight => false,
             age => age >= SEARCH_AT_LEAST_EVERY || newest.is_none() || newest != newest_process(),
         })
     }

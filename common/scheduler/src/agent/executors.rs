@@ -11,6 +11,7 @@ use allhands_common::id::{AttemptId, ExecutorId, JobId};
 use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
+use allhands_common::settings::AFFINITY;
 use allhands_common::time::Instant;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::worker::{FromWorker, RangeEnd};
@@ -122,9 +123,9 @@ pub(super) struct ExecutorKind {
 }
 
 impl Executor {
-    pub(super) fn new(kind: ExecutorKind, gpus: Vec<u32>, now: Instant) -> Self {
+    pub(super) fn new(kind: ExecutorKind, gpus: Vec<u32>, phase: Phase, now: Instant) -> Self {
         Self {
-            phase: Phase::new(now),
+            phase,
             is_notified: kind.threads > 1,
             kind,
             gpus,
@@ -188,6 +189,12 @@ impl Executor {
         self.is_idle() && self.suspended.is_empty()
     }
 
+    /// Whether its program expects what earlier tasks have left in it.
+    pub(super) fn keeps_state(&self) -> bool {
+        let has_affinity = || self.kind.env.iter().any(|(name, _)| name == AFFINITY);
+        self.kind.job.is_some() && !self.has_lost_job && has_affinity()
+    }
+
     /// Whether a blocked task keeps other tasks out of it.
     pub(super) fn is_reserved(&self) -> bool {
         self.kind.is_exclusive && !self.suspended.is_empty()
@@ -195,7 +202,8 @@ impl Executor {
 
     /// When it is stopped, if it gets no work and may be `idle` for so long.
     fn stops_at(&self, idle: Duration) -> Option<Instant> {
-        self.is_spare().then(|| if self.has_lost_job { self.since } else { self.since + idle })
+        let may_stop = self.is_spare() && !self.keeps_state();
+        may_stop.then(|| if self.has_lost_job { self.since } else { self.since + idle })
     }
 
     fn place_of(&self, attempt: AttemptId) -> Option<usize> {

@@ -23,6 +23,9 @@ use crate::sorted::SortedMap;
 const RESERVE_SHARE: u64 = 32;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
+/// A task is not blamed for running out of memory if earlier ones have left more than this share of it in its process.
+const LEAK_SHARE: u64 = 16;
+
 /// Functions whose need is remembered. A leader of an earlier release never says that a job is over.
 const FUNCTIONS_MAX: usize = 256;
 
@@ -48,6 +51,8 @@ pub(super) struct Footprint {
     pub(super) peak_bytes: u64,
     /// The least that it held since it began `batch`. Earlier batches have left that.
     base_bytes: u64,
+    /// The least that it held since its last outcome. Earlier tasks have left that.
+    left_bytes: u64,
     batch: Option<BatchId>,
     /// The largest need among its pieces.
     need_bytes: u64,
@@ -115,7 +120,7 @@ impl Executor {
         let Footprint { bytes, base_bytes, need_bytes, .. } = self.footprint;
         match self.is_busy() {
             true => bytes.max(base_bytes.saturating_add(need_bytes)),
-            false if self.is_spare() => 0,
+            false if self.is_spare() && !self.keeps_state() => 0,
             false => bytes,
         }
     }
@@ -182,6 +187,7 @@ impl Agent {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let growth = executor.footprint.growth_bytes();
         executor.footprint.peak_bytes = 0;
+        executor.footprint.left_bytes = executor.footprint.bytes;
         if let Some(at) = self.batch_of(attempt).and_then(|batch| self.memory.place_of(batch)) {
             let need = &mut self.memory.needs[at].2;
             *need = growth.max(*need - *need / 4);
@@ -213,12 +219,13 @@ impl Agent {
             return;
         }
         let mut excess = held.saturating_sub(self.memory.room_bytes);
-        excess = excess.saturating_sub(self.end_idle(excess, out));
+        excess = excess.saturating_sub(self.end_idle(excess, |it| !it.keeps_state(), out));
         while excess > 0
             && let Some(victim) = self.victim(now)
         {
             excess = excess.saturating_sub(self.kill_for_memory(victim, End::Evicted, out));
         }
+        self.end_idle(excess, |it| it.footprint.bytes >= reserve, out);
         // The kernel may end the whole control group. With swap, the task may still come through.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
@@ -246,6 +253,7 @@ impl Agent {
         if footprint.end.is_none() {
             footprint.has_company = has_company;
             footprint.base_bytes = footprint.base_bytes.min(bytes);
+            footprint.left_bytes = footprint.left_bytes.min(bytes);
         }
         if let Some(batch) = batch {
             footprint.peak_bytes = footprint.peak_bytes.max(bytes);
@@ -253,11 +261,16 @@ impl Agent {
         }
     }
 
-    /// Ends spare executors, the largest first, until `excess` bytes are free. Returns what they held.
-    fn end_idle(&mut self, excess: u64, out: &mut Vec<AgentAction>) -> u64 {
+    /// Ends spare executors that `may_go`, the largest first, until `excess` bytes are free. Returns what they held.
+    fn end_idle(
+        &mut self,
+        excess: u64,
+        may_go: impl Fn(&Executor) -> bool,
+        out: &mut Vec<AgentAction>,
+    ) -> u64 {
         let (mut freed, mut ended) = (0, 0);
         while freed < excess {
-            let spare = self.executors.iter().filter(|(_, executor)| executor.is_spare());
+            let spare = self.executors.iter().filter(|(_, it)| it.is_spare() && may_go(it));
             let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.bytes) else { break };
             freed += self.kill_for_memory(id, End::Evicted, out);
             ended += 1;
@@ -281,7 +294,8 @@ impl Agent {
             is_of_use && it.attempts().all(|id| self.may_run_again(id))
         });
         let youngest = may_go.max_by_key(|(_, it)| {
-            (it.is_busy(), it.watched.oldest().unwrap_or(now), Reverse(it.footprint.bytes))
+            let began = it.watched.oldest().unwrap_or(now);
+            (!it.keeps_state(), it.is_busy(), began, Reverse(it.footprint.bytes))
         });
         youngest.map(|(id, _)| *id)
     }
@@ -312,7 +326,9 @@ impl Agent {
         let (took, total) = (Size(executor.footprint.peak_bytes), Size(self.memory.total_bytes));
         let grant = |&(id, index): &TaskKey| self.batch_of(id)?.grants.get(&index).copied();
         let granted = running.iter().filter_map(grant).max();
-        let has_run_out = executor.footprint.end == Some(End::RanOut);
+        // The task may fit in a new process, without what earlier tasks have leaked.
+        let is_clean = executor.footprint.left_bytes <= self.memory.total_bytes / LEAK_SHARE;
+        let has_run_out = executor.footprint.end == Some(End::RanOut) && is_clean;
         let fills = has_run_out && self.fills_worker(executor) && executor.suspended.is_empty();
         let had_all = has_run_out && granted.is_some_and(|bytes| bytes >= self.memory.room_bytes);
         let failure = if fills && running.len() == 1 && executor.watched.has(running[0]) {

@@ -259,7 +259,8 @@ impl Agent {
             gpus_in_all: gpus::count(&self.config.resources),
             job: kind.job,
         }));
-        self.executors.insert(id, Executor::new(kind, gpus, now));
+        let phase = self.first_phase(now, &kind);
+        self.executors.insert(id, Executor::new(kind, gpus, phase, now));
         Some(id)
     }
 

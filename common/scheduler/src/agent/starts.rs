@@ -19,6 +19,9 @@ use crate::sorted::SortedSet;
 /// A start keeps its slots for this long. An ordinary one is over by then, and has used their cores.
 const QUICK_START: Duration = Duration::from_millis(500);
 
+/// The same beside executors of another identity. Its calls may keep a lent slot for hours, and this one has waited its turn.
+const QUICK_START_IF_SHARED: Duration = Duration::from_secs(3);
+
 /// How long free slots are saved up for an executor that needs several. Not for ever: the tasks on the other slots may poll for
 /// one that has yet to begin.
 const SAVE_UP: Duration = Duration::from_secs(10);
@@ -40,10 +43,6 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    pub(super) fn new(now: Instant) -> Self {
-        Self::Quick(now + QUICK_START)
-    }
-
     /// Whether the executor holds no slots, even if it has pieces.
     pub(super) const fn lends(self) -> bool {
         matches!(self, Self::Slow | Self::Parked(_))
@@ -55,6 +54,12 @@ impl Phase {
 }
 
 impl Agent {
+    /// The phase in which a new executor begins.
+    pub(super) fn first_phase(&self, now: Instant, kind: &ExecutorKind) -> Phase {
+        let is_shared = self.executors.values().any(|other| other.kind.owner != kind.owner);
+        Phase::Quick(now + if is_shared { QUICK_START_IF_SHARED } else { QUICK_START })
+    }
+
     /// Handles the end of an executor's handshake.
     pub(super) fn started(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get_mut(&id) else { return };

@@ -2,7 +2,8 @@
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{ExecutorId, JobId, Term};
-use allhands_common::policy::Policy;
+use allhands_common::policy::{BatchSpec, Policy};
+use allhands_common::settings::{AFFINITY, ISOLATION};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
 use allhands_scheduler::{AgentAction, AgentEvent, ExecutorEvent, ExecutorSample, Sample};
@@ -21,6 +22,10 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn new(policy: Policy) -> Self {
+        Self::of(spec(policy))
+    }
+
+    fn of(spec: BatchSpec) -> Self {
         let mut host = Self { worker: TestWorker::new(4), now: Instant(0), attempts: 0 };
         host.step(AgentEvent::Connected { term: TERM });
         host.step(AgentEvent::Leader(ToWorker::Registered { term: TERM }));
@@ -29,7 +34,7 @@ impl Host {
             job: JobId(0),
             owner: "ann".into(),
             program: program(),
-            spec: spec(policy).into(),
+            spec: spec.into(),
             context: Bytes::new().into(),
             kept: false,
         };
@@ -194,4 +199,29 @@ fn task_starved_of_memory_by_other_programs_is_not_retried_forever() {
         ends[..],
         [RangeEnd::Interrupted, RangeEnd::Killed { cause: Cause::ExecutorDied { .. } }]
     ));
+}
+
+#[test]
+fn task_is_not_blamed_for_memory_that_earlier_tasks_leaked() {
+    let mut host = Host::new(Policy::default());
+    host.run(0);
+    host.sample(&[(0, 1900)], 0);
+    host.worker.run_one(host.now);
+    host.run(1);
+    assert_eq!(host.sample(&[(0, 1990)], 0), [0]);
+    assert_eq!(host.dies(0, false), Some(RangeEnd::Interrupted));
+}
+
+#[test]
+fn idle_executor_with_state_has_no_timeout_and_is_evicted_last() {
+    let env = vec![(AFFINITY.into(), "1".into()), (ISOLATION.into(), "task".into())];
+    let mut host = Host::of(BatchSpec { env, ..spec(Policy::default()) });
+    (0..3).for_each(|index| _ = host.run(index));
+    host.worker.run_one(host.now);
+    host.now.0 += 3_600_000_000;
+    host.step(AgentEvent::Tick);
+    assert!(!host.worker.other.iter().any(|action| matches!(action, AgentAction::Stop { .. })));
+    assert_eq!(host.sample(&[(0, 500), (1, 800), (2, 690)], 0), [2]);
+    host.dies(2, false);
+    assert_eq!(host.sample(&[(0, 500), (1, 1490)], 0), [0]);
 }

@@ -16,6 +16,9 @@ use crate::support::*;
 
 const TERM: Term = Term(1);
 
+/// The one job of another identity.
+const OF_BOB: u32 = 99;
+
 /// An agent whose executors start when the test says so. Each job has a kind of executor of its own.
 pub(crate) struct Machine {
     agent: Agent,
@@ -85,7 +88,7 @@ impl Machine {
         let shared = Shared {
             batch: batch(job),
             job: JobId(job.into()),
-            owner: "ann".into(),
+            owner: if job == OF_BOB { "bob" } else { "ann" }.into(),
             program: program(),
             spec: spec_with(policy, "JOB", &job.to_string()).into(),
             context: Bytes::new().into(),
@@ -206,4 +209,16 @@ fn pending_starts_are_reported_only_to_leaders_that_support_it() {
     machine.step(jobs());
     machine.ready(slow);
     assert_eq!(measured(&machine.wait(250)), []);
+}
+
+#[test]
+fn starting_executor_keeps_its_slot_longer_from_another_identity() {
+    let mut machine = Machine::new(1);
+    let of_ann = machine.run(0, 1, 1).spawned[0];
+    machine.ready(of_ann);
+    machine.finish(of_ann, 0);
+    machine.run(OF_BOB, 1, 1);
+    machine.run(0, 1, 1);
+    assert!(machine.wait(2000).loaded.is_empty());
+    assert_eq!(machine.wait(2000).loaded, [2]);
 }
