@@ -16,6 +16,7 @@ const NOBODY: u32 = 65_534;
 fn whoami(n: u64) -> (u64, u32) {
     // What it is given to write to is its own.
     std::fs::write(std::env::temp_dir().join("x"), "x").unwrap();
+    std::fs::write("/dev/stderr", "").unwrap();
     (n, rustix::process::getuid().as_raw())
 }
 
@@ -78,7 +79,8 @@ pub(crate) fn named_files_travel_as_they_are_at_each_run() {
 
 /// The places that have something of this task's.
 fn places(_: Shared<[u8]>) -> Vec<PathBuf> {
-    let temporary = std::env::temp_dir().join("secret");
+    let temporary = std::env::home_dir().unwrap().join("secret");
+    assert!(temporary.starts_with(std::env::temp_dir()));
     std::fs::write(&temporary, "secret").unwrap();
     let variables = format!("/proc/{}/environ", std::process::id());
     let sent = std::fs::read_dir(".").unwrap().next().unwrap().unwrap().path().join("table");

@@ -1,6 +1,8 @@
 //! How an executor is started: which file, which arguments, which environment.
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::fchown;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -126,7 +128,7 @@ impl PoolConfig {
                 }
                 command
             }
-            Launch::Stored(stored) => stored.command(spawn),
+            Launch::Stored(stored) => stored.command(spawn, tmpdir),
         };
         open_files::hand_on(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
@@ -152,10 +154,19 @@ impl PoolConfig {
             .stderr(Stdio::piped());
         command
     }
+
+    /// Gives an executor's output pipes to its user, who could not open `/dev/stderr` otherwise.
+    pub(super) fn hand_over(&self, spawn: &Spawn, pipes: &[OwnedFd]) {
+        if let Launch::Stored(stored) = &self.launch
+            && let Ok(Some((user, group))) = stored.users.of(&spawn.owner)
+        {
+            pipes.iter().for_each(|pipe| _ = fchown(pipe, Some(user), Some(group)));
+        }
+    }
 }
 
 impl Stored {
-    fn command(&self, Spawn { program, owner, .. }: &Spawn) -> Command {
+    fn command(&self, Spawn { program, owner, .. }: &Spawn, tmpdir: Option<&Path>) -> Command {
         let file = allhands_store::program::path(&self.programs, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
@@ -163,7 +174,8 @@ impl Stored {
         command.envs(self.variables.iter().cloned());
         if let Users::OfIdentities(_) = self.users {
             // Libraries ask for these first, and fail if the machine does not know the user either.
-            command.envs([("USER", &**owner), ("LOGNAME", owner), ("HOME", "/")]);
+            command.envs([("USER", &**owner), ("LOGNAME", owner)]);
+            command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));
         }
         // Without a user it would have got no scratch directory.
         if let Some((user, group)) = self.users.of(owner).unwrap_or(Some(NOBODY)) {

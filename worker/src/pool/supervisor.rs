@@ -208,6 +208,7 @@ impl Supervisor {
             }
         };
         self.handle.process.set(Some(id));
+        self.config.hand_over(spawn, &output);
         match self.watch((id, output), echo::is_wanted(&spawn.env)) {
             Ok((exit, tail, stderr)) => Ok((listener, Process { child, exit, tail, stderr })),
             Err(error) => {
@@ -321,8 +322,8 @@ impl Supervisor {
                 format!("cannot accept the executor's connection: {}", open_files::explain(&error))
             }
             Err(_) => format!(
-                "the program did not reach allhands::init() within {} s: call allhands::init() \
-                 first in main, before anything that takes long",
+                "the program did not reach allhands::init() within {} s: its machine is \
+                 overloaded, or a Rust program does not call that first in main",
                 start_timeout.as_secs()
             ),
         };
