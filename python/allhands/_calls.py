@@ -4,6 +4,7 @@ import functools
 import hashlib
 import marshal
 import math
+import os
 import pickle
 import struct
 import sys
@@ -102,7 +103,7 @@ class Caller:
             same_machine=_session.is_embedded(),
         )
         self.arrays.workers = workers
-        self._has_history = not _session.is_embedded()
+        self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
         self.look_at_files()

@@ -7,7 +7,7 @@ from typing import Any
 
 from allhands import _native
 from allhands._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
-from allhands._errors import ResultLostError
+from allhands._errors import LeaseExpiredError, ResultLostError
 from allhands._execution import Execution
 
 #: The results that one task combines.
@@ -61,10 +61,13 @@ class _Tree:
         self._executions: list[_native.Execution] = []
         self._running: dict[int, _Node] = {}
         self._watch = _native.Watch()
+        #: Whether all calls may run again, and take no execution, which would end with its job.
+        self._may_repeat = caller.is_idempotent
 
     def leaf(self, call: Call) -> _Node:
         name = name_of(call[0])
         packed = self._caller.pack(name, call, retry_when=self._caller.retry_when)
+        self._may_repeat &= not packed.parcel[2]
         return self._submit(_Node(name, self._caller.text(call), packed))
 
     def join(self, children: list[_Node]) -> _Node:
@@ -76,18 +79,32 @@ class _Tree:
     def result(self, root: _Node, timeout: float | None, overdue: Callable[[], Exception]) -> Any:
         """Wait for the root's result. Raise a task's exception without waiting for the others."""
         while True:
-            while self._running:
-                ended = self._watch.wait(timeout)
-                if not ended:
-                    raise overdue()
-                for number in sorted(ended):
-                    node = self._running.pop(number, None)
-                    if node is not None and self._executions[number].failed():
-                        self._recover(node)
             try:
-                return self._execution(root).result()
-            except ResultLostError as error:
-                self._rerun([root], error)
+                self._wait(timeout, overdue)
+                try:
+                    return self._execution(root).result()
+                except ResultLostError as error:
+                    self._rerun([root], error)
+            except LeaseExpiredError:
+                if not self._may_repeat:
+                    raise
+                # The finished results have gone with the job.
+                self._submit_all(root)
+
+    def _wait(self, timeout: float | None, overdue: Callable[[], Exception]) -> None:
+        while self._running:
+            ended = self._watch.wait(timeout)
+            if not ended:
+                raise overdue()
+            for number in sorted(ended):
+                node = self._running.pop(number, None)
+                if node is not None and self._executions[number].failed():
+                    self._recover(node)
+
+    def _submit_all(self, node: _Node) -> None:
+        for child in node.children:
+            self._submit_all(child)
+        self._submit(node)
 
     def cancel(self) -> None:
         for execution in self._executions:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar, overload
 
 from allhands import _launcher, _native, _output, _script, _template
 from allhands._arrays import Arrays, in_flight, recent
-from allhands._context import Context, Observer, Surroundings
+from allhands._context import Context, Observer, Surroundings, tracker_pipe
 from allhands._environment import FILES_ROOT, Environment
 from allhands._errors import ClusterError
 from allhands._pickling import Parcel, pack, unpack
@@ -201,7 +201,8 @@ def _exit() -> None:
     # A prompt keeps the exception of any earlier input.
     has_prompt = hasattr(sys, "ps1") or sys.flags.interactive
     error = None if has_prompt else getattr(sys, "last_value", None)
-    if _session is None or (_session.is_embedded and error is None):
+    # Python may wait for its resource tracker before it exits, and that waits for local executors.
+    if _session is None or (_session.is_embedded and tracker_pipe()):
         shutdown()
     elif isinstance(error, KeyboardInterrupt):
         _end(_native.shutdown_interrupted)

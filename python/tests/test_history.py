@@ -102,3 +102,28 @@ def test_errors_name_their_own_calls(start, job, command):
     assert all(f"parse({n})" in errors for n in range(49, 1000, 50))
     assert all(part in errors for part in ("raised ValueError: bad", "header", "in parse"))
     assert "ValueError" in command("explain", ended["first_error"]["task"])
+
+
+def test_handled_error_does_not_fail_a_program_without_a_cluster(monkeypatch, program, tmp_path):
+    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+    monkeypatch.setenv("ALLHANDS_CACHE", str(tmp_path / "cache"))
+    program("import allhands; allhands.Executor().submit(int, 'typo').exception()")
+    [ended] = json.loads(subprocess.check_output([COMMAND, "jobs", "--json"]))["over"]
+    assert (ended["state"], ended["failed"]) == ("done", 1)
+    assert b"int('typo')" in subprocess.check_output([COMMAND, "job", str(ended["job"])])
+
+
+def test_reduce_runs_again_after_its_program_was_given_up(start, job, tmp_path):
+    program = start(
+        "import os\n"
+        "def gated(n):\n"
+        f"    while n > 17 and not os.path.exists('{tmp_path}/gate'): time.sleep(0.05)\n"
+        "    return n\n"
+        "assert Parallel().reduce(map(delayed(gated), range(20)), int.__add__) == 190"
+    )
+    job("jobs", lambda one: one["tasks"] == 23 and one["running"])
+    program.send_signal(signal.SIGSTOP)
+    job("over")
+    (tmp_path / "gate").touch()
+    program.send_signal(signal.SIGCONT)
+    assert program.wait() == 0

@@ -12,6 +12,7 @@ from support import alone, until
 
 import allhands
 from allhands import delayed
+from allhands._units import size_in_bytes
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -276,3 +277,7 @@ def test_a_program_attaches_to_its_own_detached_job(cluster):
     # As in a notebook, the first execution still exists when the job is read again.
     first, second = ([*allhands.job(nightly.id).results()] for _ in range(2))
     assert [one.result() for one in (*first, *second, submitted)] == [1, 1, 1]
+
+
+def test_sizes_take_the_units_that_the_command_prints():
+    assert [*map(size_in_bytes, ["2G", "2 GiB", "2GB"])] == [2 << 30, 2 << 30, 2 * 10**9]
