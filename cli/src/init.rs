@@ -297,7 +297,7 @@ impl Display for InitReport {
         writeln!(f, "  export ALLHANDS_CLUSTER={dir}")?;
         writeln!(
             f,
-            "  (programs need {ADDRESSES_FILE} and {CLIENT}/ from it; queries and cancelling need {ADMIN}/)"
+            "  (programs need {ADDRESSES_FILE} and {CLIENT}/ from it; operators need {ADMIN}/)"
         )?;
         writeln!(
             f,

@@ -44,7 +44,7 @@ impl LogStatus {
 pub enum DirectoryError {
     /// The directory is empty.
     #[error(
-        "{dir} is empty, but this coordinator has its data in {last}. If a disk is not mounted \
+        "{dir} is empty, but this coordinator last ran with data in {last}. If a disk is not mounted \
          there, mount it and start again. If that data is lost for good, start with --data-lost: \
          the coordinator then copies the others' data, which needs all of them running; data \
          that none of them has is lost"

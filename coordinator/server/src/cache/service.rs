@@ -440,6 +440,9 @@ impl Service {
     ) {
         let Publication { arguments, outcomes, held, made, at_ms, task_us } = publication;
         let function = self.name(owner, caching);
+        // A follower sees no lookups.
+        let count = self.fresh.counts.entry(function).or_default();
+        count.used_ms = count.used_ms.max(at_ms);
         let codec = outcomes.segment.codec();
         let head = Head { at_ms, function, used_h: hour_of(at_ms), task_us };
         let (whose, mut needed) = (Owner::of(owner), Vec::new());
