@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::blob::BlobRef;
+use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable, root_variable};
 use allhands_common::wire::tree::{FromProgram, ToProgram};
@@ -78,6 +79,9 @@ enum TreeError {
     Unfit(String),
     #[error("{0}")]
     Failed(String),
+    /// The program cannot send it. That says nothing about this worker, or about other trees.
+    #[error("{0}")]
+    Unsent(String),
 }
 
 impl From<io::Error> for TreeError {
@@ -136,7 +140,7 @@ impl Trees {
     ///
     /// # Errors
     /// Why the executor cannot start.
-    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<Vec<Lease>, String> {
+    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<Vec<Lease>, Cause> {
         let mut leases = Vec::new();
         for (variable, what) in [(PYTHON_TREE, "Python environment"), (FILES_TREE, "files")] {
             let Some(stamp) = value(spawn, variable).map(str::to_owned) else { continue };
@@ -158,7 +162,8 @@ impl Trees {
                 Err(TreeError::Unfit(cause)) if variable == PYTHON_TREE => {
                     spawn.env.push((format!("{variable}_ERROR"), say(cause)));
                 }
-                Err(error) => return Err(say(error.to_string())),
+                Err(TreeError::Unsent(cause)) => return Err(Cause::Unlent { message: say(cause) }),
+                Err(error) => return Err(Cause::Program { message: say(error.to_string()) }),
             }
         }
         Ok(leases)

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use allhands_common::bulk::Bulk;
+use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::executor::{self, Begun, ToExecutor};
@@ -77,7 +78,7 @@ pub(super) enum KillReason {
     /// It failed to start, or broke the protocol.
     Broken(String),
     /// What it needs cannot be had on this worker.
-    Refused(String),
+    Refused(Cause),
 }
 
 impl ExecutorHandle {

@@ -58,7 +58,7 @@ pub(super) fn cause(
         }
         Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
         Some(KillReason::Broken(why)) => why,
-        Some(KillReason::Refused(message)) => return Cause::Program { message },
+        Some(KillReason::Refused(cause)) => return cause,
         None if was_ready || is_out_of_memory => String::new(),
         None if status.and_then(|status| status.code()) == Some(REFUSES) => {
             return Cause::Program { message: stderr_tail.trim().to_owned() };

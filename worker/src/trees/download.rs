@@ -115,7 +115,9 @@ impl<'a> Download<'a> {
         room: Claim,
     ) -> impl Future<Output = Result<(Arc<Item>, u64), TreeError>> + use<> {
         let (shelf, key) = (Arc::clone(&self.trees.shelf), self.key(&pack));
-        let unpack = move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room)?, pack.bytes));
+        let store = self.trees.store.clone();
+        let unpack =
+            move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room, &store)?, pack.bytes));
         read(self.trees.fetcher.clone(), self.blobs[&pack.id], unpack)
     }
 
@@ -135,7 +137,7 @@ impl<'a> Download<'a> {
                 self.blobs.extend(blobs)
             }
             Some(FromProgram::Failed { tree, cause }) if tree == self.tree => {
-                return Err(TreeError::Failed(cause));
+                return Err(TreeError::Unsent(cause));
             }
             Some(FromProgram::Unreachable { tree, cause }) if tree == self.tree => {
                 return Err(TreeError::Unfit(cause));

@@ -167,7 +167,9 @@ impl Served {
         while let Some(id) = state.unpacked.pop_front() {
             drop(state);
             let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
-                Some(entries) => put(plane, pack::of_files(entries)),
+                Some(entries) => {
+                    put(plane, pack::of_files(entries).map_err(|error| chain(&error))?)
+                }
                 None => put(plane, pack::of_listing(&scan.listing, &[])),
             });
             state = self.state();

@@ -394,6 +394,17 @@ impl Agent {
         let Some(executor) = self.executors.remove(&id) else { return };
         self.free.add(&executor.taken);
         if !executor.phase.has_started() && !executor.ending {
+            // The files of these calls are missing. Other calls of the program may have others.
+            if matches!(cause, Cause::Unlent { .. }) {
+                for Loaded { piece, .. } in &executor.loads {
+                    self.end(
+                        piece.attempt,
+                        piece.range,
+                        RangeEnd::Refused { cause: cause.clone() },
+                    );
+                }
+                return;
+            }
             let failed = self.failed_starts.entry(executor.kind.program).or_insert(0);
             *failed += 1;
             if *failed >= FAILED_STARTS_MAX {

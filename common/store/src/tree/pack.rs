@@ -9,6 +9,7 @@
 //! A block is compressed with LZ4, which keeps up with most networks. One that does not shrink is stored as it is, and then
 //! both lengths are equal.
 
+use std::collections::VecDeque;
 use std::fs::{File, FileTimes, Permissions};
 use std::io::{self, Cursor, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -20,11 +21,14 @@ use allhands_common::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::scan::{Entry, PackedFile};
+use super::scan::{Entry, PackedFile, is_unavailable};
 use super::{ListedPack, Listing, cannot, encoded};
-use crate::blobs::in_blocks;
+use crate::blobs::{Claim, in_blocks};
 
 const BLOCK_BYTES: usize = 1 << 20;
+
+/// The longest file that may change on its way: each thread that packs holds one in memory.
+const CHANGING_BYTES_MAX: u64 = 256 << 20;
 
 /// The longest listing, or list of a pack's files.
 const HEAD_BYTES_MAX: u64 = 256 << 20;
@@ -32,10 +36,25 @@ const HEAD_BYTES_MAX: u64 = 256 << 20;
 /// The name of the list of files in an unpacked pack. The files are named by their places in it.
 const INDEX: &str = "index";
 
-/// The blob of a pack. Reading it fails if a file has changed since the scan.
-pub fn of_files(entries: &[Entry]) -> impl Read + Send {
-    let head = head(&entries.iter().map(|entry| &entry.file).collect::<Vec<_>>());
-    Blocks::new(head.chain(Contents { entries, open: None }), compress)
+/// The blob of a pack. Reading it fails if a file has changed since the scan, unless it may. Blocks.
+///
+/// # Errors
+/// A file cannot be read.
+pub fn of_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
+    let (changing, fixed): (Vec<&Entry>, Vec<&Entry>) =
+        entries.iter().partition(|one| one.may_change && one.file.bytes <= CHANGING_BYTES_MAX);
+    // The lengths come first, so these are read ahead.
+    let (mut files, mut ahead) = (Vec::new(), Vec::new());
+    for Entry { file, .. } in changing {
+        match File::open(&file.path).and_then(|mut open| open.read_to_end(&mut ahead)) {
+            Ok(bytes) => files.push(PackedFile { bytes: bytes as u64, ..file.clone() }),
+            Err(error) if is_unavailable(&error) => {}
+            Err(error) => return Err(cannot("read", file.path.as_ref())(error)),
+        }
+    }
+    files.extend(fixed.iter().map(|entry| entry.file.clone()));
+    let rest = Contents { entries: fixed.into(), open: None };
+    Ok(Blocks::new(head(&files).chain(Cursor::new(ahead)).chain(rest), compress))
 }
 
 /// The blob of a listing. `blobs` are those of its packs, or none.
@@ -51,13 +70,17 @@ pub fn listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
     read_head(&mut Blocks::new(blob, decompress))
 }
 
-/// Writes the files of a pack into an empty `folder`, read-only.
-pub(super) fn unpack(blob: &[u8], pack: ListedPack, folder: &Path) -> io::Result<()> {
+/// Writes the files of a pack into an empty `folder`, read-only. `claim` first gets the disk space that they take.
+pub(super) fn unpack(
+    blob: &[u8],
+    pack: ListedPack,
+    folder: &Path,
+    claim: impl FnOnce(u64) -> io::Result<Claim>,
+) -> io::Result<Claim> {
     let mut stream = Blocks::new(blob, decompress);
     let files: Vec<PackedFile> = read_head(&mut stream)?;
-    if files.iter().fold(0u64, |sum, file| sum.saturating_add(in_blocks(file.bytes))) > pack.bytes {
-        return Err(damaged("it is longer than announced"));
-    }
+    let room =
+        claim(files.iter().fold(0u64, |sum, file| sum.saturating_add(in_blocks(file.bytes))))?;
     // Python trusts bytecode if the time and length of its source are equal. So each version of a module gets a time of its own,
     // between 1980 and 2014.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
@@ -82,7 +105,8 @@ pub(super) fn unpack(blob: &[u8], pack: ListedPack, folder: &Path) -> io::Result
         };
         write().map_err(cannot("write", &path))?;
     }
-    std::fs::write(folder.join(INDEX), encoded(&files))
+    std::fs::write(folder.join(INDEX), encoded(&files))?;
+    Ok(room)
 }
 
 /// The files that [`unpack`] has written.
@@ -108,13 +132,13 @@ fn damaged(cause: impl std::fmt::Display) -> io::Error {
 
 /// The bytes of files, one after the other.
 struct Contents<'a> {
-    entries: &'a [Entry],
+    entries: VecDeque<&'a Entry>,
     open: Option<io::Take<File>>,
 }
 
 impl Read for Contents<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while let Some((entry, rest)) = self.entries.split_first() {
+        while let Some(&entry) = self.entries.front() {
             let path = Path::new(&entry.file.path);
             let file = match &mut self.open {
                 Some(file) => file,
@@ -131,7 +155,8 @@ impl Read for Contents<'_> {
                 let cause = "it has changed since the call: leave it unchanged while tasks need it";
                 return Err(cannot("send", path)(io::Error::other(cause)));
             }
-            (self.entries, self.open) = (rest, None);
+            self.entries.pop_front();
+            self.open = None;
         }
         Ok(0)
     }

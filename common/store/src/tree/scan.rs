@@ -40,6 +40,8 @@ pub struct Entry {
     /// Nobody can set these, so they differ after any change.
     changed: (i64, i64),
     inode: u64,
+    /// Whether a later version will do. So it is in editable packages, which the program may not even use.
+    pub(super) may_change: bool,
 }
 
 /// What a pack says of a file.
@@ -53,19 +55,21 @@ pub(super) struct PackedFile {
 }
 
 impl Entry {
-    fn new(path: &Path, stat: &Metadata) -> Self {
+    fn new(path: &Path, stat: &Metadata, may_change: bool) -> Self {
         let is_executable = stat.mode() & 0o100 != 0;
         let modified = (stat.mtime(), stat.mtime_nsec());
         Self {
             file: PackedFile { path: path.into(), bytes: stat.len(), is_executable, modified },
             changed: (stat.ctime(), stat.ctime_nsec()),
             inode: stat.ino(),
+            may_change,
         }
     }
 
     /// Whether the file still is this version. Its ctime does not count: uv changes that by linking it into another venv.
     pub(super) fn is(&self, stat: &Metadata) -> bool {
-        Self { changed: self.changed, ..Self::new(self.file.path.as_ref(), stat) } == *self
+        Self { changed: self.changed, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
+            == *self
     }
 
     /// Some files end their pack wherever it began, so that a new file does not shift all later packs.
@@ -120,7 +124,10 @@ impl Walk {
     fn of(selection: &Selection) -> io::Result<Self> {
         let mut walk = Self { is_environment: selection.library_path.is_some(), ..Self::default() };
         for (path, kind) in &selection.roots {
-            let resolved = walk.resolve(path.as_ref()).map_err(cannot("read", path.as_ref()))?;
+            let resolved = match walk.resolve(path.as_ref()) {
+                Err(error) if is_unavailable(&error) && walk.is_editable(*kind) => continue,
+                resolved => resolved.map_err(cannot("read", path.as_ref()))?,
+            };
             match kind {
                 Kind::Empty => _ = walk.folders.insert(resolved.into()),
                 _ => walk.add_root(resolved, *kind),
@@ -190,7 +197,7 @@ impl Walk {
                 let stat = root.symlink_metadata().map_err(cannot("read", &root))?;
                 match stat.is_dir() {
                     true => self.walk(&root, None, self.roots[&root])?,
-                    false => self.add_file(&root, &root, &stat)?,
+                    false => self.add_file(&root, &root, &stat, self.roots[&root])?,
                 }
             }
             let Some((link, kind)) = self.unfollowed.pop() else { return Ok(()) };
@@ -232,7 +239,7 @@ impl Walk {
             } else if stat.is_symlink() {
                 self.unfollowed.push((path, kind));
             } else if stat.mode() & 0o004 != 0 || stamp::may_read(None, &path) {
-                self.add_file(&path, group, &stat)?;
+                self.add_file(&path, group, &stat, kind)?;
             }
         }
         Ok(())
@@ -244,14 +251,23 @@ impl Walk {
         let is_library = kind == Kind::StandardLibrary;
         // Bytecode comes and goes as the program runs, and each worker makes its own.
         name == "__pycache__"
-        || secrets::is_secret_name(name)
-        || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")
-        || is_library && name.ends_with(".a")
-// A log in an editable package would change on the way.
-|| self.is_environment && kind == Kind::Own && name.ends_with(".log")
+            || secrets::is_secret_name(name)
+            || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")
+            || is_library && name.ends_with(".a")
+            || self.is_editable(kind) && name.ends_with(".log")
     }
 
-    fn add_file(&mut self, path: &Path, group: &Path, stat: &Metadata) -> io::Result<()> {
+    fn is_editable(&self, kind: Kind) -> bool {
+        self.is_environment && kind == Kind::Own
+    }
+
+    fn add_file(
+        &mut self,
+        path: &Path,
+        group: &Path,
+        stat: &Metadata,
+        kind: Kind,
+    ) -> io::Result<()> {
         if !stat.is_file() {
             return Ok(());
         }
@@ -266,7 +282,8 @@ impl Walk {
         if self.is_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
             self.unlinked.push_back(path.to_owned());
         }
-        self.groups.entry(group.to_owned()).or_default().push(Entry::new(path, stat));
+        let entry = Entry::new(path, stat, self.is_editable(kind));
+        self.groups.entry(group.to_owned()).or_default().push(entry);
         Ok(())
     }
 
@@ -325,6 +342,6 @@ fn is_secret(path: &Path, stat: &Metadata, kind: Kind) -> bool {
     kind == Kind::Own && stat.is_file() && secrets::is_secret_file(path, stat.len())
 }
 
-fn is_unavailable(error: &io::Error) -> bool {
+pub(super) fn is_unavailable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
 }

@@ -126,7 +126,7 @@ impl Shelf {
         None
     }
 
-    /// Unpacks a blob into room that was claimed for it. Blocks.
+    /// Unpacks a blob into room that was claimed for it, or into more of `store` if a file has grown. Blocks.
     ///
     /// # Errors
     /// The blob is damaged, or cannot be written.
@@ -136,8 +136,13 @@ impl Shelf {
         pack: ListedPack,
         blob: &[u8],
         room: Claim,
+        store: &Store,
     ) -> io::Result<Arc<Item>> {
-        self.make(key, None, |folder| pack::unpack(blob, pack, &folder.join("root")).map(|()| room))
+        let claim = |bytes| match bytes <= room.bytes() {
+            true => Ok(room),
+            false => store.claim(bytes).map_err(full),
+        };
+        self.make(key, None, |folder| pack::unpack(blob, pack, &folder.join("root"), claim))
     }
 
     /// Links the packs of a listing into a tree, for `user` if tasks do not run as this process does. Blocks.
@@ -163,7 +168,6 @@ impl Shelf {
                 chown(folder, None, Some(group)).map_err(cannot("give away", folder))?;
                 make_folder(folder, 0o750)?;
             }
-            let full = |error: ReserveError| io::Error::new(io::ErrorKind::StorageFull, error);
             store.claim(folders * FOLDER_BYTES).map_err(full)
         })?;
         let is_tree = |item: &Item| item.seal.packs.is_some();
@@ -241,6 +245,10 @@ impl State {
         let idle = self.items.iter().filter(|(_, item)| Arc::strong_count(item) == 1);
         idle.map(|(used, item)| (*used, &**item))
     }
+}
+
+fn full(error: ReserveError) -> io::Error {
+    io::Error::new(io::ErrorKind::StorageFull, error)
 }
 
 /// A digest of the names, lengths and times in a folder, in whichever order they are listed.

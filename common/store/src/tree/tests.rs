@@ -50,9 +50,9 @@ impl Rig {
     fn bring(&self, scan: &Scan) -> std::io::Result<Arc<Item>> {
         let packs = scan.listing.packs.iter().map(|listed| {
             let mut blob = Vec::new();
-            pack::of_files(&scan.packs[&listed.id]).read_to_end(&mut blob)?;
+            pack::of_files(&scan.packs[&listed.id])?.read_to_end(&mut blob)?;
             let room = self.store.claim(listed.bytes).map_err(std::io::Error::other)?;
-            self.shelf.unpack(listed.id.0, *listed, &blob, room)
+            self.shelf.unpack(listed.id.0, *listed, &blob, room, &self.store)
         });
         let packs = packs.collect::<Result<_, _>>()?;
         self.shelf.assemble(digest(&scan.listing), &scan.listing, packs, &self.store, None)
@@ -145,6 +145,21 @@ fn a_file_that_has_changed_since_the_scan_is_not_sent() {
 }
 
 #[test]
+fn files_of_an_editable_package_may_grow_shrink_or_vanish_after_the_scan() {
+    let rig = Rig::new(1 << 30);
+    ["a/grows", "a/shrinks", "a/vanishes"].iter().for_each(|path| rig.write(path, "12"));
+    let selection = rig.select(&["a", "gone.py"], Kind::Own);
+    let scan = scan(&Selection { library_path: Some(Vec::new()), ..selection }).unwrap();
+    rig.write("a/grows", vec![1; 1 << 20]);
+    rig.write("a/shrinks", "3");
+    fs::remove_file(rig.own.join("a/vanishes")).unwrap();
+    let tree = rig.bring(&scan).unwrap();
+    assert_eq!(fs::read(rig.path_in(&tree, "a/grows")).unwrap(), vec![1; 1 << 20]);
+    assert_eq!(fs::read(rig.path_in(&tree, "a/shrinks")).unwrap(), b"3");
+    assert!(!rig.path_in(&tree, "a/vanishes").exists());
+}
+
+#[test]
 fn a_tree_survives_a_restart_unless_a_task_has_changed_it() {
     let mut rig = Rig::new(1 << 30);
     rig.write("table", "1");
@@ -190,10 +205,10 @@ fn a_damaged_pack_is_an_error() {
     rig.write("table", "0123456789".repeat(20));
     let scan = rig.scan(&["table"], Kind::Own);
     let (listed, mut blob) = (scan.listing.packs[0], Vec::new());
-    pack::of_files(&scan.packs[&listed.id]).read_to_end(&mut blob).unwrap();
+    pack::of_files(&scan.packs[&listed.id]).unwrap().read_to_end(&mut blob).unwrap();
     for length in 0..blob.len() {
         let room = rig.store.claim(listed.bytes).unwrap();
-        assert!(rig.shelf.unpack(listed.id.0, listed, &blob[..length], room).is_err());
+        assert!(rig.shelf.unpack(listed.id.0, listed, &blob[..length], room, &rig.store).is_err());
     }
 }
 

@@ -153,6 +153,10 @@ impl AttemptHandler<'_> {
                     self.killed(known, origin, index, cause.clone(), out);
                 }
             }
+            // The program cannot send their files, to any worker.
+            RangeEnd::Refused { cause: cause @ Cause::Unlent { .. } } => {
+                self.fail(origin, range, cause, out);
+            }
             RangeEnd::Refused { cause } => self.refused(known, origin, range, cause, out),
         }
     }

@@ -107,7 +107,11 @@ fn relocated(text: &[u8], root: &Path) -> Vec<u8> {
         let path =
             [b"'", b"\""].iter().fold(rest, |rest, end| rest.strip_suffix(*end).unwrap_or(rest));
         let path = path.trim_ascii_end();
-        let is_here = || within(root, OsStr::from_bytes(path)).exists();
+        let is_here = || {
+            let place = within(root, OsStr::from_bytes(path));
+            // setuptools names a single module without its ending.
+            place.exists() || place.with_added_extension("py").exists()
+        };
         new.extend(space);
         if path.len() > 1 && path.starts_with(b"/") && is_here() {
             new.extend(bytes(root));
