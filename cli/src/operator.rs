@@ -86,8 +86,8 @@ enum OneError {
     #[error("it is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
     #[error(
-        "the coordinator's release does not support stacks, short ids or ranges: upgrade it, or \
-         give one task with its full id, as --json prints it"
+        "the coordinator's release does not support pools, stacks, short ids or ranges: upgrade \
+         it, or give one task with its full id, as --json prints it"
     )]
     Older,
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::stderr;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -10,16 +11,17 @@ use std::time::Duration;
 use allhands_common::id::TokenId;
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::random;
+use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::trust::{Change, Token};
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, Demand, Question};
 use allhands_store::scratch::Directory;
 use anyhow::{Context, anyhow};
 use humantime::format_duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::args::Scale;
+use crate::args::{Resource, Scale};
 use crate::operator::{AskError, Operator};
 use crate::output::{quote, say};
 use crate::query::{add_token, change_trust, now, until, with_operator};
@@ -33,7 +35,7 @@ use census::{Census, DIGITS};
 const PLACEHOLDER: &str = "{script}";
 
 /// The pause between two looks at the cluster. Tasks count if they wait at two in a row.
-const LOOK: Duration = Duration::from_millis(500);
+pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
 /// Pauses after starts that fail, one after the other.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
@@ -53,8 +55,8 @@ pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
             operator,
             scripts,
             running: BTreeMap::new(),
-            slots: command.slots,
-            waiting: 0,
+            size: (u32::MAX, u64::MAX),
+            demand: Demand::default(),
             paused_until: Instant::now(),
             pause: PAUSE.0,
         };
@@ -71,10 +73,10 @@ struct Pool<'a> {
     scripts: Directory,
     /// Commands that have not ended, by the name of their worker, with its token until it has joined.
     running: BTreeMap<String, (Child, Option<TokenId>)>,
-    /// Of one worker.
-    slots: Option<u32>,
-    /// Tasks that waited at the last look.
-    waiting: u64,
+    /// The slots and the memory of a worker. They are endless until one was seen, so the first starts alone.
+    size: (u32, u64),
+    /// At the last look.
+    demand: Demand,
     paused_until: Instant,
     /// After the next failure.
     pause: Duration,
@@ -91,7 +93,11 @@ impl Pool<'_> {
         loop {
             sleep(LOOK).await;
             match self.look().await {
-                Ok(()) => alone_since = None,
+                Ok(ControlFlow::Continue(())) => alone_since = None,
+                Ok(ControlFlow::Break(())) => {
+                    say(format_args!("pool {pool} ends with its cluster"));
+                    return Ok(());
+                }
                 Err(error) if !matches!(error.downcast_ref(), Some(AskError::NoLeader { .. })) => {
                     return Err(error);
                 }
@@ -118,7 +124,7 @@ impl Pool<'_> {
         Ok(Census::take(&self.command.pool, self.command.idle_timeout, tokens, &status, now()))
     }
 
-    async fn look(&mut self) -> anyhow::Result<()> {
+    async fn look(&mut self) -> anyhow::Result<ControlFlow<()>> {
         let census = self.census().await?;
         for (id, name) in &census.joined {
             self.settle(*id, name).await?;
@@ -140,15 +146,35 @@ impl Pool<'_> {
             );
         }
         self.reap().await?;
-        self.slots = self.command.slots.or(census.slots).or(self.slots);
-        let waiting = std::mem::replace(&mut self.waiting, census.waiting).min(census.waiting);
+        self.size = census.largest.unwrap_or(self.size);
+        let offer = self.offer();
+        let demand = match self.operator.ask(&Question::Demand(offer.clone())).await? {
+            Answer::Demand(Some(demand)) => demand,
+            Answer::Demand(None) => return Ok(ControlFlow::Break(())),
+            _ => return Err(AskError::Unexpected.into()),
+        };
+        let before = std::mem::replace(&mut self.demand, demand);
+        let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
+        if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
+            say(format_args!(
+                "no worker starts for tasks that need {need} {what}: those of this pool have {has}; give --resource or --slots, or run another pool"
+            ));
+        }
         // One command at a time, so that one failure stops the rest.
         let is_free = self.running.values().all(|(_, token)| token.is_none());
         let may_start = is_free && Instant::now() >= self.paused_until;
-        if may_start && census.needs_another(waiting, self.slots, self.command.max.into()) {
-            self.start(waiting).await?;
+        let wanted = before.workers.min(self.demand.workers);
+        if may_start && census.needs_another(wanted, self.command.max.into()) {
+            self.start(self.demand.tasks).await?;
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// What each worker has.
+    fn offer(&self) -> Resources {
+        let found = Resources::cpus(self.command.slots.unwrap_or(self.size.0)).memory(self.size.1);
+        let given = self.command.resources.iter().filter_map(|text| text.parse::<Resource>().ok());
+        given.fold(found, |all, one| one.set_in(all))
     }
 
     /// Ends a start: its token can no longer be used, and no longer counts.

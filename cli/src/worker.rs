@@ -38,7 +38,7 @@ use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::args::{Resource, User, Worker};
+use crate::args::{User, Worker};
 use crate::directory::{self, PASSABLE, PRIVATE};
 use crate::{join, service, shutdown, slurm};
 
@@ -204,10 +204,7 @@ fn resources(command: &Worker) -> Resources {
     let allocated = slurm::unannounced_memory_bytes(machine::cores());
     let memory_bytes = machine::memory_bytes().min(allocated.unwrap_or(u64::MAX));
     let whole = Resources::cpus(slots).memory(memory_bytes);
-    command.resources.iter().fold(whole, |all, one| match one {
-        Resource::Memory(bytes) => all.memory(*bytes),
-        Resource::Counted(name, count) => all.with(name.clone(), *count),
-    })
+    command.resources.iter().fold(whole, |all, one| one.set_in(all))
 }
 
 fn host_name() -> String {

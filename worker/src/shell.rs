@@ -167,6 +167,8 @@ pub async fn run(
         leave_by: None,
         sent_bytes: 0,
         joined: false,
+        is_on_demand: idle_timeout.is_some(),
+        is_dismissed: false,
         drains: false,
         refusals: Vec::new(),
     };
@@ -201,6 +203,9 @@ struct Shell {
     sent_bytes: u64,
     /// Whether a leader has ever accepted this worker.
     joined: bool,
+    /// Whether it has an idle timeout. Then it ends with its cluster.
+    is_on_demand: bool,
+    is_dismissed: bool,
     /// Whether the worker was asked to stop.
     drains: bool,
     /// The reasons, if all coordinators refuse the worker for good.
@@ -211,7 +216,7 @@ impl Shell {
     async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
-            if self.has_given_up_on_leader() {
+            if self.is_dismissed || self.has_given_up_on_leader() {
                 break;
             }
             let deadline = self.agent.next_deadline();
@@ -512,7 +517,12 @@ impl Shell {
                         orders.iter().for_each(|order| self.apply_to_blobs(order));
                     }
                     ToWorker::Jobs(jobs) => self.pool.keep_jobs(jobs),
-                    ToWorker::Leader { .. }
+                    ToWorker::Dismiss if self.is_on_demand => {
+                        tracing::info!("leaves, because its cluster ends");
+                        self.is_dismissed = true;
+                    }
+                    ToWorker::Dismiss
+                    | ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
                     | ToWorker::Wanted { .. }
                     | ToWorker::ProgramUnknown { .. }

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use allhands_common::resources::Resources;
 use bytesize::ByteSize;
 
 /// A resource that a worker offers besides slots.
@@ -12,6 +13,15 @@ pub(crate) enum Resource {
     Memory(u64),
     /// A named resource and its count.
     Counted(String, u32),
+}
+
+impl Resource {
+    pub(crate) fn set_in(&self, all: Resources) -> Resources {
+        match self {
+            Self::Memory(bytes) => all.memory(*bytes),
+            Self::Counted(name, count) => all.with(name.clone(), *count),
+        }
+    }
 }
 
 impl FromStr for Resource {

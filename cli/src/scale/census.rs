@@ -23,10 +23,8 @@ pub(super) struct Census {
     pub(super) starting: u64,
     /// Workers, including lost ones that may come back.
     pub(super) workers: u64,
-    /// The slots of the largest of them.
-    pub(super) slots: Option<u32>,
-    /// Tasks without a slot. None while a worker has nothing to do: they wait for something else then.
-    pub(super) waiting: u64,
+    /// The slots and the memory of the largest of them.
+    pub(super) largest: Option<(u32, u64)>,
 }
 
 impl Census {
@@ -49,15 +47,9 @@ impl Census {
         let counts = |one: &&WorkerView| {
             one.lost.as_ref().is_none_or(|lost| u128::from(lost.ago_ms) < idle_timeout.as_millis())
         };
-        let ready = || status.workers.iter().filter(|one| one.state() == "ready");
-        // Workers are given more tasks than they have slots.
-        let queued: u64 =
-            ready().map(|one| one.tasks.saturating_sub(one.resources.cpus.into())).sum();
-        let has_idle = ready().any(|one| one.tasks == 0 && one.refuses.is_none());
         let mut census = Self {
             workers: own().filter(counts).count() as u64,
-            slots: own().map(|one| one.resources.cpus).max(),
-            waiting: if has_idle { 0 } else { status.pending + queued },
+            largest: own().map(|one| (one.resources.cpus, one.resources.memory_bytes)).max(),
             ..Self::default()
         };
         for (id, Token { name, until, uses, .. }) in tokens {
@@ -75,10 +67,9 @@ impl Census {
         self.workers + self.starting
     }
 
-    /// Whether `waiting` tasks can use another worker. While its `slots` are unknown, one starts at a time.
-    pub(super) fn needs_another(&self, waiting: u64, slots: Option<u32>, max: u64) -> bool {
-        let coming = self.starting.saturating_mul(slots.map_or(u64::MAX, u64::from));
-        self.size() < max && waiting > coming
+    /// Whether another worker should start, if tasks can use `wanted` more than have joined.
+    pub(super) const fn needs_another(&self, wanted: u64, max: u64) -> bool {
+        self.size() < max && self.starting < wanted
     }
 }
 
@@ -90,15 +81,15 @@ mod tests {
 
     use super::*;
 
-    /// Each worker has two slots, a number of tasks, and may have been lost some seconds ago.
-    fn census(pending: u64, workers: &[(&str, u64, Option<u64>)]) -> Census {
-        let workers = workers.iter().map(|(name, tasks, lost)| WorkerView {
+    /// Each worker has two slots, and may have been lost some seconds ago.
+    fn census(workers: &[(&str, Option<u64>)]) -> Census {
+        let workers = workers.iter().map(|(name, lost)| WorkerView {
             worker: WorkerId(1),
             name: (*name).to_owned(),
             present: lost.is_none(),
             draining: false,
             resources: Resources::cpus(2),
-            tasks: *tasks,
+            tasks: 0,
             refuses: None,
             lost: lost.map(|seconds| Loss { ago_ms: 1000 * seconds, silent: true }),
         });
@@ -108,7 +99,7 @@ mod tests {
             coordinators: vec![],
             workers: workers.collect(),
             jobs: 1,
-            pending,
+            pending: 0,
             running: 0,
             idle_slots: 0,
             protocol: 0,
@@ -118,27 +109,15 @@ mod tests {
 
     #[test]
     fn a_pool_has_its_own_workers_and_those_that_may_come_back() {
-        let others =
-            [("gpu-1", 2, None), ("gpu-big-0000000a", 2, None), ("gpu-0000000b", 0, Some(61))];
-        assert_eq!(census(0, &others).size(), 0);
-        assert_eq!(
-            census(0, &[("gpu-0000000a", 2, None), ("gpu-0000000b", 0, Some(59))]).size(),
-            2
-        );
+        let others = [("gpu-1", None), ("gpu-big-0000000a", None), ("gpu-0000000b", Some(61))];
+        assert_eq!(census(&others).size(), 0);
+        assert_eq!(census(&[("gpu-0000000a", None), ("gpu-0000000b", Some(59))]).size(), 2);
     }
 
     #[test]
-    fn tasks_wait_for_slots_only_if_no_worker_is_idle() {
-        assert_eq!(census(7, &[]).waiting, 7);
-        assert_eq!(census(7, &[("a", 5, None), ("b", 0, Some(1))]).waiting, 10);
-        assert_eq!(census(7, &[("a", 5, None), ("b", 0, None)]).waiting, 0);
-    }
-
-    #[test]
-    fn starts_under_way_count_as_slots_and_against_the_most() {
+    fn starts_under_way_count_against_the_demand_and_the_most() {
         let one = Census { starting: 1, workers: 1, ..Census::default() };
-        assert!(one.needs_another(5, Some(4), 3));
-        assert!(!one.needs_another(4, Some(4), 3) && !one.needs_another(5, Some(4), 2));
-        assert!(!one.needs_another(500, None, 3) && Census::default().needs_another(1, None, 3));
+        assert!(one.needs_another(2, 3));
+        assert!(!one.needs_another(1, 3) && !one.needs_another(2, 2));
     }
 }

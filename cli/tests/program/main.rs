@@ -72,6 +72,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         tunnel::a_program_without_udp_survives_its_leader_and_its_ssh,
         tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
         scale::workers_come_for_tasks_and_the_last_copy_of_an_array_stays,
+        scale::only_the_pool_with_what_a_task_needs_starts_a_worker,
         scale::a_restart_counts_the_starts_under_way,
         scale::a_start_that_fails_is_reported,
         lost::coordinator_that_lost_its_data_does_not_vote,

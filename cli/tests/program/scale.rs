@@ -23,6 +23,11 @@ fn without_workers() -> Dev {
     Dev::start(&["--coordinators", "1", "--workers", "0"])
 }
 
+fn await_no_worker(dev: &Dev) {
+    let has_worker = || processes_of(dev.dir()).iter().any(|one| one.contains("worker.toml"));
+    eventually("no worker", || (!has_worker()).then_some(()));
+}
+
 struct Pool {
     process: Again,
     log: PathBuf,
@@ -67,8 +72,22 @@ pub(crate) fn workers_come_for_tasks_and_the_last_copy_of_an_array_stays() {
         assert!(**array == *vec![n; WORDS]);
     }
     drop((arrays, cluster));
-    let has_worker = || processes_of(dev.dir()).iter().any(|one| one.contains("worker.toml"));
-    eventually("no worker", || (!has_worker()).then_some(()));
+    await_no_worker(&dev);
+    pool.stop();
+}
+
+pub(crate) fn only_the_pool_with_what_a_task_needs_starts_a_worker() {
+    let dev = without_workers();
+    let cluster = connect(&dev);
+    let gpu = Resources::cpus(1).with("gpu", 1);
+    let call = cluster.submit(delayed(u64::isqrt)(4).resources(gpu)).unwrap();
+    let plain = Pool::start(&dev, "--max 1", &["false"]);
+    plain.await_line("no worker starts for tasks that need 1 gpu: those of this pool have 0");
+    assert!(!plain.said().contains("starts as"), "{}", plain.said());
+    plain.stop();
+    let pool = Pool::start(&dev, "--max 1 --resource gpu=1 --idle-timeout 2s", &["sh"]);
+    assert_eq!(call.result().unwrap(), 2);
+    await_no_worker(&dev);
     pool.stop();
 }
 

@@ -283,6 +283,8 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::CancelTasks(..)
         | Question::Batches(_)
         | Question::Usage
+        | Question::Demand(_)
+        | Question::Dismiss
         | Question::Tasks { .. }
         | Question::Status
         | Question::Jobs

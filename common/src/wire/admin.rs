@@ -92,7 +92,15 @@ pub enum Question {
         /// Whether workers are to take their stacks, which later answers then have.
         take_stacks: bool,
     },
+    /// How many more workers with these resources the waiting tasks can use. While this is asked, tasks that need such a
+    /// worker wait for it.
+    Demand(Resources),
+    /// Announces the end of the cluster to pools, and to workers with an idle timeout.
+    Dismiss,
 }
+
+/// The first protocol with [`Question::Demand`] and [`Question::Dismiss`].
+pub const POOLS_VERSION: u16 = 17;
 
 /// The first bytes of a batch's id, by which people name it.
 pub type BatchPrefix = [u8; 4];
@@ -103,6 +111,7 @@ impl Question {
         match self {
             Self::Batches(_) | Self::CancelTasks(..) => version >= REPORTS_VERSION,
             Self::Usage | Self::Tasks { .. } => version >= USAGE_VERSION,
+            Self::Demand(_) | Self::Dismiss => version >= POOLS_VERSION,
             _ => true,
         }
     }
@@ -175,6 +184,19 @@ pub enum Answer {
     Usage(Usage),
     /// To [`Question::Tasks`].
     Tasks(RunningTasks),
+    /// To [`Question::Demand`]. `None` after [`Question::Dismiss`].
+    Demand(Option<Demand>),
+}
+
+/// What waits for more workers of one kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Demand {
+    /// Tasks that could start on them now.
+    pub tasks: u64,
+    /// The workers that those would fill, rounded up.
+    pub workers: u64,
+    /// The need of some waiting task that fits neither them nor a present worker.
+    pub unmet: Option<Resources>,
 }
 
 /// The answers that have summaries.

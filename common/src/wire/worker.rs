@@ -451,6 +451,9 @@ pub enum ToWorker {
     /// Take the stacks of this job's running tasks. They come with the next measurements. From protocol
     /// [`USAGE_VERSION`](super::usage::USAGE_VERSION) on.
     TakeStacks(JobId),
+    /// The cluster ends: a worker with an idle timeout leaves at once. From protocol
+    /// [`POOLS_VERSION`](super::admin::POOLS_VERSION) on.
+    Dismiss,
 }
 
 /// The first protocol that has [`ToWorker::ProgramHolders`].
@@ -595,6 +598,7 @@ impl Carries for ToWorker {
             | Self::Members(_)
             | Self::Jobs(_)
             | Self::TakeStacks(_)
+            | Self::Dismiss
             | Self::AllowDirect
             | Self::NoLink { .. }
             | Self::Tree(..)

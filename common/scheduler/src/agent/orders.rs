@@ -81,6 +81,7 @@ impl Agent {
             | ToWorker::Tree(..)
             | ToWorker::SourceChanged { .. }
             | ToWorker::Revoked(_)
+            | ToWorker::Dismiss
             | ToWorker::Members(_)
             | ToWorker::Holders { .. } => {}
         }

@@ -2,6 +2,7 @@
 
 pub(super) mod cap;
 mod check;
+mod demand;
 pub(super) mod queue;
 
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -57,6 +57,9 @@ impl Dispatcher {
                 self.backlog.retain_programs(used);
             }
             Effect::JobOpened { session, request, job } => {
+                if let Some(opened) = state.jobs.get(&job) {
+                    self.workers.forget_refusals_of(opened.program.id);
+                }
                 self.clients.tell(session, ToClient::JobOpened { request, job }, out);
             }
             Effect::JobAttached { session, request, job } => {

@@ -5,6 +5,7 @@ pub(super) mod classes;
 mod leaving;
 pub(super) mod losses;
 mod orders;
+mod pools;
 mod starts;
 
 use alloc::boxed::Box;
@@ -74,6 +75,8 @@ pub(super) struct Workers {
     lost: SortedMap<WorkerId, LostWorker>,
     /// Idle workers whose blobs go to others, so that they can leave.
     leaving: BTreeSet<WorkerId>,
+    /// What the workers of each pool have, and until when the pool counts.
+    pools: SortedMap<Resources, Instant>,
 }
 
 /// A worker that has registered.
@@ -391,6 +394,14 @@ impl Workers {
     ) {
         let refusal = Refusal { cause, until: now + REFUSED };
         self.change_ability(id, |worker| _ = worker.refused.insert(program, refusal));
+    }
+
+    /// Lets a new job try a refused program. All Python programs of one interpreter are the same to the cluster.
+    pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
+        let refusing = self.iter().filter(|(_, worker)| worker.refused.contains_key(&program));
+        for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.change_ability(id, |worker| _ = worker.refused.remove(&program));
+        }
     }
 
     fn forget_refusals(&mut self, now: Instant, id: WorkerId) {

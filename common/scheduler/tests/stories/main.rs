@@ -26,6 +26,7 @@ mod logs;
 mod memory;
 mod memory_agent;
 mod places;
+mod pools;
 mod records;
 mod replicas;
 mod reports_agent;

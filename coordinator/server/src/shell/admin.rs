@@ -66,6 +66,15 @@ impl Shell {
                 }
                 Answer::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
+            Question::Demand(offer) => {
+                let now = self.now();
+                let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.are_dismissed);
+                Answer::Demand(dispatcher.map(|it| it.demand(now, state, offer)))
+            }
+            Question::Dismiss => {
+                self.links.dismiss();
+                Answer::Done("the pools and their workers end".into())
+            }
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -195,6 +204,8 @@ impl Shell {
             }
             Question::Status
             | Question::Usage
+            | Question::Demand(_)
+            | Question::Dismiss
             | Question::Blobs
             | Question::Cache(_)
             | Question::Trust(_)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
+use allhands_common::wire::admin::POOLS_VERSION;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::usage::USAGE_VERSION;
@@ -64,6 +65,8 @@ pub(crate) struct LinkTable {
     /// The link of each session attached in this term. `registered` is the same for workers.
     pub(crate) sessions: BTreeMap<SessionId, LinkId>,
     pub(crate) registered: BTreeMap<WorkerId, LinkId>,
+    /// Whether the end of the cluster was announced.
+    pub(crate) are_dismissed: bool,
 }
 
 impl LinkTable {
@@ -108,6 +111,14 @@ impl LinkTable {
         let links = self.registered.values().filter_map(|link| self.workers.get(link));
         for link in links.filter(|link| link.version >= USAGE_VERSION) {
             let _ = link.out.send(ToWorker::TakeStacks(job));
+        }
+    }
+
+    /// Tells workers that the cluster ends, if their release has that message.
+    pub(crate) fn dismiss(&mut self) {
+        self.are_dismissed = true;
+        for link in self.workers.values().filter(|link| link.version >= POOLS_VERSION) {
+            let _ = link.out.send(ToWorker::Dismiss);
         }
     }
 

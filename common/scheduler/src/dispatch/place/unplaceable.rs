@@ -1,5 +1,5 @@
 //! Tasks that no worker can ever run fail soon, with an error that says what is missing. Their user would otherwise wait for
-//! ever. In a cluster without any worker, tasks wait for one.
+//! ever. In a cluster without any worker, tasks wait for one. So do those that the workers of a pool could run.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -78,6 +78,9 @@ impl TaskHandler<'_> {
             return;
         }
         let Some(class) = self.workers.class(id) else { return };
+        if self.workers.awaits_pool(now, &class.need) {
+            return;
+        }
         let cause =
             Cause::Unplaceable { message: self.workers.lacking(&class.program, &class.need) };
         let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();

@@ -1,0 +1,111 @@
+//! How many more workers of one kind the waiting tasks can use. Tasks that wait for anything but room do not count.
+
+use alloc::collections::BTreeMap;
+
+use allhands_common::id::BatchId;
+use allhands_common::resources::Resources;
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::Demand;
+
+use crate::State;
+use crate::dispatch::Dispatcher;
+use crate::state::Batch;
+
+/// The parts in which a task's share of a worker is counted.
+const PARTS: u128 = 1 << 32;
+
+/// The tasks of a batch that could run now.
+#[derive(Default)]
+struct Runnable {
+    running: u64,
+    waiting: u64,
+}
+
+impl Dispatcher {
+    /// The demand for a pool's workers, each of which has `offer`. Notes that such workers can come.
+    pub fn demand(&mut self, now: Instant, state: &State, offer: &Resources) -> Demand {
+        self.workers.note_pool(now, offer);
+        let runnable = self.runnable(state);
+        let batches =
+            || runnable.iter().filter_map(|(id, tasks)| Some((state.batches.get(id)?, tasks)));
+        let cap = |batch: &Batch| u64::try_from(batch.spec.policy.n_jobs).ok();
+        let mut used = BTreeMap::<_, u64>::new();
+        for (batch, tasks) in batches().filter(|(batch, _)| cap(batch).is_some()) {
+            *used.entry((batch.job, batch.call)).or_default() += tasks.running;
+        }
+        let (mut demand, mut parts) = (Demand::default(), 0);
+        for (batch, tasks) in batches().filter(|(_, tasks)| tasks.waiting > 0) {
+            let need = &batch.spec.policy.resources;
+            let class =
+                state.job_of(batch).and_then(|job| self.workers.known_class(&job.program, need));
+            let Some(class) = class.and_then(|id| self.workers.class(id)) else { continue };
+            if !need.fits(offer) {
+                if class.able.is_empty() {
+                    demand.unmet.get_or_insert_with(|| need.clone());
+                }
+                continue;
+            }
+            // Beside an idle worker they wait for a certain other one.
+            if class.below(1).next().is_some() {
+                continue;
+            }
+            let mut waiting = tasks.waiting;
+            if let Some((cap, used)) = cap(batch).zip(used.get_mut(&(batch.job, batch.call))) {
+                waiting = waiting.min(cap.max(1).saturating_sub(*used));
+                *used += waiting;
+            }
+            demand.tasks += waiting;
+            parts += u128::from(waiting) * PARTS / u128::from(at_once(need, offer));
+        }
+        demand.workers = u64::try_from(parts.div_ceil(PARTS)).unwrap_or(u64::MAX);
+        demand
+    }
+
+    fn runnable(&self, state: &State) -> BTreeMap<BatchId, Runnable> {
+        // The tasks of a `batch_size` run one after the other.
+        let side_by_side = |batch: &Batch, tasks: u32| {
+            u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
+        };
+        let mut all = BTreeMap::<BatchId, Runnable>::new();
+        // More slots raise the cap of a negative `n_jobs`.
+        let at_cap = self.backlog.iter().map(|(id, _)| *id).filter(|id| {
+            let is_at_cap =
+                |batch| self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots());
+            state.batches.get(id).is_some_and(is_at_cap)
+        });
+        for id in self.backlog.queues.batches().chain(at_cap) {
+            let Some(batch) = state.batches.get(&id) else { continue };
+            let pending = self.backlog.get(&id).map_or(batch.tasks, |active| active.pending.len());
+            all.entry(id).or_default().waiting = side_by_side(batch, pending);
+        }
+        // Workers are given more ranges than they have slots, and run the oldest.
+        for worker in self.workers.values() {
+            let mut free = worker.total.clone();
+            let attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
+            for attempt in attempts.filter(|attempt| attempt.occupies()) {
+                let Some(batch) = state.batches.get(&attempt.batch) else { continue };
+                let open = attempt.open.len().saturating_sub(attempt.blocked.len());
+                let open = if attempt.chained { 1 } else { side_by_side(batch, open) };
+                let mut running = 0;
+                if attempt.need.fits(&free) {
+                    free.subtract(&attempt.need);
+                    running = open.min(attempt.threads.max(1).into());
+                }
+                let tasks = all.entry(attempt.batch).or_default();
+                tasks.running += running;
+                tasks.waiting += open - running;
+            }
+        }
+        all
+    }
+}
+
+/// How many tasks of `need`, which fits, a worker with `offer` runs at once.
+fn at_once(need: &Resources, offer: &Resources) -> u64 {
+    let counted = need
+        .custom
+        .iter()
+        .filter_map(|(name, need)| offer.custom.get(name)?.checked_div(*need).map(u64::from));
+    let slots = u64::from(offer.cpus / need.cpus.max(1));
+    counted.chain(offer.memory_bytes.checked_div(need.memory_bytes)).fold(slots, u64::min).max(1)
+}

@@ -1,0 +1,59 @@
+//! How many more workers the waiting tasks can use.
+
+use allhands_common::policy::Policy;
+use allhands_common::resources::Resources;
+use allhands_common::wire::admin::Demand;
+use allhands_common::wire::client::FromClient;
+
+use crate::support::*;
+
+fn demand(leader: &mut Leader, offer: &Resources) -> Demand {
+    leader.dispatcher.demand(leader.now, &leader.state, offer)
+}
+
+fn needing(resources: Resources) -> Policy {
+    Policy { resources, ..Policy::default() }
+}
+
+#[test]
+fn the_scarcest_resource_decides_how_many_workers_tasks_fill() {
+    let offer = Resources::cpus(8).memory(9).with("gpu", 1);
+    for (policy, workers) in [
+        (Policy::default(), 2),
+        (needing(Resources::cpus(3)), 6),
+        (needing(Resources::cpus(1).memory(3)), 4),
+        (needing(Resources::cpus(1).with("gpu", 1)), 12),
+        (needing(Resources::cpus(9)), 0),
+        (Policy { n_jobs: 8, ..Policy::default() }, 1),
+        (Policy { batch_size: Some(6), ..Policy::default() }, 1),
+    ] {
+        let mut leader = Leader::with_workers(0, 0);
+        leader.submit(0, 12, policy.clone());
+        let found = demand(&mut leader, &offer);
+        assert_eq!((found.workers, found.unmet.is_some()), (workers, workers == 0), "{policy:?}");
+    }
+}
+
+#[test]
+fn tasks_that_queue_at_a_worker_count_as_far_as_n_jobs_allows() {
+    for (n_jobs, tasks) in [(-1, 3), (3, 1), (2, 0), (1, 0)] {
+        let mut leader = Leader::with_workers(1, 2);
+        leader.submit(0, 5, Policy { n_jobs, ..Policy::default() });
+        assert_eq!(demand(&mut leader, &Resources::cpus(1)).tasks, tasks, "{n_jobs}");
+    }
+}
+
+#[test]
+fn a_task_that_only_a_pool_can_run_waits_as_long_as_the_pool_asks() {
+    let (mut leader, gpu) = (Leader::with_workers(1, 1), Resources::cpus(1).with("gpu", 1));
+    leader.submit(0, 1, needing(gpu.clone()));
+    let ten_seconds = |leader: &mut Leader| {
+        leader.client(FromClient::Alive);
+        delivered(&leader.live(&[1], 10_000))
+    };
+    for _ in 0..5 {
+        assert_eq!(demand(&mut leader, &gpu).workers, 1);
+        assert_eq!(ten_seconds(&mut leader), []);
+    }
+    assert_eq!([(); 3].map(|()| ten_seconds(&mut leader)).concat(), [(0, range(0, 1))]);
+}
