@@ -16,6 +16,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use allhands_common::net::identity::Identity;
+use allhands_common::net::place::{self, ADMIN};
+use allhands_common::wire::admin::Question;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -24,12 +27,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::args::OnHost;
 use crate::directory::{self, PRIVATE};
 use crate::invocation::Invocation;
+use crate::operator::Operator;
 use crate::supervisor::Role;
-use crate::{output, ports};
+use crate::{output, ports, scale};
 
 mod idle;
 mod keeper;
 mod logout;
+mod orphans;
 
 /// Begins each line that a host says to `allhands up`. Other lines are the login shell's.
 pub(crate) const MARK: &str = "allhands: ";
@@ -38,7 +43,10 @@ const PLAN: &str = "plan.json";
 const TROUBLE: &str = "trouble";
 pub(crate) const STATE: &str = "state";
 
-/// What a host says first.
+/// How long a question may take: longer than an election.
+const PATIENCE: Duration = Duration::from_secs(6);
+
+/// What a host says once it has the command.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Facts {
     pub(crate) dir: PathBuf,
@@ -80,8 +88,30 @@ pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<(
             _ = output::line(format_args!("\n{MARK}failed {error:#}"));
         }),
         OnHost::Keep { dir } => keeper::run(dir, invocation),
-        OnHost::End { dir } => keeper::stop(dir, Signal::TERM),
+        OnHost::End { dir } => {
+            if keeper::runs(dir) {
+                // If this fails, pools and their workers end when they find no leader.
+                _ = dismiss_pools(dir);
+            }
+            keeper::stop(dir, Signal::TERM)
+        }
     }
+}
+
+/// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
+fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        operator(dir, &read_plan(dir)?, ADMIN)?.ask(&Question::Dismiss).await?;
+        // A pool learns it at its next look.
+        tokio::time::sleep(3 * scale::LOOK).await;
+        Ok(())
+    })
+}
+
+/// Asks the coordinators as the identity `name`.
+fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
+    let identity = Identity::load(&dir.join(STATE).join(name))?;
+    Ok(Operator::new(identity, place::parse(&plan.coordinators.join(","))?, PATIENCE)?)
 }
 
 /// The address to listen on, for a host that is reached at `address`.

@@ -83,6 +83,10 @@ impl Supervisor {
         &self.processes
     }
 
+    pub(crate) fn has(&self, process: Pid) -> bool {
+        self.processes.iter().any(|one| Pid::from_child(&one.child) == process)
+    }
+
     pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
         let (executable, words) = self.invocation.command(&daemon.arguments)?;
         let unusable = || format!("cannot write {}", daemon.log.display());

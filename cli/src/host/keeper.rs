@@ -9,13 +9,15 @@ use std::pin::pin;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use allhands_store::scratch::Directory;
 use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, setsid};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::{Plan, STATE, TROUBLE, idle, read_plan};
+use super::idle::End;
+use super::{Plan, STATE, TROUBLE, idle, orphans, read_plan};
 use crate::invocation::Invocation;
 use crate::supervisor::{Daemon, Supervisor};
 use crate::{directory, output};
@@ -36,6 +38,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     if !plan.in_step {
         setsid().context("cannot leave the login's session")?;
     }
+    orphans::adopt().context("cannot adopt the processes of tasks")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut end = signal(SignalKind::terminate())?;
         let mut make_way = signal(SignalKind::from_raw(MAKE_WAY.as_raw()))?;
@@ -51,20 +54,28 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         let is_over = tokio::select! {
             _ = end.recv() => plan.in_step,
             _ = make_way.recv() => false,
-            kept = keep(dir, &plan, &mut supervisor) => kept.map(|()| true)?,
+            kept = keep(dir, &plan, &mut supervisor) => kept? == End::Forgotten || plan.in_step,
         };
         supervisor.end().await;
+        orphans::end();
+        // Among those was the remover of a killed worker's scratch directory. Making another one sweeps.
+        _ = Directory::for_sockets();
         if is_over { remove(dir) } else { Ok(()) }
     })
 }
 
-/// Returns when the cluster is idle.
-async fn keep(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::Result<()> {
+/// Returns when the daemons are no longer needed.
+async fn keep(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::Result<End> {
     let mut idle = pin!(idle::wait(dir, plan));
+    let mut children = signal(SignalKind::child())?;
     loop {
         let ended = tokio::select! {
             idle = &mut idle => return idle,
             ended = supervisor.next_end() => ended,
+            _ = children.recv() => {
+                orphans::reap(supervisor);
+                continue;
+            }
         };
         if let Some(failure) = ended.failure() {
             // The disk may be full. The cause is in the daemon's log too.
@@ -107,7 +118,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
 
 /// Removes a directory, also if it has read-only ones.
 pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
-    let script = r#"find "$1" -type d ! -perm -700 -exec chmod u+rwx {} \; ; rm -rf -- "$1""#;
+    let script = r#"find "$1" -type d \( -perm -500 -o -exec chmod u+rx {} \; \) -exec chmod u+w {} + ; rm -rf -- "$1""#;
     let removed = Command::new("sh").args(["-c", script, "sh"]).arg(dir).status()?;
     ensure!(removed.success(), "cannot remove {}", dir.display());
     Ok(())
