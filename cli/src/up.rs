@@ -3,12 +3,13 @@
 //! `up` logs in to all hosts, which install the command and tell their addresses. Then each gets a [`plan`], and starts its
 //! daemons ([`host`](crate::host)). Every step can be repeated, so running it again mends what is down.
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
 use std::sync::{Mutex, PoisonError};
 
 use allhands_common::net::place::CLUSTER_VARIABLE;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 
 use crate::args::{Arguments, Destination, Up, UpDir};
 use crate::exit::SomeHostsFailed;
@@ -175,6 +176,7 @@ fn settle(
         met.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
     }
     let wanted = saved.hosts.len();
+    drop_aliases(met, known);
     saved.hosts.retain_mut(|host| {
         let found = met.iter().find(|one| one.host.number == host.number);
         if let Some(base) = found.and_then(|one| one.facts.dir.parent()) {
@@ -205,6 +207,23 @@ fn settle(
     }
     folder.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
     Ok(wanted)
+}
+
+/// Refuses new hosts that are other names of a machine: its cores would count twice, and its coordinators fail together.
+fn drop_aliases(met: &mut Vec<Met>, known: u32) {
+    let is_known = |one: &Met| one.host.number <= known;
+    let named = |one: &Met| (one.login.machine.clone(), one.host.name.clone());
+    let mut names: BTreeMap<_, _> = met.iter().filter(|one| is_known(one)).map(named).collect();
+    met.retain(|one| {
+        let (machine, name) = named(one);
+        let first = names.entry(machine).or_insert(name);
+        let is_alias = !is_known(one) && *first != one.host.name;
+        if is_alias {
+            let cause = anyhow!("it is the same machine as {first}; name each machine once");
+            complain("start", &one.host, &cause);
+        }
+        !is_alias
+    });
 }
 
 /// Refuses to move a coordinator: the log and all hosts have its address.

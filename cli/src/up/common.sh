@@ -1,7 +1,10 @@
 # Finds the directory of this host. Lines that begin with "allhands: " are answers.
 say() { printf '\nallhands: %s\n' "$*"; }
 fail() { say "failed $(printf %s "$*" | tr '\n' ' ')"; exit 1; }
-remove() { find "$dir" -type d ! -perm -700 -exec chmod u+rwx {} \; ; rm -rf -- "$dir"; }
+remove() { find "$dir" -type d \( -perm -500 -o -exec chmod u+rx {} \; \) -exec chmod u+w {} + ; rm -rf -- "$dir"; }
+
+# Containers share the boot id, and clones the name.
+say "machine $(uname -n) $(cat /proc/sys/kernel/random/boot_id)"
 
 if [ -n "$job" ]; then
     # These come from the login on which `srun` was called.

@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
@@ -35,10 +36,15 @@ const ADVICE: [(&str, &str); 3] = [
     ("Host key verification", "check its key with `ssh HOST`"),
 ];
 
+/// Held until a shell answers, so that one `ssh` at a time asks about a host key or for a password.
+static TERMINAL: Mutex<()> = Mutex::new(());
+
 /// Dropping it logs out. A step of a Slurm job goes on.
 #[derive(Debug)]
 pub(super) struct Login {
     name: String,
+    /// The same for all names of a host.
+    pub(super) machine: String,
     is_step: bool,
     process: Child,
     stream: BufReader<UnixStream>,
@@ -59,6 +65,7 @@ impl Login {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(SILENCE_MAX))?;
         ours.set_write_timeout(Some(SILENCE_MAX))?;
+        let _turn = (host.job.is_none() && may_prompt()).then(|| TERMINAL.lock());
         let mut command = shell(host);
         command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
         let process = command.stderr(File::create(&log)?).spawn();
@@ -67,7 +74,8 @@ impl Login {
             process.map_err(|error| anyhow!("`{program}` does not start ({error}); install it"))?;
         drop(command);
         let (name, is_step) = (host.name.clone(), host.job.is_some());
-        let mut login = Self { name, is_step, process, stream: BufReader::new(ours), log };
+        let (machine, stream) = (String::new(), BufReader::new(ours));
+        let mut login = Self { name, machine, is_step, process, stream, log };
         let name = format!(".allhands-{id}-{}", host.number);
         let (base, job) = (host.base.as_deref(), host.job.as_deref());
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
@@ -76,6 +84,9 @@ impl Login {
         // One compound command: `sh` has read all of it before any of it runs, and never reads what follows.
         let (set, common) = (set.collect::<String>(), include_str!("common.sh"));
         login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
+        while !login.machine.starts_with("machine ") {
+            login.machine = login.next_line()?;
+        }
         Ok(login)
     }
 
@@ -165,12 +176,16 @@ impl Drop for Login {
     }
 }
 
+fn may_prompt() -> bool {
+    io::stdin().is_terminal()
+}
+
 fn shell(host: &Host) -> Command {
     let Some(job) = &host.job else {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "ConnectTimeout=20", "-o", "ClearAllForwardings=yes"]);
         ssh.args(["-o", "RemoteCommand=none"]);
-        if !io::stdin().is_terminal() {
+        if !may_prompt() {
             ssh.args(["-o", "BatchMode=yes"]);
         }
         ssh.args(["--", &host.name, "sh"]);

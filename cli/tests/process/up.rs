@@ -8,7 +8,7 @@ use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{allhands, eventually, kill_9, output, processes_of, run, with_ssh};
+use crate::support::{Again, allhands, eventually, kill_9, output, processes_of, run, with_ssh};
 
 /// The host's name says how it behaves. Each has a banner that lacks its newline.
 const SSH: &str = r#"
@@ -18,10 +18,14 @@ unknown) echo "ssh: Could not resolve hostname unknown: Name or service not know
 locked) echo "me@locked: Permission denied (publickey)." >&2; exit 255 ;;
 riscv) exec env 'BASH_FUNC_uname%%=() { echo Linux riscv64; }' bash ;;
 full) exec env 'BASH_FUNC_df%%=() { echo; echo disk 9 9 2048; }' bash ;;
+asks*) mkdir "$HOME/prompt" && sleep 0.2 && rmdir "$HOME/prompt" && echo "answered alone" >&2; exit 255 ;;
 esac
 printf Welcome
 unset XDG_SESSION_ID
-exec sh -c "$3"
+mkdir -p "$HOME/bin/$2"
+echo "if [ \$1 = -n ]; then echo ${2%.alias}; else /bin/uname \$1; fi" >"$HOME/bin/$2/uname"
+chmod +x "$HOME/bin/$2/uname"
+PATH=$HOME/bin/$2:$PATH exec sh -c "$3"
 "#;
 
 /// Ends its cluster when it is dropped.
@@ -80,7 +84,8 @@ impl Drop for Laptop {
 #[test]
 fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
     let laptop = Laptop::new();
-    let (code, out, said) = laptop.up("unknown a=127.0.0.1 locked --idle-timeout 5min");
+    let (code, out, said) =
+        laptop.up("unknown a=127.0.0.1 locked a.alias=127.0.0.1 --idle-timeout 5min");
     assert_eq!(code, Some(6), "{said}");
     assert!(
         out.starts_with("export ALLHANDS_CLUSTER=") && out.ends_with("/.allhands-up\n"),
@@ -89,6 +94,7 @@ fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
     for sentence in [
         "cannot start unknown: ssh: Could not resolve hostname unknown: Name or service not known; correct the name",
         "cannot start locked: me@locked: Permission denied (publickey); let your key in with `ssh-copy-id locked`",
+        "cannot start a.alias: it is the same machine as a",
         "a: a coordinator and a worker",
     ] {
         assert!(said.contains(sentence), "{said}");
@@ -133,6 +139,28 @@ fn a_cluster_that_cannot_start_leaves_nothing() {
         assert!(!laptop.path(".allhands-up").exists(), "{words}");
         laptop.await_clean_hosts();
     }
+}
+
+#[test]
+fn one_login_at_a_time_may_prompt_on_a_terminal() {
+    let laptop = Laptop::new();
+    let terminal = fs::File::open("/dev/ptmx").unwrap();
+    let ended = laptop.command("up asks-1 asks-2 asks-3").stdin(terminal).output().unwrap();
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!(said.matches("answered alone").count(), 3, "{said}");
+}
+
+#[test]
+fn a_worker_with_an_idle_timeout_ends_at_down() {
+    let laptop = Laptop::new();
+    output(&mut laptop.command("up --host-dir hosts --dedicated a=127.0.0.1"));
+    let line = output(&mut laptop.command("token create"));
+    let mut command = allhands(line.split(' ').skip(1).take_while(|word| *word != "--dir"));
+    command.args(["--idle-timeout=1h", "--name=extra", "--dir"]).arg(laptop.path("extra"));
+    let mut worker = Again::start(&mut command, &laptop.path("extra.log"));
+    eventually("the worker", || (laptop.ready() == ["extra"]).then_some(()));
+    output(&mut laptop.command("down"));
+    assert!(eventually("its end", || worker.0.try_wait().unwrap()).success());
 }
 
 #[test]
