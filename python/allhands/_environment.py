@@ -3,20 +3,24 @@
 A worker that lacks them gets a copy in a *tree*, a folder that stands for `/`.
 """
 
+import functools
 import os
 import re
 import shlex
+import shutil
+import stat
 import sys
 import tempfile
 import time
 import warnings
-from collections.abc import Iterator
+import zipimport
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from allhands import _native
-from allhands._sources import is_installed
+from allhands._sources import SECRET, is_installed, may_import
 
 #: The variables that name the trees of the environment, and of the files given to `init`.
 PYTHON_TREE, FILES_TREE = "ALLHANDS_PYTHON_TREE", "ALLHANDS_FILES_TREE"
@@ -44,7 +48,7 @@ class Environment:
     def __init__(self) -> None:
         self._times: dict[str, int] = {}
         self._editable: list[str] = []
-        self._data: dict[str, int] = {}
+        self._data: dict[str, dict[str, int]] = {}
         self._next_look = 0.0
         self._seen: tuple[object, ...] = ()
         self._variables: dict[str, str] = {}
@@ -52,13 +56,16 @@ class Environment:
     def is_stale(self, reloads: object) -> bool:
         """Whether `variables` may give another name. This is quick enough for each call."""
         if self._editable and (begun := time.monotonic()) >= self._next_look:
-            self._data = _data_times(self._editable)
+            data = {package: _data_times(package) for package in self._editable}
+            # A new name means new processes, and any other program may write to its package.
+            if any(data[one] != self._data[one] and may_import(one) for one in data):
+                self._data = data
             self._next_look = begun + (time.monotonic() - begun) / WATCHING_SHARE
         is_installing = any(_time(folder) != at for folder, at in self._times.items())
         return is_installing or self._seen[1:] != (reloads, self._data)
 
     def variables(self, reloads: object) -> dict[str, str]:
-        self._times = {folder: _time(folder) for folder in package_folders()}
+        self._times = {folder: _time(folder) for folder in _package_folders()}
         packages = {folder: _names(folder) for folder in self._times}
         # A package may be replaced by another build of the same version.
         installed = {
@@ -66,19 +73,22 @@ class Environment:
             for folder, names in packages.items()
             for name in names
         }
+        installed |= {(one, "", at) for one, at in self._times.items() if os.path.isfile(one)}
         if (installed, reloads, self._data) != self._seen:
             self._editable = sorted({one for item in packages.items() for one in _editable(*item)})
-            self._data = _data_times(self._editable)
+            self._data = {package: _data_times(package) for package in self._editable}
             self._seen = installed, reloads, self._data
             if os.path.isfile(sys.executable):
-                self._variables = {PYTHON_TREE: _name(list(packages), self._editable)}
+                self._variables = {
+                    PYTHON_TREE: _name(list(packages), self._editable),
+                    f"{PYTHON_TREE}_PATH": _search_path(list(packages)),
+                }
         return self._variables
 
 
-def _data_times(packages: list[str]) -> dict[str, int]:
+def _data_times(package: str) -> dict[str, int]:
     return {
         path: _time(path)
-        for package in packages
         for folder, _, names in os.walk(package)
         if not folder.endswith("/__pycache__")
         for name in names
@@ -94,16 +104,41 @@ def _time(path: str) -> int:
         return 0
 
 
-def package_folders() -> list[str]:
-    """The entries of `sys.path` into which packages were installed."""
+def _entries() -> list[str]:
+    return [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
+
+
+def _package_folders() -> list[str]:
+    """The entries of `sys.path` into which packages were installed, and its zip files."""
     library = os.path.dirname(os.__file__)
-    folders = [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
     return [
         folder
-        for folder in folders
+        for folder in map(_archive_or_folder, _entries())
         if folder != library and not folder.endswith("/lib-dynload") and os.path.exists(folder)
-        if is_installed(f"{folder}/") or _is_target(folder)
+        if is_installed(f"{folder}/") or _is_target(folder) or _is_archive(folder)
     ]
+
+
+def _archive_or_folder(entry: str) -> str:
+    """An entry may be a folder in a zip file."""
+    existing = entry
+    while not os.path.exists(existing):
+        existing = os.path.dirname(existing)
+    return existing if os.path.isfile(existing) else entry
+
+
+def _is_archive(path: str) -> bool:
+    with suppress(zipimport.ZipImportError):
+        return bool(zipimport.zipimporter(path))
+    return False
+
+
+def _search_path(packages: list[str]) -> str:
+    """The entries that travel. In hexadecimal, because a variable must be UTF-8."""
+    entries = [
+        one for one in _entries() if _archive_or_folder(one) in packages or is_installed(f"{one}/")
+    ]
+    return os.fsencode("\0".join(entries)).hex()
 
 
 def _is_target(folder: str) -> bool:
@@ -151,16 +186,20 @@ def _editable(folder: str, names: set[str]) -> Iterator[str]:
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
                     yield from _packages_in(os.path.join(folder, line.rstrip()))
             for path in re.findall(r"""['"](/[^'"\n]+)['"]""", text) if is_hook else ():
+                # setuptools names a single module without its ending.
+                path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
                 is_module = path.endswith((".py", ".so")) or _is_package(path)
                 yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
 
 
 def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
-    """Not the whole folder, which may be a repository. Its modules travel as text."""
+    """Not the whole folder, which may be a repository."""
     for name in () if is_installed(f"{folder}/") else _names(folder):
         path = os.path.join(folder, name)
-        if name.endswith(".so") and not namespaces:
-            yield path
+        if name.endswith((".py", ".so")):
+            stem = name.partition(".")[0]
+            if not namespaces and stem.isidentifier() and not SECRET.search(stem):
+                yield path
         elif name.isidentifier() and os.path.isdir(path):
             # Beside `src`, a folder of modules may be one of scripts.
             has_modules = "src" in Path(path).parts[-2 - namespaces : -1] and any(
@@ -176,9 +215,11 @@ def _is_package(folder: str) -> bool:
     return os.path.isfile(f"{folder}/__init__.py")
 
 
-def moved(path: str) -> str:
+def moved(name: str, path: str) -> str:
     """In an executor: where a tree has the folder of one of the program's modules."""
-    for root in filter(None, (FILES_ROOT, PYTHON_ROOT)):
+    # The environment has nothing of what lies beside a single module.
+    is_in_package = "." in name or path.endswith("/__init__.py")
+    for root in filter(None, (FILES_ROOT, PYTHON_ROOT if is_in_package else "")):
         if os.path.exists(root + path):
             return root + path
     return FILES_ROOT + path if os.path.isdir(FILES_ROOT + os.path.dirname(path)) else path
@@ -194,6 +235,23 @@ def guard_searches(event: str, args: tuple[Any, ...]) -> None:
                 f"cannot search {folder}: this worker has the files of allhands.init(files=...) "
                 "elsewhere. Use a path relative to the working directory"
             )
+
+
+def make_copies_writable() -> None:
+    """A tree is read-only because tasks share it. `shutil` must not pass that on to copies."""
+    roots = tuple(f"{root}/" for root in (FILES_ROOT, PYTHON_ROOT) if root)
+
+    def wrap(copy_mode: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(copy_mode)
+        def wrapper(src: Any, dst: Any, *, follow_symlinks: bool = True) -> None:
+            copy_mode(src, dst, follow_symlinks=follow_symlinks)
+            if os.fsdecode(os.path.realpath(src)).startswith(roots) and not os.path.islink(dst):
+                os.chmod(dst, os.stat(dst).st_mode | stat.S_IWUSR)
+
+        return wrapper
+
+    if roots:
+        shutil.copymode, shutil.copystat = wrap(shutil.copymode), wrap(shutil.copystat)
 
 
 def warn_of_own_python() -> None:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from allhands import _script
 from allhands._errors import RemoteTraceback, TaskError
 from allhands._pickling import dumps
+from allhands._sources import withheld
 
 
 class Parts(NamedTuple):
@@ -47,6 +48,11 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
         trace += "Long arrays arrive read-only, and on a cluster so does a memmap: return results"
     if isinstance(error, FileNotFoundError):
         _note_local_file(error)
+    if isinstance(error, ModuleNotFoundError) and error.name in withheld:
+        error.add_note(
+            f"{withheld[error.name]} was not sent, because its name suggests a secret. To send it, "
+            f"write {error.name} anywhere in the script, for example in a comment"
+        )
     error.__cause__ = RemoteTraceback(f"\n{trace}")
     return error
 

@@ -60,9 +60,9 @@ class Importer:
             return None
         file, text = self.files[name]
         loader = _Loader(name, file, text)
-        spec = importlib.util.spec_from_file_location(name, moved(file), loader=loader)
+        spec = importlib.util.spec_from_file_location(name, moved(name, file), loader=loader)
         if spec and spec.submodule_search_locations:
-            spec.submodule_search_locations[:] = [os.path.dirname(moved(file))]
+            spec.submodule_search_locations[:] = [os.path.dirname(moved(name, file))]
         if spec and spec.submodule_search_locations and self._mirror:
             spec.submodule_search_locations.append(f"{self._mirror}/{name.replace('.', '/')}")
         return spec
@@ -77,7 +77,8 @@ class _Loader(SourceFileLoader):
         return self._text if path == self.path else super().get_data(path)
 
     def get_resource_reader(self, name: str | None = None) -> Any:
-        return SourceFileLoader(self.name, moved(self.path)).get_resource_reader(self.name)
+        path = moved(self.name, self.path)
+        return SourceFileLoader(self.name, path).get_resource_reader(self.name)
 
     def set_data(self, *arguments: Any, **options: Any) -> None:
         """No bytecode is written: the program might load it after a quick edit."""

@@ -1,7 +1,6 @@
 """How a worker starts an executor of this program: a shell script, then Python."""
 
 import hashlib
-import os
 import re
 import shlex
 import site
@@ -12,7 +11,6 @@ from pathlib import Path
 from allhands import _environment
 from allhands._errors import ClusterError
 from allhands._native import VERSION
-from allhands._sources import is_installed
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -40,8 +38,9 @@ allhands._runner.main()
 # The program's installed entries in its order, the interpreter's own, and the worker's.
 # A worker that has neither the files nor a copy sets no root.
 _PATH = """list(dict.fromkeys(filter(None, [
-    *[root + one for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
-        for one in {entries}],
+    *[root + os.fsdecode(one)
+        for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
+        for one in bytes.fromhex(os.environ["ALLHANDS_PYTHON_TREE_PATH"]).split(b"\\0")],
     *sys.path, *os.environ.pop("ALLHANDS_PYTHON_OWN", "").split(":")])))"""
 
 # Prints the folders of packages, if this Python was set up for the program.
@@ -69,17 +68,13 @@ def arguments() -> list[str]:
 
 def script(metadata: str) -> str:
     constraints = _constraints(metadata) if metadata else ""
-    packages = _environment.package_folders()
-    entries = [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
-    entries = [one for one in entries if one in packages or is_installed(f"{one}/")]
-    path = _PATH.format(entries=ascii(entries))
     variables = {
         "interpreter": sys.executable,
         "version": PYTHON,
         "metadata": metadata,
         "constraints": constraints,
         "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
-        "code": _CODE.format(path=path, python=PYTHON, version=VERSION),
+        "code": _CODE.format(path=_PATH, python=PYTHON, version=VERSION),
         "own_packages": _OWN_PACKAGES.format(python=PYTHON),
         "user_base": site.USER_BASE or "/nowhere",
         "conda": sys.base_prefix if _environment.is_conda() else "",

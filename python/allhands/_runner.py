@@ -45,6 +45,7 @@ MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
 
 def main() -> None:
     _environment.hide_libraries()
+    _environment.make_copies_writable()
     _template.serve()
     # The last words of a process that crashes are in the error of its task.
     faulthandler.enable(all_threads=False)

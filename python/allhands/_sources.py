@@ -31,7 +31,10 @@ UNIMPORTED_BYTES_MAX = 16 << 20
 UNIMPORTED_NAMES_MAX = 20_000
 
 #: Modules with these names travel only if the program has imported them, or its text has the word.
-_SECRET = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
+SECRET = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
+
+#: The paths of those that have stayed, by their names.
+withheld: dict[str, str] = {}
 
 #: The attribute of a module's spec that has its text, or None if the file was edited unseen.
 _TEXT = "_allhands_text"
@@ -77,6 +80,23 @@ def is_edited(module: str | None) -> bool:
 
 def loaded_text(module: str) -> bytes | None:
     return getattr(_spec(module), _TEXT, None)
+
+
+def may_import(package: str) -> bool:
+    """Whether the program has imported from this folder, or its text has the folder's name."""
+    word, script = os.fsencode(os.path.basename(package)), _script_text()
+    if script is None or word in script:
+        return True
+    return any(
+        (spec.origin or "").startswith(f"{package}/") or word in (loaded_text(spec.name) or b"")
+        for spec in filter(None, map(_spec, list(sys.modules)))
+    )
+
+
+def _script_text() -> bytes | None:
+    with suppress(AttributeError, OSError, TypeError):
+        return Path(sys.modules["__main__"].__file__ or "").read_bytes()
+    return None
 
 
 def _text(name: str, spec: ModuleSpec) -> bytes | None:
@@ -255,7 +275,7 @@ class Sources:
                 if path.endswith(".so"):
                     # A package with compiled parts travels with the environment, or as files.
                     self._staying.add(name.partition(".")[0])
-                elif secret := _SECRET.search(name):
+                elif secret := SECRET.search(name):
                     self._secrets[name] = path, secret[1].encode()
                 else:
                     self._add_file(name, path)
@@ -269,13 +289,13 @@ class Sources:
 
     def _add_mentioned_secrets(self) -> None:
         """A task may import one. A notebook has no text to search, so all of its travel."""
-        script = None
-        with suppress(AttributeError, OSError, TypeError):
-            script = Path(sys.modules["__main__"].__file__ or "").read_bytes()
+        script = _script_text()
         for name, (path, word) in self._secrets.items():
             texts = (text for _, text in self.files.values())
             is_mentioned = script is None or word in script or any(word in one for one in texts)
-            if is_mentioned and name.partition(".")[0] not in self._staying:
+            if not is_mentioned:
+                withheld[name] = path
+            elif name.partition(".")[0] not in self._staying:
                 with suppress(OSError):
                     self._add_file(name, path)
 

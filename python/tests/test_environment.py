@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+import zipfile
 from pathlib import Path
 
 import cloudpickle
@@ -141,14 +142,99 @@ def test_named_files_travel_as_they_are_at_each_call(laptop):
             print(*pool.submit(open, "other.txt").exception().__notes__)
             print(pool.submit(os.path.getmtime, table).result() == table.stat().st_mtime)
             print(pool.submit(glob.glob, os.path.abspath("data/*.txt")).exception())
-            print(pool.submit(__import__, "local_" + "settings").exception())
+            print(pool.submit(__import__, "local_" + "settings").exception().__notes__[0])
             print(pool.submit(lambda: __import__("credentials").__name__).result())
     """).splitlines()
     assert said[:2] == ["first", "again"]
     assert "allhands.init(files=['other.txt'])" in said[2]
     assert said[3] == "True"
     assert said[4].startswith(f"cannot search {laptop.project}/data: ")
-    assert said[5:] == ["No module named 'local_settings'", "credentials"]
+    assert said[5].startswith(f"{laptop.project}/local_settings.py was not sent, because its name")
+    assert said[6:] == ["credentials"]
+
+
+def test_a_task_can_write_to_its_copies_of_named_files_but_not_to_those(laptop):
+    laptop.write("data/table.txt", "")
+    said = laptop.run("""
+        import os, shutil, tempfile, allhands
+        allhands.init(files=["data"])
+        @allhands.task
+        def writable():
+            own = tempfile.mkdtemp()
+            copies = shutil.copy("data/table.txt", own), shutil.copytree("data", f"{own}/all")
+            paths = *copies, f"{own}/all/table.txt", "data/table.txt"
+            return [os.access(path, os.W_OK) for path in paths]
+        print(*writable())
+    """)
+    assert said == "True True True False\n"
+
+
+def test_a_named_file_that_changes_on_its_way_fails_only_that_call(laptop):
+    laptop.write("table.txt", "first")
+    said = laptop.run("""
+        import pathlib, allhands
+        allhands.init(files=["table.txt"])
+        table, name_files = pathlib.Path("table.txt"), allhands._native.name_files
+        def name_and_change(files):
+            name = name_files(files)
+            table.write_text("second")
+            return name
+        allhands._native.name_files = name_and_change
+        try:
+            allhands.task(table.read_text)()
+        except allhands.TaskError as error:
+            print(error)
+        allhands._native.name_files = name_files
+        print(allhands.task(table.read_text)())
+    """)
+    assert "table.txt: it has changed since the call" in said
+    assert said.endswith("\nsecond\n")
+
+
+def test_a_changing_file_in_an_unused_editable_package_disturbs_nothing(laptop):
+    laptop.write(laptop.packages / "editable.pth", str(laptop.project / "repository"))
+    laptop.write("repository/busy/__init__.py", "")
+    text = """
+        import os, threading, time, allhands
+        allhands._environment.WATCHING_SHARE = float("inf")
+        def write():
+            with open(os.environ["STATE"], "ab", 0) as file:
+                while file.write(bytes(100)):
+                    time.sleep(0.002)
+        threading.Thread(target=write, daemon=True).start()
+        print(len({allhands.task(lambda: os.environ["ALLHANDS_PYTHON_TREE"])() for _ in range(3)}))
+    """
+    assert laptop.run(text, STATE="repository/busy/state.db") == "1\n"
+
+
+def test_zip_files_on_the_path_travel(laptop):
+    laptop.project.mkdir()
+    for name, module in ("early", "early.py"), ("late", "lib/late.py"):
+        with zipfile.ZipFile(laptop.project / f"{name}.zip", "w") as archive:
+            archive.writestr(module, "def name(): return __name__")
+    text = """
+        import sys, allhands, early
+        print(allhands.task(early.name)())
+        sys.path.append("late.zip/lib")
+        import late
+        print(allhands.task(lambda: allhands.task(late.name)())())
+    """
+    assert laptop.run(text, PYTHONPATH="early.zip") == "early\nlate\n"
+
+
+def test_a_child_process_imports_single_editable_modules(laptop):
+    hook = f"MAPPING = {{'hooked': '{laptop.project}/other/hooked'}}"
+    laptop.write(laptop.packages / "__editable___finder.py", hook)
+    laptop.write(laptop.packages / "editable.pth", str(laptop.project / "repository"))
+    for file in "other/hooked.py", "repository/single.py", "repository/credentials.py":
+        laptop.write(file, "")
+    said = laptop.run("""
+        import subprocess, sys, allhands
+        run = allhands.task(lambda code: subprocess.call([sys.executable, "-c", code]))
+        hooked = "import __editable___finder as hook; open(hook.MAPPING['hooked'] + '.py')"
+        print(run("import single"), run(hooked), run("import cred" + "entials"))
+    """)
+    assert said == "0 0 1\n"
 
 
 def test_editable_install_has_its_namespace_packages_and_no_other_folder(tmp_path):
@@ -192,6 +278,8 @@ def test_an_environment_that_exceeds_the_store_is_refused(laptop):
             import allhands{SHOW_ERROR}""")
     assert "cannot bring the Python environment of program.py to worker" in said
     assert "--store-bytes" in said
+    (laptop.packages / "weights").unlink()
+    assert laptop.run("import allhands; print(allhands.task(abs)(-1))") == "1\n"
 
 
 def test_the_environment_stays_if_the_program_says_so(laptop):
