@@ -314,7 +314,7 @@ impl Shell {
         }
         let outcome = || {
             // The task has just ended, so search from the back.
-            let outcomes = batch.and_then(|batch| batch.progress()).map(|batch| &batch.outcomes);
+            let outcomes = batch.and_then(|batch| batch.progress()).map(|it| &it.outcomes);
             let has_it = |outcome: &&OutcomeSegment| outcome.tasks.contains(of.index);
             let outcome = outcomes.and_then(|all| all.iter().rev().find(has_it)).copied();
             let outcome = outcome.or_else(|| self.state.outcome_of(of))?;

@@ -159,6 +159,10 @@ impl AttemptHandler<'_> {
                     self.killed(batch_state, origin, index, cause.clone(), out);
                 }
             }
+            // The program cannot send their files, to any worker.
+            RangeEnd::Refused { cause: cause @ Cause::Unlent { .. } } => {
+                self.fail(origin, range, cause, out);
+            }
             RangeEnd::Refused { cause } => self.refused(batch_state, origin, range, cause, out),
         }
     }
