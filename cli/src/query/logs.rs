@@ -91,8 +91,8 @@ mod tests {
     fn log_entry_is_escaped_to_a_single_line() {
         let task = TaskId { batch: BatchId([0xab; 16]), index: 3 };
         let attempt = AttemptId { term: Term(1), number: 2 };
-        let notes = TaskMessage::Line(Line::new(Level::Warn, "read\n\u{1b}[1m", &[("rows", &7)]));
-        let lines = vec![(Moment(12_345_678), Note { task, attempt, notes })];
+        let message = TaskMessage::Line(Line::new(Level::Warn, "read\n\u{1b}[1m", &[("rows", &7)]));
+        let lines = vec![(Moment(12_345_678), Note { task, attempt, said: message })];
         let notes = NotesView { lines, forgotten: 4, ..NotesView::default() };
         let view = LogsView::new(JobId(1), notes);
         let expected = format!(

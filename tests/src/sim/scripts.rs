@@ -73,7 +73,7 @@ impl World {
     fn see(&self, task: TaskId, node: &Node, given: &Given) -> Result<Seen, Violation> {
         let by = format!("task {task}");
         if given.of.task.segment_number().is_some() {
-            let seen = self.oracle.check_segment(given, &by);
+            let seen = self.oracle.check_outcome_segment(given, &by);
             return if self.oracle.is_moot(task) { Ok(Seen::Failed) } else { seen };
         }
         let sure = node.is_sure(given.of.task);

@@ -93,7 +93,7 @@ impl State {
             if let Some(batch_state) = self.batches.get_mut(&batch) {
                 batch_state.links_mut().keys.insert(index, key);
             }
-            let older = batch_state.filter(|older| self.fate(*older) == Fate::Unfinished);
+            let older = existing.filter(|older| self.fate(*older) == Fate::Unfinished);
             if let Some(older) = older {
                 out.push(Effect::Superseded { task: older });
             }

@@ -114,7 +114,7 @@ impl Records {
         stretch.ready = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
         stretch.assigned = Some(at);
         let number = self.push(batch, stretch);
-        let joins = !batch.kept || batch.is_read_in_stretches();
+        let joins = !batch.kept || batch.is_read_in_segments();
         let live = OpenAttempt { job: batch.job, joins, placement, numbers: SmallVec::new() };
         self.live.entry(attempt).or_insert(live).numbers.push(number);
         self.make_room(batch.job);
