@@ -212,6 +212,6 @@ fn own_address() -> anyhow::Result<String> {
     match sources.into_iter().flat_map(|source| source()).find(is_usable) {
         Some(IpAddr::V4(ip)) => Ok(ip.to_string()),
         Some(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
-        None => anyhow::bail!("it knows no address of its own; name it as HOST=ADDRESS"),
+        None => anyhow::bail!("cannot determine its address; name it as HOST=ADDRESS"),
     }
 }

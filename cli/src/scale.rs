@@ -279,7 +279,7 @@ impl Pool<'_> {
         }
         flags.insert("coordinators".into(), coordinators.into());
         flags.insert("token".into(), token.to_string().into());
-        let command = std::env::current_exe().context("this program has no path")?;
+        let command = std::env::current_exe().context("cannot find the path of this executable")?;
         let (command, configuration) =
             (quote(&command.to_string_lossy()), quote(&flags.to_string()));
         let script = include_str!("scale/batch.sh");

@@ -77,7 +77,7 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     );
     // Before any host has a file, so that `down` finds them all.
     folder.save()?;
-    let executable = std::fs::read("/proc/self/exe").context("cannot read this command's file")?;
+    let executable = std::fs::read("/proc/self/exe").context("cannot read this executable")?;
     let hash = &blake3::hash(&executable).to_hex()[..16];
     let met = side_by_side(folder.saved.hosts.clone(), |host| {
         meet(folder, &host, &executable, hash)

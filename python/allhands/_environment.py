@@ -1,4 +1,4 @@
-"""Which files are this program's Python environment, and where an executor finds them.
+"""Finds the files of this program's Python environment, and their location in an executor.
 
 A worker that lacks them gets a copy in a *tree*, a folder that stands for `/`.
 """
@@ -40,7 +40,7 @@ _SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Pat
 
 
 class Environment:
-    """Gives the environment a new name after an installation, a reload, or an edit of data.
+    """Tracks the environment's version, which changes on an install, a reload or a data edit.
 
     An edit of code does not count by itself: the program still runs what it has loaded.
     """
@@ -54,7 +54,7 @@ class Environment:
         self._variables: dict[str, str] = {}
 
     def is_stale(self, reloads: object) -> bool:
-        """Whether `variables` may give another name. This is quick enough for each call."""
+        """Whether the environment may have changed. Cheap enough to run for every call."""
         if self._editable and (begun := time.monotonic()) >= self._next_look:
             data = {package: _data_times(package) for package in self._editable}
             # A new name means new processes, and any other program may write to its package.
@@ -216,7 +216,7 @@ def _is_package(folder: str) -> bool:
 
 
 def moved(name: str, path: str) -> str:
-    """In an executor: where a tree has the folder of one of the program's modules."""
+    """Return the path of this worker's copy of a folder of the program's modules."""
     # The environment has nothing of what lies beside a single module.
     is_in_package = "." in name or path.endswith("/__init__.py")
     for root in filter(None, (FILES_ROOT, PYTHON_ROOT if is_in_package else "")):
@@ -255,14 +255,14 @@ def make_copies_writable() -> None:
 
 
 def warn_of_own_python() -> None:
-    """In an executor's first task: its packages may differ from the program's."""
+    """Warn once if tasks use the worker's own Python, whose packages may differ."""
     if cause := os.environ.pop(f"{PYTHON_TREE}_ERROR", None):
         text = f"tasks use the worker's own {sys.executable} and its packages: {cause}"
         warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 
 def hide_libraries() -> None:
-    """Keep the tree's libraries from the programs that tasks start, except from Python itself."""
+    """Hide the copied shared libraries from programs that tasks start, except from Python."""
     ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
     if not ours or not both.startswith(ours):
         return

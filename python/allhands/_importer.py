@@ -1,4 +1,4 @@
-"""Imports the program's own modules in an executor, from the text that has travelled."""
+"""Imports the program's own modules in an executor, from the source that the program sent."""
 
 import importlib.util
 import linecache
@@ -17,7 +17,7 @@ from allhands._sources import Files, loaded_text
 
 
 class Importer:
-    """The modules keep the paths that they have with the program, unless their data has moved."""
+    """Imports modules from sent source, under their original paths unless their data moved."""
 
     def __init__(self) -> None:
         self.files: Files = {}
@@ -25,7 +25,7 @@ class Importer:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
 
     def update(self, files: Files) -> None:
-        """Tasks may have imported a module before the program did, and before an edit."""
+        """Take the program's new sources, and drop modules imported from outdated ones."""
         early = [name for name in files.keys() - self.files.keys() if name in sys.modules]
         if any(loaded_text(name) not in (None, files[name][1]) for name in early):
             for name in early:

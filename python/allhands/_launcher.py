@@ -56,12 +56,12 @@ program = ""
 
 
 def name() -> str:
-    """What people call this program."""
+    """Return the program's display name."""
     return program or Path(getattr(sys.modules["__main__"], "__file__", None) or "python").name
 
 
 def arguments() -> list[str]:
-    """For this program's interpreter, as an executor of an embedded cluster."""
+    """Return the Python arguments that start an executor of an embedded cluster."""
     path = ascii([str(folder) for folder in sys.path])
     return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
 
@@ -94,7 +94,7 @@ def metadata() -> str:
 
 
 def _constraints(metadata: str) -> str:
-    """Workers get the versions that the program has: pickles depend on them."""
+    """Pin dependencies to the program's versions, because pickles depend on them."""
     import importlib.metadata
     import tomllib
 

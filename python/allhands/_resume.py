@@ -1,4 +1,4 @@
-"""Digests of the calls of a named run. They are the cache's keys, but leave nothing out.
+"""Digests that identify the calls of a named run. They cover more than cache keys do.
 
 The cache sees only a function's own code. Here its globals count too. Each *definition* that it
 uses is described once, with the others that it refers to. The program's own packages count with
@@ -50,12 +50,12 @@ class Digests:
         self._shared = self.of((_launcher.PYTHON, shared), {})
 
     def of_call(self, function: str, args: object, kwargs: object, moment: Moment) -> bytes:
-        """`function` is a result of `of`."""
+        """Return the digest of a call, given the digest of its function."""
         whole = self._shared + function + self.of((args, kwargs), moment)
         return hashlib.sha256(whole.encode()).digest()
 
     def of(self, value: object, moment: Moment) -> str:
-        """The digest of a value. Definitions that `moment` has count as they were then."""
+        """Return a value's digest, reusing the definitions already hashed in `moment`."""
         walk = _Walk(self)
         found = [_Described(value, _Whole(walk).whole(value), walk.uses, walk.words)]
         places: dict[int, int] = {}
@@ -222,7 +222,7 @@ def _is_own(module: ModuleType) -> bool:
 
 
 def _read_package(name: str) -> tuple[str, set[str]]:
-    """The digest of a package's text, and what it imports. Nothing of an installed one."""
+    """Return the source digest and the imports of a package. Installed ones are skipped."""
     paths: list[Path] = []
     with suppress(ImportError, ValueError):
         if name not in ("allhands", "__main__") and (spec := importlib.util.find_spec(name)):

@@ -208,7 +208,7 @@ class Sources:
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
     def last_patch(self) -> float:
-        """The newest file that `%autoreload` has taken up, of packages with compiled parts."""
+        """The latest mtime that `%autoreload` has seen in packages with compiled parts."""
         if AUTORELOAD not in sys.modules or len(self._staying) == 1:
             return 0
         names = [name for name in list(sys.modules) if name.partition(".")[0] in self._staying]
@@ -288,7 +288,7 @@ class Sources:
             self._room -= len(self.files[name][1])
 
     def _add_mentioned_secrets(self) -> None:
-        """A task may import one. A notebook has no text to search, so all of its travel."""
+        """Send modules with secret-like names if the source names them; all, in a notebook."""
         script = _script_text()
         for name, (path, word) in self._secrets.items():
             texts = (text for _, text in self.files.values())

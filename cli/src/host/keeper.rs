@@ -36,7 +36,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     let _lock = directory::lock(dir, "lock", "a keeper")?;
     let plan = read_plan(dir).context("cannot read the plan")?;
     if !plan.in_step {
-        setsid().context("cannot leave the login's session")?;
+        setsid().context("cannot detach from the login session")?;
     }
     orphans::adopt().context("cannot adopt the processes of tasks")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_settings_say_whose_processes_are_killed() {
+    fn logind_settings_decide_whose_processes_die_at_logout() {
         let killed = |settings| ["root", "ann", "bob"].map(|user| kills(settings, user));
         assert_eq!(killed(""), [false; 3]);
         assert_eq!(killed("b false\nas 0\nas 0\n"), [false; 3]);

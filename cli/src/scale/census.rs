@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_has_its_own_workers_and_those_that_may_come_back() {
+    fn pool_size_counts_its_workers_including_those_that_may_reconnect() {
         let others = [("gpu-1", None), ("gpu-big-0000000a", None), ("gpu-0000000b", Some(61))];
         assert_eq!(census(&others).size(), 0);
         assert_eq!(census(&[("gpu-0000000a", None), ("gpu-0000000b", Some(59))]).size(), 2);

@@ -92,7 +92,7 @@ impl Folder {
             dir.display()
         );
         directory::make(dir, PRIVATE)?;
-        let dir = dir.canonicalize().context("the directory has no path")?;
+        let dir = dir.canonicalize().context("cannot resolve the directory's path")?;
         let lock = directory::lock(&dir, LOCK, "`allhands up` or `allhands down`")?;
         directory::make(&dir.join(LOGS), PRIVATE)?;
         let file = dir.join(SAVED);

@@ -74,7 +74,7 @@ impl<'a> Download<'a> {
         let store = self.trees.store.clone();
         let room = blocking(move || store.claim(missing_bytes)).await;
         let mut room = room.map_err(|error| TreeError::Unfit(chain(&error)))?;
-        tracing::info!(packs = unknown.len(), bytes = missing_bytes, "fetches files of a program");
+        tracing::info!(packs = unknown.len(), bytes = missing_bytes, "fetching a program's files");
         let (mut known, mut running) = (VecDeque::new(), JoinSet::new());
         let is_kept = unknown.iter().all(|pack| self.blobs.contains_key(&pack.id));
         (self.ask_at, self.pause) = (Instant::now(), PAUSES.0);

@@ -274,7 +274,7 @@ impl Walk {
         self.files += 1;
         if self.files > FILES_MAX {
             let cause =
-                format!("more than {FILES_MAX} files would travel: pack them into archives");
+                format!("more than {FILES_MAX} files would be sent: pack them into archives");
             return Err(cannot("send", group)(io::Error::other(cause)));
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -117,7 +117,7 @@ fn credentials_travel_only_when_they_are_named() {
 }
 
 #[test]
-fn a_new_or_edited_package_is_the_only_new_pack() {
+fn only_a_new_or_edited_package_is_packed_again() {
     let rig = Rig::new(1 << 30);
     ["a/x.py", "c/x.py"].iter().for_each(|path| rig.write(path, "1"));
     let first = rig.scan(&[""], Kind::Packages);

@@ -96,7 +96,7 @@ fn segment_id_keeps_its_bytes() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_appended_again() {
+fn partly_written_tail_is_truncated_and_rewritten() {
     for cut in 1..STORED {
         let dir = tempfile::tempdir().unwrap();
         stored(&dir, 0..4);
