@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blob_location_request_repeats_until_a_holder_is_named() {
+    async fn blob_location_request_repeats_until_a_source_is_named() {
         let inquiry = Inquiry::default();
         let mut answers = inquiry.answers();
         assert_eq!(answers.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blob_location_is_requested_again_after_all_holders_fail() {
+    async fn blob_location_is_requested_again_after_all_sources_fail() {
         let inquiry = Inquiry::default();
         inquiry.answered(holders());
         let mut answers = inquiry.answers();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_holders_are_taken_only_from_a_newer_location_reply() {
+    async fn download_learns_of_more_sources_from_a_later_reply_of_the_leader() {
         let inquiry = Inquiry::default();
         inquiry.answered(Vec::new());
         let mut answers = inquiry.answers();

@@ -12,7 +12,7 @@ fn tries(name: &str) -> u64 {
 }
 
 #[test]
-fn mutated_input_never_panics() {
+fn parsers_never_panic_on_mutated_input() {
     let corpora = fuzz::corpus();
     for (name, read) in fuzz::ALL {
         let corpus: Vec<&Vec<u8>> = corpora[name].iter().collect();
@@ -28,7 +28,7 @@ fn mutated_input_never_panics() {
 
 /// 2^31 tasks of 2^33 bytes each are 0 bytes in all, if the product wraps.
 #[test]
-fn a_segment_whose_length_overflows_is_refused() {
+fn encoded_task_data_whose_length_overflows_is_refused() {
     const HALF: u32 = 1 << 31;
     let (header, run) = ([1, HALF, 1], [u32::from_le_bytes([0, 0, 4, 1]), HALF, 0]);
     let words = header.into_iter().chain(run).chain([HALF; 4]);
@@ -38,7 +38,7 @@ fn a_segment_whose_length_overflows_is_refused() {
 
 /// `cargo fuzz` needs a compiler of its own, so no other test builds its targets.
 #[test]
-fn each_fuzz_function_has_a_target() {
+fn each_fuzz_function_has_a_cargo_fuzz_target() {
     let read = |path: &str| std::fs::read_to_string(format!("fuzz/{path}")).unwrap();
     for (name, _) in fuzz::ALL {
         let path = format!("fuzz_targets/{name}.rs");

@@ -10,7 +10,7 @@ const COLUMN: &str = "Tests";
 const FAULTS: &str = "tests/src/bin/chaos/plan.rs";
 
 #[test]
-fn each_promise_names_a_test_that_exists() {
+fn each_documented_promise_names_a_test_that_exists() {
     let page = read("docs/PROMISES.md");
     let (promises, mistakes) = check(&page);
     assert!(mistakes.is_empty(), "docs/PROMISES.md:\n{}", mistakes.join("\n"));

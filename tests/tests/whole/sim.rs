@@ -9,7 +9,7 @@ const SEEDS: u64 = 200;
 const THREADS: usize = 4;
 
 #[test]
-fn every_seed_keeps_the_invariants_and_is_deterministic() {
+fn simulated_cluster_keeps_its_invariants_and_is_deterministic_for_every_seed() {
     let of_thread = |first: u64| {
         let mut stats = sim::Stats::default();
         for seed in (first..SEEDS).step_by(THREADS) {
@@ -77,6 +77,6 @@ fn every_seed_keeps_the_invariants_and_is_deterministic() {
 }
 
 #[test]
-fn different_seeds_give_different_runs() {
+fn different_seeds_give_different_simulations() {
     assert_ne!(sim::run(1, false).trace, sim::run(2, false).trace);
 }

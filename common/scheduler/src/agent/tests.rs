@@ -155,7 +155,7 @@ fn attempts(reports: &[Vec<Ended>]) -> Vec<u64> {
 }
 
 #[test]
-fn large_backlog_of_reports_is_split_and_resent_to_next_leader() {
+fn worker_splits_a_large_backlog_of_reports_and_resends_it_to_the_next_leader() {
     // 40 MiB, of which one outcome is longer than a bundle.
     let outcomes: Vec<usize> = (0..60).map(|n| if n == 7 { 5 * MIB } else { 600 << 10 }).collect();
     let all: Vec<u64> = (0..60).collect();
@@ -187,7 +187,7 @@ fn large_backlog_of_reports_is_split_and_resent_to_next_leader() {
 }
 
 #[test]
-fn stderr_tails_of_many_executors_fit_in_messages() {
+fn stderr_of_many_crashed_processes_is_reported_within_the_message_size_limit() {
     let mut agent = agent(1);
     step(&mut agent, AgentEvent::Connected { term: TERM });
     step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
@@ -229,7 +229,7 @@ proptest! {
 }
 
 #[test]
-fn task_cancelled_during_dispatch_is_returned_not_refused() {
+fn worker_returns_a_task_cancelled_during_dispatch_instead_of_failing_it() {
     let (mut agent, _) = owing(&[1]);
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };
@@ -239,7 +239,7 @@ fn task_cancelled_during_dispatch_is_returned_not_refused() {
 }
 
 #[test]
-fn no_range_starts_while_the_log_is_far_behind() {
+fn worker_starts_no_task_while_too_many_of_its_results_are_uncommitted() {
     let (mut agent, reported) = owing(&[MIB; 100]);
     let ran = attempts(&reports(reported));
     assert!(ran.len() <= 32 + PIECES_MAX, "{} have run", ran.len());

@@ -48,7 +48,7 @@ mod tests {
     const AGE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn unfinished_tasks_get_batches_with_the_rest_of_the_deadline() {
+    fn resubmitted_tasks_get_only_the_remainder_of_their_deadline() {
         let policy = Policy { deadline_ms: Some(61_000), batch_size: Some(4), ..Policy::default() };
         let mut unfinished = RangeSet::of(TaskRange::new(0, 10));
         unfinished.remove(TaskRange::new(4, 8));

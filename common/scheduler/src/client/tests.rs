@@ -154,7 +154,7 @@ fn appended(batch: BatchId, tasks: u32, sealed: bool) -> ToClient {
 }
 
 #[test]
-fn blob_offers_are_resent_to_each_leader() {
+fn client_tells_each_new_leader_which_blobs_it_can_serve() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
@@ -195,7 +195,7 @@ fn blob_offers_are_resent_to_each_leader() {
 }
 
 #[test]
-fn offered_blobs_that_calls_need_are_held_and_reported() {
+fn client_pins_blobs_that_tasks_need_and_reports_the_pins_to_a_new_leader() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
@@ -219,7 +219,7 @@ fn offered_blobs_that_calls_need_are_held_and_reported() {
 }
 
 #[test]
-fn first_batch_opens_the_job_and_messages_follow_in_order() {
+fn client_sends_its_first_batch_only_after_the_leader_has_opened_the_job() {
     let mut bench = Bench::attached();
     let (batch, actions) = bench.open();
     assert!(matches!(
@@ -258,7 +258,7 @@ fn outcomes_are_delivered_once_and_in_order() {
 }
 
 #[test]
-fn batch_end_waits_for_earlier_outcomes() {
+fn client_reports_the_end_of_a_batch_only_after_delivering_its_results() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let cause = Cause::DeadlinePassed { limit_ms: 1 };
@@ -269,7 +269,7 @@ fn batch_end_waits_for_earlier_outcomes() {
 }
 
 #[test]
-fn new_leader_receives_the_state_it_lacks() {
+fn client_resends_only_the_tasks_that_a_new_leader_lacks() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
@@ -308,7 +308,7 @@ fn new_leader_receives_the_state_it_lacks() {
 }
 
 #[test]
-fn credit_limits_uncommitted_submissions() {
+fn client_stops_sending_tasks_while_too_many_bytes_are_uncommitted() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
@@ -330,7 +330,7 @@ fn credit_limits_uncommitted_submissions() {
 }
 
 #[test]
-fn context_and_first_segment_are_split_if_too_big_for_an_entry() {
+fn shared_data_and_first_tasks_are_sent_separately_if_too_big_for_one_log_entry() {
     for (context, tasks_with_it) in [(SEGMENT_BYTES_MAX / 2, 1), (SEGMENT_BYTES_MAX / 2 + 1, 0)] {
         let mut bench = Bench::attached();
         let (batch, sequence) = bench.names.next_batch();
@@ -366,7 +366,7 @@ fn context_and_first_segment_are_split_if_too_big_for_an_entry() {
 }
 
 #[test]
-fn batches_sent_to_a_leader_are_limited_to_one_attach_message() {
+fn client_opens_no_more_batches_than_its_reconnect_message_can_list() {
     let mut bench = Bench::attached();
     bench.one_task();
     let opened = |actions: &[Action]| -> Vec<u32> {
@@ -461,7 +461,7 @@ fn finished_batch_sets_no_timer_without_a_leader() {
 }
 
 #[test]
-fn leader_timeout_fires_before_a_later_deadline() {
+fn wait_for_a_leader_times_out_even_if_the_batch_has_a_later_deadline() {
     let mut bench = Bench::attached();
     let (batch, sequence) = bench.names.next_batch();
     let policy = Policy { deadline_ms: Some(40_000), ..Policy::default() };
@@ -483,7 +483,7 @@ fn idle_client_sends_heartbeats() {
 }
 
 #[test]
-fn waiting_for_the_first_worker_is_reported_once() {
+fn client_warns_once_that_the_cluster_has_no_workers() {
     let mut bench = Bench::attached();
     bench.hear(ToClient::Slots { slots: 0 });
     let told = |bench: &mut Bench, time| bench.pass(time).contains(&Action::NoWorkers);
@@ -520,7 +520,7 @@ fn expired_session_ends_its_batches_and_starts_a_new_session() {
 }
 
 #[test]
-fn refused_job_ends_its_batch_and_the_next_call_retries() {
+fn batch_fails_if_its_job_is_refused_and_the_next_batch_requests_a_new_job() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     let refused = ToClient::Refused {
@@ -584,7 +584,7 @@ fn partly_refused_batch_is_cancelled_on_the_cluster() {
 }
 
 #[test]
-fn unopened_batch_needs_no_cancel_message() {
+fn client_sends_no_cancel_for_a_batch_that_the_leader_refused_entirely() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
@@ -634,7 +634,7 @@ proptest! {
 /// A coordinator that leads again reads what was said to it before. Had that opened a batch of executions without its
 /// first segment, the one with it would change nothing, and who names those tasks would name what nobody knows.
 #[test]
-fn replayed_old_message_does_not_break_the_order_of_dependencies() {
+fn replayed_message_does_not_let_a_task_be_submitted_before_its_dependency() {
     let hear = |who| Do::Hear(who, false);
     let read = |who| Do::Read(who, false);
     let steps = [
@@ -649,7 +649,7 @@ fn replayed_old_message_does_not_break_the_order_of_dependencies() {
 }
 
 #[test]
-fn executable_is_offered_before_the_first_call() {
+fn client_starts_uploading_its_executable_before_the_first_call() {
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     let offers = |purpose| {
         let mut core = Client::new(Config { purpose, ..config() }, Instant(0));

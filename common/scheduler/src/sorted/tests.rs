@@ -35,7 +35,7 @@ proptest! {
 }
 
 #[test]
-fn chunks_that_have_become_sparse_are_merged() {
+fn sorted_map_merges_its_chunks_when_they_become_sparse() {
     let mut map: SortedMap<u32, ()> = (0..1000).map(|key| (key, ())).collect();
     (0..1000).rev().filter(|key| key % 10 != 0).for_each(|key| _ = map.remove(&key));
     assert!(map.chunks.len() <= 67, "{}", map.chunks.len());

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn emptied_value_frees_its_allocation() {
+    fn lazily_allocated_collection_frees_its_memory_when_emptied() {
         let mut rare = Rare::<BTreeMap<u32, u32>>::default();
         assert_eq!(rare.change(|map| map.remove(&1)), None);
         rare.insert(1, 2);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_allocated_value_equals_the_default() {
+    fn lazily_allocated_collection_equals_the_default_when_allocated_but_empty() {
         let mut room = Rare::<Vec<u32>>::default();
         room.reserve(3);
         assert!(room.0.is_some());

@@ -111,7 +111,7 @@ fn wanted_by(worker: u64) -> ToClient {
 }
 
 #[test]
-fn offering_client_is_listed_as_holder_and_asked_to_connect() {
+fn client_that_has_a_blob_is_asked_to_connect_to_the_worker_that_needs_it() {
     let mut leader = with_workers(1);
     offer(&mut leader);
     let actions = want(&mut leader, 1);
@@ -121,7 +121,7 @@ fn offering_client_is_listed_as_holder_and_asked_to_connect() {
 
 /// Others have a part of it, and may help. Who is not helped waits, and does not ask them until it gives up.
 #[test]
-fn fetch_waits_for_disconnected_holder() {
+fn request_for_a_blob_waits_while_the_client_that_has_it_is_disconnected() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     have(&mut leader, 2, false);
@@ -158,7 +158,7 @@ fn blob_listing_shows_size_and_handle_count() {
 }
 
 #[test]
-fn waiting_workers_are_notified_when_a_holder_appears() {
+fn workers_waiting_for_a_blob_are_notified_when_a_source_appears() {
     let mut leader = with_workers(3);
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])]);
     assert_eq!(named(&want(&mut leader, 2)), [(2, vec![])], "who only wants it has nothing");
@@ -171,7 +171,7 @@ fn waiting_workers_are_notified_when_a_holder_appears() {
 }
 
 #[test]
-fn later_requesters_are_directed_to_earlier_ones() {
+fn worker_that_requests_a_blob_is_directed_to_workers_that_requested_it_earlier() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     want(&mut leader, 1);
@@ -198,7 +198,7 @@ fn client_is_not_asked_when_workers_have_the_whole_blob() {
 }
 
 #[test]
-fn holder_that_sent_corrupt_data_is_the_last_resort() {
+fn worker_that_sent_a_corrupt_blob_is_its_source_only_as_a_last_resort() {
     let mut leader = with_workers(4);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);
@@ -217,7 +217,7 @@ fn holder_that_sent_corrupt_data_is_the_last_resort() {
 }
 
 #[test]
-fn holder_that_corrupts_several_transfers_is_always_distrusted() {
+fn worker_that_sent_several_corrupt_blobs_is_avoided_for_other_blobs_too() {
     let mut leader = with_workers(4);
     for (by, blob) in [(3, 7), (4, 8)] {
         let (node, blob) = (holder(1).node, BlobId([blob; 32]));
@@ -230,7 +230,7 @@ fn holder_that_corrupts_several_transfers_is_always_distrusted() {
 }
 
 #[test]
-fn hundreds_of_requesters_are_spread_over_many_holders() {
+fn hundreds_of_requests_for_a_blob_are_spread_over_many_sources() {
     let mut leader = with_workers(300);
     for worker in 1..=10 {
         have(&mut leader, worker, true);
@@ -251,7 +251,7 @@ fn hundreds_of_requesters_are_spread_over_many_holders() {
 }
 
 #[test]
-fn holder_list_always_includes_a_complete_copy() {
+fn sources_listed_for_a_blob_always_include_a_complete_copy() {
     let mut leader = with_workers(40);
     offer(&mut leader);
     for worker in 2..=40 {
@@ -262,7 +262,7 @@ fn holder_list_always_includes_a_complete_copy() {
 }
 
 #[test]
-fn withdrawn_or_lost_copies_have_no_holder() {
+fn deleted_or_unreachable_copy_of_a_blob_is_not_listed_as_a_source() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     leader.client(FromClient::Withdraw { blobs: vec![BLOB] });
@@ -298,7 +298,7 @@ fn restarted_worker_replaces_its_list_of_blobs() {
 }
 
 #[test]
-fn offers_end_with_the_session_and_are_resent_on_attach() {
+fn client_stops_being_a_blob_source_when_it_disconnects_or_ends_its_session() {
     let mut leader = with_workers(1);
     offer(&mut leader);
     leader.step(Event::ClientGone { session: SESSION });
@@ -312,7 +312,7 @@ fn offers_end_with_the_session_and_are_resent_on_attach() {
 }
 
 #[test]
-fn lost_requester_is_not_notified_of_holders() {
+fn worker_that_gave_up_on_a_blob_is_not_notified_of_new_sources() {
     let mut leader = with_workers(2);
     want(&mut leader, 1);
     lose(&mut leader, 1);
@@ -321,7 +321,7 @@ fn lost_requester_is_not_notified_of_holders() {
 }
 
 #[test]
-fn worker_without_an_address_is_not_listed_as_holder() {
+fn worker_without_an_address_is_not_listed_as_a_blob_source() {
     let mut leader = with_workers(1);
     let mut alone = registration(2, Resources::cpus(1), Vec::new());
     *alone.store_info = StoreInfo { addresses: Vec::new(), ..store_info(2, &[(BLOB, true)]) };
@@ -333,7 +333,7 @@ fn worker_without_an_address_is_not_listed_as_holder() {
 }
 
 #[test]
-fn new_leader_learns_holders_from_workers_and_clients() {
+fn new_leader_learns_blob_locations_from_workers_and_clients() {
     let mut leader = with_workers(2);
     offer(&mut leader);
     have(&mut leader, 2, true);
@@ -349,7 +349,7 @@ fn new_leader_learns_holders_from_workers_and_clients() {
 }
 
 #[test]
-fn ending_a_session_keeps_the_offers_of_other_sessions() {
+fn client_remains_a_blob_source_when_the_session_of_another_client_ends() {
     let mut leader = with_workers(1);
     offer(&mut leader);
     let other = SessionId([8; 16]);
@@ -368,7 +368,7 @@ fn ending_a_session_keeps_the_offers_of_other_sessions() {
 }
 
 #[test]
-fn blob_directory_limits_entries_per_holder() {
+fn leader_tracks_a_limited_number_of_blobs_per_worker_and_client() {
     let config = Config::new(CoordinatorId(1), Term(1));
     let state = allhands_scheduler::State::default();
     let mut leader = Leader::configured(config, state, allhands_common::time::Instant(0));

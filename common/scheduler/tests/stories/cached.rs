@@ -82,7 +82,7 @@ fn cache_hit_is_not_executed() {
 }
 
 #[test]
-fn cache_lookup_is_answered_in_parts() {
+fn leader_accepts_the_answer_to_a_cache_lookup_in_several_parts() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 4, cached());
     // The first two are there; nothing is asked again for the others.
@@ -160,7 +160,7 @@ fn queue_timeout_excludes_the_wait_for_an_equal_call() {
 }
 
 #[test]
-fn unshareable_outcome_triggers_a_new_cache_lookup() {
+fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
     (0..2).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
     leader.answer(0, vec![key(7)], None);
@@ -173,7 +173,7 @@ fn unshareable_outcome_triggers_a_new_cache_lookup() {
 }
 
 #[test]
-fn new_leader_does_not_recompute_a_cached_call_that_a_worker_holds() {
+fn new_leader_does_not_recompute_a_cached_call_that_is_already_running() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, cached());
     leader.answer(0, vec![key(7)], None);
@@ -191,7 +191,7 @@ fn new_leader_does_not_recompute_a_cached_call_that_a_worker_holds() {
 }
 
 #[test]
-fn refresh_skips_the_cache_lookup() {
+fn call_that_refreshes_the_cache_skips_the_lookup() {
     let mut leader = Leader::with_workers(1, 4);
     let mut policy = cached();
     policy.caching.as_mut().unwrap().refresh = true;
@@ -231,7 +231,7 @@ fn published_with(
 }
 
 #[test]
-fn the_first_outcome_of_a_task_is_published_once() {
+fn only_the_first_result_of_a_task_is_written_to_the_cache() {
     let mut leader = Leader::new();
     leader.attach(&[]);
     leader.open_job(0);
@@ -248,7 +248,7 @@ fn the_first_outcome_of_a_task_is_published_once() {
 }
 
 #[test]
-fn only_the_owner_of_an_attempt_publishes_its_result() {
+fn result_is_cached_only_if_it_comes_from_the_worker_assigned_to_the_task() {
     let mut told = Vec::new();
     for (is_holder, number) in [(true, 0), (false, 0), (true, 9)] {
         let mut leader = Leader::with_workers(2, 4);
@@ -266,7 +266,7 @@ fn only_the_owner_of_an_attempt_publishes_its_result() {
 }
 
 #[test]
-fn a_result_that_holds_executions_is_not_published() {
+fn result_that_contains_task_handles_is_not_cached() {
     let mut leader = Leader::new();
     leader.attach(&[]);
     leader.open_job(0);
@@ -278,7 +278,7 @@ fn a_result_that_holds_executions_is_not_published() {
 }
 
 #[test]
-fn call_started_before_a_clear_is_not_published() {
+fn result_of_a_call_started_before_the_cache_was_cleared_is_not_cached() {
     for (which, is_theirs) in [
         (CacheSelection::All, true),
         (CacheSelection::Function { namespace: String::new(), function: "f".into() }, true),
@@ -303,7 +303,7 @@ fn call_started_before_a_clear_is_not_published() {
 }
 
 #[test]
-fn call_after_a_clear_does_not_join_a_cleared_computation() {
+fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
     let one = |number| {
         let (namespace, function) = (String::new(), "f".to_owned());
         CacheSelection::Call { namespace, function, key: key(number).unwrap() }
@@ -327,7 +327,7 @@ fn call_after_a_clear_does_not_join_a_cleared_computation() {
 }
 
 #[test]
-fn stopped_batch_publishes_nothing() {
+fn results_of_a_cancelled_batch_are_not_cached() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 2, cached());
     leader.cancel(0);
@@ -339,7 +339,7 @@ fn stopped_batch_publishes_nothing() {
 }
 
 #[test]
-fn batch_stopped_on_opening_skips_the_cache_lookup() {
+fn batch_cancelled_right_after_submission_skips_the_cache_lookup() {
     let mut leader = Leader::with_workers(1, 2);
     leader.slow = true;
     leader.submit(0, 2, Policy { n_jobs: 1, ..cached() });
@@ -383,7 +383,7 @@ fn single_call_does_not_wait_for_a_duplicate_in_a_long_batch() {
 }
 
 #[test]
-fn call_runs_itself_when_its_duplicate_is_held_back_by_n_jobs() {
+fn cached_call_does_not_wait_for_a_duplicate_that_n_jobs_holds_back() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 2, Policy { n_jobs: 1, ..cached() });
     let given = runs(&leader.answer(0, vec![key(1), key(2)], None));

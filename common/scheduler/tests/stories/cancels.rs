@@ -32,7 +32,7 @@ fn a_waiting_task_is_cancelled_and_its_neighbours_run() {
 }
 
 #[test]
-fn cancelling_one_task_requeues_the_rest_of_its_attempt() {
+fn cancelling_one_task_requeues_the_others_that_were_assigned_with_it() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
     let actions = cancel_tasks(&mut leader, 0, 1);
@@ -53,7 +53,7 @@ fn cancelling_one_task_requeues_the_rest_of_its_attempt() {
 }
 
 #[test]
-fn attempt_stops_when_all_its_tasks_are_cancelled() {
+fn worker_is_told_to_stop_an_assignment_whose_tasks_are_all_cancelled() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     let actions = cancel_tasks(&mut leader, 0, 1);
@@ -122,7 +122,7 @@ fn cancelled_non_idempotent_task_is_not_dispatched() {
 }
 
 #[test]
-fn cancel_splits_the_rest_of_a_non_idempotent_range() {
+fn non_idempotent_task_is_dispatched_without_its_cancelled_neighbour() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     let policy = Policy { idempotent: false, batch_size: Some(2), ..Policy::default() };
@@ -157,7 +157,7 @@ fn was_cancelled(leader: &Leader, task: TaskId) -> bool {
 }
 
 #[test]
-fn cancel_follows_a_returned_execution() {
+fn cancelling_a_task_cancels_the_child_whose_handle_it_returned() {
     let mut leader = Leader::with_workers(1, 8);
     let (outer, called) = returns_its_call(&mut leader, 0, Policy::default());
     // That returns what it has called, too.
@@ -170,7 +170,7 @@ fn cancel_follows_a_returned_execution() {
 }
 
 #[test]
-fn cancel_reaches_executions_returned_by_child_calls() {
+fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     let (top, between) = (task(0, 0), child(task(0, 0), 0));
@@ -183,7 +183,7 @@ fn cancel_reaches_executions_returned_by_child_calls() {
 }
 
 #[test]
-fn cancel_spares_a_returned_execution_that_was_an_argument() {
+fn cancelling_a_task_spares_a_task_whose_handle_it_only_received_and_returned() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);
@@ -195,7 +195,7 @@ fn cancel_spares_a_returned_execution_that_was_an_argument() {
 }
 
 #[test]
-fn execution_returned_by_a_shared_call_ends_when_unwanted() {
+fn child_returned_by_a_memoized_call_is_cancelled_only_when_all_callers_cancel() {
     let memo = || Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() };
     for order in [[0, 1], [1, 0]] {
         let mut leader = Leader::with_workers(1, 8);
@@ -212,7 +212,7 @@ fn execution_returned_by_a_shared_call_ends_when_unwanted() {
 }
 
 #[test]
-fn returned_call_continues_for_its_other_caller() {
+fn memoized_child_returned_by_two_tasks_survives_the_cancel_of_one() {
     let memo = || spec(Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() });
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 2, &[]);

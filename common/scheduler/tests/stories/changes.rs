@@ -20,7 +20,7 @@ fn single() -> Policy {
 }
 
 #[test]
-fn ranges_of_a_lost_worker_are_reassigned() {
+fn tasks_of_a_lost_worker_are_reassigned() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 2, single());
     leader.wait(1500);
@@ -32,7 +32,7 @@ fn ranges_of_a_lost_worker_are_reassigned() {
 }
 
 #[test]
-fn a_task_that_loses_four_workers_is_lost() {
+fn task_fails_after_four_workers_were_lost_while_running_it() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     for _ in 0..3 {
@@ -84,7 +84,7 @@ fn worker_declared_lost_rejoins_on_its_next_message() {
 }
 
 #[test]
-fn rejoined_worker_need_not_resend_reported_outcomes() {
+fn retry_is_not_blocked_by_a_rejoined_worker_that_still_lists_the_failed_attempt() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..single() });
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
@@ -96,7 +96,7 @@ fn rejoined_worker_need_not_resend_reported_outcomes() {
 }
 
 #[test]
-fn attempt_is_lost_only_if_received_and_absent_from_heartbeat() {
+fn task_missing_from_a_heartbeat_is_reassigned_only_if_the_worker_got_the_order() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, single());
     assert_eq!(runs(&leader.heartbeat(1, 1, 0, Vec::new())), [], "it has processed nothing yet");
@@ -108,7 +108,7 @@ fn attempt_is_lost_only_if_received_and_absent_from_heartbeat() {
 }
 
 #[test]
-fn a_lost_last_message_is_noticed() {
+fn leader_notices_that_its_last_message_to_a_worker_was_lost() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     leader.heartbeat(1, 1, 0, Vec::new());
@@ -120,7 +120,7 @@ fn a_lost_last_message_is_noticed() {
 }
 
 #[test]
-fn new_leader_waits_for_known_workers_and_adopts_their_attempts() {
+fn new_leader_waits_for_known_workers_and_does_not_reassign_their_tasks() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 3, single());
     let mut leader = leader.succeed();
@@ -219,7 +219,7 @@ fn batch_id_of_another_client_is_rejected() {
 }
 
 #[test]
-fn attempt_numbers_in_a_term_exceed_32_bits() {
+fn attempt_numbers_do_not_wrap_at_32_bits() {
     let state = Leader::with_workers(0, 0).state;
     let config =
         Config { first_attempt: u32::MAX.into(), ..Config::new(CoordinatorId(1), Term(1)) };
@@ -232,7 +232,7 @@ fn attempt_numbers_in_a_term_exceed_32_bits() {
 }
 
 #[test]
-fn late_hello_message_discards_nothing() {
+fn stale_reconnect_message_from_a_client_does_not_end_its_batches() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
     leader.attach(&[]);
@@ -252,7 +252,7 @@ fn removing_an_undispatched_batch_clears_its_queue_entry() {
 }
 
 #[test]
-fn unwanted_outcomes_of_a_worker_are_acknowledged() {
+fn leader_acknowledges_stale_results_so_that_the_worker_can_drop_them() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     // The log has decided otherwise about attempt 9 of an earlier leader; the word of it was lost.
@@ -270,7 +270,7 @@ fn n_jobs_cap_holds_when_more_slots_join() {
 }
 
 #[test]
-fn queued_batches_of_a_silent_client_expire_with_its_lease() {
+fn queued_batches_are_dropped_when_the_session_of_a_silent_client_expires() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     let actions = leader.wait(15_001);
@@ -286,7 +286,7 @@ fn queued_batches_of_a_silent_client_expire_with_its_lease() {
 }
 
 #[test]
-fn waking_client_learns_that_an_operator_cancelled_its_job() {
+fn reconnecting_client_learns_that_an_operator_cancelled_its_job() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     let job = *leader.state.jobs.keys().next().unwrap();
@@ -300,7 +300,7 @@ fn waking_client_learns_that_an_operator_cancelled_its_job() {
 }
 
 #[test]
-fn client_can_choose_its_lease_duration() {
+fn client_can_choose_how_long_its_session_survives_a_disconnect() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     leader.client(FromClient::Lease(600_000));
@@ -379,7 +379,7 @@ fn paused_new_leader_still_waits_for_known_workers() {
 }
 
 #[test]
-fn session_opens_more_jobs_than_its_reply_cache_holds() {
+fn session_can_open_more_jobs_than_the_leader_caches_replies_for() {
     let mut leader = Leader::with_workers(0, 0);
     for job in 1..1200 {
         let actions = leader.open_job(job);
@@ -412,7 +412,7 @@ fn worker_that_rejoins_during_its_removal_stays_registered() {
 }
 
 #[test]
-fn repeated_batch_open_with_more_tasks_is_accepted() {
+fn batch_that_is_submitted_again_with_more_tasks_gains_those_tasks_once() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open(JobId(0), 0, Policy::default());
     let again = |tasks: u32, sealed| FromClient::OpenBatch {
@@ -464,7 +464,7 @@ fn client_learns_the_names_of_its_workers() {
 }
 
 #[test]
-fn explanations_give_worker_name_and_if_needed_its_number() {
+fn task_status_names_the_worker_and_adds_its_id_if_the_name_is_ambiguous() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     let task = TaskId { batch: batch(0), index: 0 };

@@ -59,7 +59,7 @@ fn new_leader_restarts_queue_timeout_if_ready_time_is_unknown() {
 }
 
 #[test]
-fn queue_timeout_counts_from_the_end_of_the_delay() {
+fn queue_timeout_counts_from_the_end_of_the_start_delay() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 2, Policy { delay_ms: Some(1000), ..impatient() });
     assert_eq!(delivered(&leader.wait(1490)), []);
@@ -83,7 +83,7 @@ fn queue_timeout_starts_after_both_delay_and_dependencies() {
 }
 
 #[test]
-fn batch_stopped_on_opening_schedules_no_delay() {
+fn delayed_batch_ends_at_once_if_cancelled_right_after_submission() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     leader.open(JobId(0), 0, Policy { delay_ms: Some(500), n_jobs: 2, ..Policy::default() });

@@ -53,7 +53,7 @@ fn refusal(replies: &[ToClient]) -> &str {
 }
 
 #[test]
-fn detached_job_keeps_running_and_is_read_after_attach() {
+fn detached_job_keeps_running_and_a_later_client_reads_its_results() {
     let mut leader = detached();
     leader.done(1, attempt(0), task(0, 0));
     leaves(&mut leader);
@@ -87,7 +87,7 @@ fn detached_job_keeps_running_and_is_read_after_attach() {
 }
 
 #[test]
-fn attach_requires_the_same_identity_and_no_other_reader() {
+fn only_the_owner_can_attach_to_a_detached_job_and_only_one_client_at_a_time() {
     let mut leader = detached();
     for (number, owner) in [(7, "ann"), (8, "bob")] {
         comes(&mut leader, number, owner);
@@ -111,7 +111,7 @@ fn attach_requires_the_same_identity_and_no_other_reader() {
 }
 
 #[test]
-fn cancelled_detached_job_ends_for_its_reader() {
+fn client_reading_a_detached_job_is_told_of_its_cancellation() {
     let mut leader = detached();
     leader.done(1, attempt(0), task(0, 0));
     leaves(&mut leader);
@@ -128,7 +128,7 @@ fn cancelled_detached_job_ends_for_its_reader() {
 }
 
 #[test]
-fn finished_job_is_retained_after_its_last_reader_leaves() {
+fn retention_period_of_a_finished_job_starts_when_its_last_reader_leaves() {
     let mut leader = detached();
     leaves(&mut leader);
     leader.live(&[1], 2 * RETENTION_MS);
@@ -177,7 +177,7 @@ fn unread_results_do_not_block_a_detached_job() {
 }
 
 #[test]
-fn job_whose_last_task_is_a_child_call_also_expires() {
+fn detached_job_expires_only_after_its_last_child_task_has_ended() {
     let mut leader = detached();
     let parent = task(1, 0);
     for number in 0..4 {
@@ -196,7 +196,7 @@ fn job_whose_last_task_is_a_child_call_also_expires() {
 }
 
 #[test]
-fn detaching_at_expiry_restarts_the_retention_period() {
+fn client_that_visits_a_job_just_as_it_expires_restarts_the_retention_period() {
     let mut leader = detached();
     (0..4).for_each(|index| _ = leader.done(1, attempt(u64::from(index)), task(0, index)));
     leader.done(1, attempt(4), task(1, 0));
@@ -220,7 +220,7 @@ fn detaching_at_expiry_restarts_the_retention_period() {
 }
 
 #[test]
-fn fully_read_job_delivers_nothing_twice() {
+fn acknowledged_results_of_a_detached_job_are_not_delivered_again() {
     let mut leader = detached();
     leader.done(1, attempt(4), task(1, 0));
     let done = (batch(1), DONE_WITH_BATCH);
@@ -232,7 +232,7 @@ fn fully_read_job_delivers_nothing_twice() {
 }
 
 #[test]
-fn outcome_arriving_during_attach_waits_for_a_read_request() {
+fn client_attaching_to_a_detached_job_gets_no_results_until_it_asks_for_them() {
     let mut leader = detached();
     leader.done(1, attempt(0), task(0, 0));
     leaves(&mut leader);

@@ -69,7 +69,7 @@ fn failed_call_is_not_memoized() {
 }
 
 #[test]
-fn memo_is_per_job_and_removed_with_its_batch() {
+fn memoized_result_is_forgotten_with_the_last_batch_that_uses_it() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], memo());
     leader.done(1, attempt(0), task(0, 0));
@@ -82,7 +82,7 @@ fn memo_is_per_job_and_removed_with_its_batch() {
 }
 
 #[test]
-fn tasks_and_client_share_a_memo_across_leader_changes() {
+fn equal_memoized_child_calls_run_once_despite_a_leader_change() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 2, true, &[], Policy { batch_size: Some(1), ..Policy::default() });
     let [one, other] = [0, 1].map(|index| child(task(0, index), 0));
@@ -102,7 +102,7 @@ fn tasks_and_client_share_a_memo_across_leader_changes() {
 }
 
 #[test]
-fn shared_call_is_cancelled_when_no_caller_wants_it() {
+fn memoized_call_is_cancelled_only_when_all_its_callers_cancel() {
     let policy = || Policy { delay_ms: Some(1000), ..memo() };
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
         let mut leader = Leader::with_workers(1, 1);
@@ -131,7 +131,7 @@ fn cancelled_parent_spares_a_child_shared_with_another() {
 }
 
 #[test]
-fn a_shared_call_has_its_own_deadline() {
+fn deadline_of_a_memoized_call_also_fails_the_equal_calls_that_share_it() {
     let mut leader = Leader::with_workers(0, 0);
     leader.keep(0, 1, true, &[], Policy { task_deadline_ms: Some(500), ..memo() });
     leader.keep(1, 1, true, &[], memo());
@@ -140,7 +140,7 @@ fn a_shared_call_has_its_own_deadline() {
 }
 
 #[test]
-fn deferred_calls_all_take_the_result_of_the_newest() {
+fn debounced_calls_all_get_the_result_of_the_newest() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, false, &[], deferred());
     leader.live(&[1], 600);
@@ -158,7 +158,7 @@ fn deferred_calls_all_take_the_result_of_the_newest() {
 }
 
 #[test]
-fn started_call_is_no_longer_deferred() {
+fn debounced_call_that_has_started_is_not_superseded_by_a_newer_one() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     assert_eq!(runs(&leader.live(&[1], 1100)), [(1, attempt(0), range(0, 1))]);
@@ -168,7 +168,7 @@ fn started_call_is_no_longer_deferred() {
 }
 
 #[test]
-fn new_leader_resolves_deferred_calls_once_it_knows_what_runs() {
+fn new_leader_merges_debounced_calls_once_it_knows_which_are_running() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.slow = true;
@@ -184,7 +184,7 @@ fn new_leader_resolves_deferred_calls_once_it_knows_what_runs() {
 }
 
 #[test]
-fn cancelling_the_newest_deferred_call_early_spares_older_ones() {
+fn debounced_call_still_runs_if_the_newer_one_is_cancelled_before_superseding_it() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.keep(1, 1, true, &[value(0, task(0, 0))], Policy::default());
@@ -209,7 +209,7 @@ fn cancelling_the_newest_deferred_call_early_spares_older_ones() {
 }
 
 #[test]
-fn newest_deferred_call_is_cancelled_with_its_last_sharer() {
+fn newest_debounced_call_is_cancelled_only_when_all_superseded_calls_are_too() {
     let mut leader = Leader::with_workers(1, 4);
     (0..3).for_each(|sequence| _ = leader.keep(sequence, 1, true, &[], deferred()));
     cancel(&mut leader, task(2, 0));
@@ -220,7 +220,7 @@ fn newest_deferred_call_is_cancelled_with_its_last_sharer() {
 }
 
 #[test]
-fn memoized_call_that_returns_itself_is_a_cycle() {
+fn memoized_call_that_returns_its_own_handle_fails_with_a_cycle_error() {
     // A task returns what it has called, which is the same as itself.
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], memo());
@@ -236,7 +236,7 @@ fn memoized_call_that_returns_itself_is_a_cycle() {
 }
 
 #[test]
-fn calls_without_execution_handles_are_not_memoized() {
+fn calls_submitted_without_task_handles_are_not_memoized() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, memo());
     leader.submit(1, 1, memo());
@@ -246,7 +246,7 @@ fn calls_without_execution_handles_are_not_memoized() {
 }
 
 #[test]
-fn superseded_deferred_call_is_recalled_from_its_worker() {
+fn superseded_debounced_call_is_taken_back_from_the_queue_of_its_worker() {
     let mut leader = Leader::with_workers(1, 1);
     leader.keep(0, 1, true, &[], deferred());
     assert_eq!(runs(&leader.live(&[1], 1100)), [(1, attempt(0), range(0, 1))]);

@@ -48,7 +48,7 @@ fn fixed_batch_size_does_not_delay_retries() {
 }
 
 #[test]
-fn task_with_missing_data_is_retried_on_another_worker() {
+fn task_whose_data_the_worker_cannot_provide_is_retried_three_times() {
     let mut leader = one_slot();
     leader.submit(0, 1, Policy::default());
     let unlent = || {
@@ -97,7 +97,7 @@ fn the_same_failure_reported_twice_counts_once() {
 }
 
 #[test]
-fn a_task_that_kills_three_executors_fails_alone() {
+fn task_that_crashes_three_processes_fails_without_failing_its_neighbours() {
     let mut leader = one_slot();
     leader.submit(0, 3, Policy { batch_size: Some(3), ..Policy::default() });
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -113,7 +113,7 @@ fn a_task_that_kills_three_executors_fails_alone() {
 }
 
 #[test]
-fn crash_suspects_run_one_at_a_time() {
+fn tasks_suspected_of_crashing_a_process_are_rerun_one_at_a_time() {
     let mut leader = one_slot();
     leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
     let actions = leader.end(1, attempt(0), 0, range(0, 2), RangeEnd::Bystander);
@@ -124,7 +124,7 @@ fn crash_suspects_run_one_at_a_time() {
 }
 
 #[test]
-fn non_idempotent_task_is_logged_before_dispatch() {
+fn start_of_a_non_idempotent_task_is_committed_before_dispatch() {
     let mut leader = one_slot();
     leader.slow = true;
     leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
@@ -137,7 +137,7 @@ fn non_idempotent_task_is_logged_before_dispatch() {
 }
 
 #[test]
-fn non_idempotent_task_is_abandoned_with_its_worker() {
+fn non_idempotent_task_fails_without_a_retry_when_its_worker_is_lost() {
     let mut leader = one_slot();
     leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
     let actions = leader.wait(2001);
@@ -146,7 +146,7 @@ fn non_idempotent_task_is_abandoned_with_its_worker() {
 }
 
 #[test]
-fn non_idempotent_task_unclaimed_after_failover_is_abandoned() {
+fn non_idempotent_task_fails_if_no_worker_reports_it_to_the_new_leader() {
     let mut leader = one_slot();
     leader.submit(0, 2, Policy { idempotent: false, batch_size: Some(1), ..Policy::default() });
     let mut leader = leader.succeed();

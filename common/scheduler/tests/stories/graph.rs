@@ -24,7 +24,7 @@ fn waiting(needs: &[Need]) -> Leader {
 }
 
 #[test]
-fn dependant_starts_with_the_committed_outcome_of_its_input() {
+fn task_starts_only_once_the_result_of_its_dependency_is_committed() {
     let mut leader = waiting(&[Need::Value]);
     leader.slow = true;
     assert_eq!(runs(&leader.done(1, attempt(0), task(0, 0))), [], "it is not committed");
@@ -53,7 +53,7 @@ fn dependant_of_a_failed_task_is_skipped_and_names_that_task() {
 }
 
 #[test]
-fn each_dependency_kind_waits_for_its_own_condition() {
+fn kind_of_dependency_decides_whether_a_task_starts_after_that_dependency_fails() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     let all = [Need::Value, Need::Returned, Need::End, Need::Handle];
@@ -88,7 +88,7 @@ fn dependency_may_be_submitted_after_its_dependant() {
 }
 
 #[test]
-fn unknown_dependency_is_awaited_for_a_grace_period() {
+fn task_with_an_unknown_dependency_fails_after_a_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
@@ -98,7 +98,7 @@ fn unknown_dependency_is_awaited_for_a_grace_period() {
 }
 
 #[test]
-fn impossible_dependency_is_not_awaited() {
+fn task_fails_at_once_if_its_dependency_can_no_longer_be_submitted() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, false, &[], Policy::default());
     leader.kept(1, 1, &[value(0, task(0, 5))]);
@@ -114,7 +114,7 @@ fn impossible_dependency_is_not_awaited() {
 }
 
 #[test]
-fn outcomes_of_another_identity_are_inaccessible() {
+fn client_cannot_read_the_results_of_another_user() {
     let mut leader = waiting(&[]);
     let bob = |leader: &mut Leader, message| {
         let (session, owner) = (SessionId([4; 16]), "bob".into());
@@ -149,7 +149,7 @@ fn outcomes_of_another_identity_are_inaccessible() {
 }
 
 #[test]
-fn forwarded_outcomes_are_followed_to_their_end() {
+fn dependant_gets_the_final_value_when_its_dependency_returns_another_task_handle() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 3, &[]);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
@@ -196,7 +196,7 @@ fn new_leader_restores_waiting_dependants() {
 }
 
 #[test]
-fn kept_outcomes_are_removed_with_their_last_reference() {
+fn stored_results_are_removed_with_their_last_reference() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     leader.acknowledge(0, DONE_WITH_BATCH);
@@ -251,7 +251,7 @@ fn snapshot_includes_dependency_links() {
 }
 
 #[test]
-fn client_can_await_arbitrary_tasks() {
+fn client_awaiting_a_task_by_id_gets_an_answer_even_if_the_task_is_unknown() {
     let mut leader = waiting(&[]);
     let awaited = vec![of(task(0, 0)), of(task(9, 0))];
     assert_eq!(given_to_client(&leader.client(FromClient::Await(awaited.clone()))), []);
@@ -265,7 +265,7 @@ fn client_can_await_arbitrary_tasks() {
 }
 
 #[test]
-fn end_of_a_released_batch_is_not_sent_again() {
+fn new_leader_does_not_announce_the_end_of_a_batch_that_the_client_acknowledged() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     let mut leader = leader.succeed();
@@ -302,7 +302,7 @@ fn poll_for_an_outcome_is_answered_at_once() {
 }
 
 #[test]
-fn explanation_shows_how_a_task_ended() {
+fn task_status_shows_how_the_task_ended() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 4, &[]);
     leader.done(1, attempt(0), task(0, 0));

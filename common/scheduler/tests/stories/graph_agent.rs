@@ -118,7 +118,7 @@ fn sent_calls(worker: &TestWorker) -> Vec<ChildCall> {
 }
 
 #[test]
-fn an_outcome_waits_until_its_calls_are_committed() {
+fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     let calls: Vec<ChildCall> = (0..2).map(|number| call(parent, attempt(0), number)).collect();
@@ -137,7 +137,7 @@ fn an_outcome_waits_until_its_calls_are_committed() {
 }
 
 #[test]
-fn data_of_a_crashed_task_is_kept_until_its_calls_commit() {
+fn data_of_a_crashed_task_is_retained_until_its_child_calls_are_committed() {
     let mut worker = working(Policy::default());
     worker.other.clear();
     hear(&mut worker, ExecutorEvent::Called(call(task(0, 0), attempt(0), 0)));
@@ -153,7 +153,7 @@ fn data_of_a_crashed_task_is_kept_until_its_calls_commit() {
 }
 
 #[test]
-fn chained_outcome_waits_for_its_predecessors() {
+fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
     let Order::Run(one) = run(0, 0, range(0, 4)) else { unreachable!() };
@@ -178,7 +178,7 @@ fn chained_outcome_waits_for_its_predecessors() {
 }
 
 #[test]
-fn two_attempts_making_the_same_call_are_answered_separately() {
+fn same_child_call_from_two_attempts_of_a_task_is_confirmed_separately() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
@@ -194,7 +194,7 @@ fn two_attempts_making_the_same_call_are_answered_separately() {
 }
 
 #[test]
-fn call_is_resent_until_answered() {
+fn worker_resends_a_child_call_until_the_leader_confirms_it() {
     let mut worker = working(Policy::default());
     let one = call(task(0, 0), attempt(0), 0);
     hear(&mut worker, ExecutorEvent::Called(one.clone()));
@@ -213,7 +213,7 @@ fn call_is_resent_until_answered() {
 }
 
 #[test]
-fn blocked_task_yields_its_executor_and_later_resumes() {
+fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     let mut worker = working(Policy::default());
     worker.loads.clear();
     let parent = task(0, 0);
@@ -240,7 +240,7 @@ fn blocked_task_yields_its_executor_and_later_resumes() {
 }
 
 #[test]
-fn inventory_lists_blocked_tasks_and_their_dependencies() {
+fn heartbeat_lists_blocked_tasks_and_what_they_wait_for() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     block(&mut worker, parent);
@@ -257,7 +257,7 @@ fn inventory_lists_blocked_tasks_and_their_dependencies() {
 }
 
 #[test]
-fn long_inventory_is_split_and_reassembled() {
+fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
     const TASKS: u32 = 1_000;
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
@@ -284,7 +284,7 @@ fn long_inventory_is_split_and_reassembled() {
 }
 
 #[test]
-fn blocked_task_is_interrupted_when_its_executor_dies() {
+fn blocked_task_is_reported_as_interrupted_when_its_process_dies() {
     let mut worker = working(Policy::default());
     worker.loads.clear();
     block(&mut worker, task(0, 0));
@@ -297,7 +297,7 @@ fn blocked_task_is_interrupted_when_its_executor_dies() {
 }
 
 #[test]
-fn tasks_killed_with_a_cancelled_blocked_task_are_not_blamed() {
+fn task_is_not_blamed_when_its_process_is_killed_to_cancel_another_task() {
     let mut worker = working(Policy::default());
     block(&mut worker, task(0, 0));
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 2))]);
@@ -341,7 +341,7 @@ fn cancelled_task_gets_a_grace_period_only_if_it_can_be_notified() {
 }
 
 #[test]
-fn draining_worker_does_not_wait_forever() {
+fn draining_worker_kills_a_blocked_task_after_ten_seconds_if_it_is_idempotent() {
     for idempotent in [true, false] {
         let mut worker = working(Policy { idempotent, ..Policy::default() });
         block(&mut worker, task(0, 0));
@@ -410,7 +410,7 @@ fn watched(worker: &mut TestWorker) -> Vec<Awaited> {
 }
 
 #[test]
-fn watched_outcomes_are_requested_until_delivered_or_unneeded() {
+fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends() {
     let mut worker = working(Policy::default());
     let all: Vec<Awaited> = (0..3 * WATCHED_MAX as u32).map(|index| of(task(9, index))).collect();
     for of in all.chunks(WATCHED_MAX) {
@@ -442,7 +442,7 @@ fn watched_outcomes_are_requested_until_delivered_or_unneeded() {
 }
 
 #[test]
-fn call_with_a_timeout_avoids_the_executor_of_its_blocked_caller() {
+fn child_task_with_a_timeout_does_not_run_in_the_process_of_its_blocked_parent() {
     let mut worker = working(Policy::default());
     worker.loads.clear();
     block(&mut worker, task(0, 0));
@@ -453,7 +453,7 @@ fn call_with_a_timeout_avoids_the_executor_of_its_blocked_caller() {
 }
 
 #[test]
-fn answer_from_before_a_call_was_committed_is_ignored() {
+fn worker_ignores_a_result_for_a_child_call_that_is_not_yet_committed() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
@@ -484,7 +484,7 @@ fn loaded(worker: &mut TestWorker) -> Vec<(u32, u64)> {
 }
 
 #[test]
-fn blocked_task_keeps_its_gpu_and_executor() {
+fn blocked_gpu_task_shares_neither_its_gpu_nor_its_process() {
     let resources = Resources::cpus(1).with("gpu", 1);
     let mut worker = working_with(resources.clone(), &resources);
     assert_eq!(loaded(&mut worker), [(0, 0)], "one task at a time, as the leader counts");
@@ -498,7 +498,7 @@ fn blocked_task_keeps_its_gpu_and_executor() {
 }
 
 #[test]
-fn blocked_non_idempotent_task_does_not_share_its_executor() {
+fn blocked_non_idempotent_task_does_not_share_its_process() {
     for (idempotent, executor) in [(true, 0), (false, 1)] {
         let mut worker = working(Policy { idempotent, ..Policy::default() });
         block(&mut worker, task(0, 0));
@@ -509,7 +509,7 @@ fn blocked_non_idempotent_task_does_not_share_its_executor() {
 }
 
 #[test]
-fn gpu_is_freed_when_the_executor_of_a_blocked_task_dies() {
+fn gpu_is_freed_when_the_process_of_a_blocked_task_dies() {
     let resources = Resources::cpus(1).with("gpu", 1);
     let mut worker = working_with(resources.clone(), &resources);
     block(&mut worker, task(0, 0));
@@ -520,7 +520,7 @@ fn gpu_is_freed_when_the_executor_of_a_blocked_task_dies() {
 }
 
 #[test]
-fn leader_not_worker_accounts_for_the_memory_of_blocked_tasks() {
+fn worker_starts_an_assigned_task_even_if_blocked_tasks_reserve_all_its_memory() {
     let resources = Resources::cpus(1).memory(10);
     let mut worker = working_with(resources.clone(), &resources);
     block(&mut worker, task(0, 0));
@@ -530,7 +530,7 @@ fn leader_not_worker_accounts_for_the_memory_of_blocked_tasks() {
 }
 
 #[test]
-fn poll_is_answered_across_leader_changes() {
+fn worker_repeats_a_poll_for_a_result_until_a_leader_answers() {
     let mut worker = working(Policy::default());
     let other = task(7, 0);
     let looks = |worker: &mut TestWorker| {

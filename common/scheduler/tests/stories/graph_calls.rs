@@ -24,7 +24,7 @@ fn single() -> Policy {
 }
 
 #[test]
-fn a_call_is_committed_answered_and_opened_once() {
+fn child_call_sent_twice_is_confirmed_twice_but_runs_once() {
     let (mut leader, parent) = with_parent();
     leader.slow = true;
     let calls = || vec![call(parent, attempt(0), 0)];
@@ -57,7 +57,7 @@ fn blocked_task_yields_its_slot_to_its_children() {
 }
 
 #[test]
-fn rest_of_a_blocked_range_is_requeued_without_resending_its_batch() {
+fn tasks_behind_a_blocked_task_are_reassigned_without_resending_shared_data() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
@@ -102,7 +102,7 @@ fn blocked_parent_is_rerun_when_its_worker_is_lost() {
 }
 
 #[test]
-fn restarted_worker_gets_no_answers_meant_for_its_old_tasks() {
+fn restarted_worker_gets_no_results_that_its_old_tasks_waited_for() {
     let (mut leader, parent) = with_parent();
     // The call itself was lost on its way.
     leader.tell(1, attempt(0), parent, blocked(&[child(parent, 0)]));
@@ -114,7 +114,7 @@ fn restarted_worker_gets_no_answers_meant_for_its_old_tasks() {
 }
 
 #[test]
-fn late_outcome_does_not_cancel_the_child_calls_of_its_attempt() {
+fn child_tasks_survive_when_a_worker_presumed_lost_finishes_their_parent() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -154,7 +154,7 @@ fn children_of_a_failed_task_keep_running() {
 }
 
 #[test]
-fn returned_execution_is_kept_for_its_holder() {
+fn result_of_a_child_task_is_retained_while_the_client_has_its_returned_handle() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -168,7 +168,7 @@ fn returned_execution_is_kept_for_its_holder() {
 }
 
 #[test]
-fn call_from_a_finished_task_is_ignored() {
+fn child_call_from_a_finished_task_is_ignored() {
     let (mut leader, parent) = with_parent();
     leader.done(1, attempt(0), parent);
     let actions = leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -177,7 +177,7 @@ fn call_from_a_finished_task_is_ignored() {
 }
 
 #[test]
-fn lost_answer_is_resent() {
+fn leader_resends_a_result_if_the_task_waiting_for_it_is_still_blocked() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -273,7 +273,7 @@ fn task_can_cancel_its_group_and_its_job() {
 }
 
 #[test]
-fn task_is_denied_outcomes_of_another_identity() {
+fn task_cannot_read_the_results_of_another_user() {
     let mut leader = Leader::with_workers(1, 2);
     leader.kept(0, 1, &[]);
     let (eve, hers, anns) = (SessionId([7; 16]), BatchId([7; 16]), task(0, 0));
@@ -323,7 +323,7 @@ fn task_is_denied_outcomes_of_another_identity() {
 }
 
 #[test]
-fn retried_task_repeats_its_failed_calls() {
+fn retried_task_is_told_which_of_its_earlier_child_calls_failed() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -344,7 +344,7 @@ fn retried_task_repeats_its_failed_calls() {
 }
 
 #[test]
-fn starts_are_throttled_when_many_tasks_wait_in_their_own_processes() {
+fn new_tasks_start_slowly_while_many_blocked_tasks_occupy_a_process_each() {
     let mut leader = Leader::with_workers(1, 1);
     let parent = task(0, 0);
     let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;

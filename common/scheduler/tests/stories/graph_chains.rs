@@ -42,7 +42,7 @@ fn back(leader: &mut Leader, attempt: AttemptId, tasks: TaskRange) -> Vec<Action
 }
 
 #[test]
-fn task_chain_is_dispatched_and_reported_as_one_unit() {
+fn sequence_of_dependent_tasks_is_dispatched_and_reported_as_one_unit() {
     let (mut leader, first) = chained(Policy::default());
     let next = leader.end(1, first, 1, range(0, 4), made(values(range(0, 4)), range(0, 4)));
     assert_eq!(runs(&next), []);
@@ -51,14 +51,14 @@ fn task_chain_is_dispatched_and_reported_as_one_unit() {
 }
 
 #[test]
-fn chained_tasks_without_timings_are_sent_one_by_one() {
+fn dependent_tasks_of_unknown_duration_are_dispatched_one_by_one() {
     let mut leader = Leader::with_workers(1, 1);
     let given = leader.kept(1, 4, &links(range(0, 4)));
     assert_eq!(given_out(&given), [(batch(1), range(0, 1), attempt(0))]);
 }
 
 #[test]
-fn unexecuted_rest_of_a_chain_keeps_waiting() {
+fn dependent_tasks_that_a_worker_hands_back_wait_for_their_dependency_again() {
     let (mut leader, first) = chained(Policy::default());
     assert_eq!(runs(&back(&mut leader, first, range(2, 4))), [], "task 1 has not ended");
     let one = made(values(range(0, 1)), range(0, 1));
@@ -71,7 +71,7 @@ fn unexecuted_rest_of_a_chain_keeps_waiting() {
 }
 
 #[test]
-fn chain_stops_at_a_failure() {
+fn failure_in_a_sequence_of_dependent_tasks_fails_all_later_ones() {
     let (mut leader, first) = chained(Policy::default());
     leader.end(1, first, 1, range(0, 2), made(outcomes(range(0, 2), &[1]), range(0, 2)));
     back(&mut leader, first, range(2, 4));
@@ -79,7 +79,7 @@ fn chain_stops_at_a_failure() {
 }
 
 #[test]
-fn failed_chain_link_is_retried_before_its_dependant() {
+fn sequence_of_dependent_tasks_is_retried_from_the_task_that_failed() {
     let backoff = Backoff { first_ms: 0, max_ms: 0 };
     let (mut leader, first) = chained(Policy { retries: 1, backoff, ..Policy::default() });
     leader.slow = true;
@@ -101,7 +101,7 @@ fn outcome_derived_from_a_cancelled_task_is_discarded() {
 }
 
 #[test]
-fn task_that_used_a_superseded_outcome_is_rerun() {
+fn result_computed_from_a_superseded_result_of_its_dependency_is_discarded() {
     let (mut leader, first) = chained(Policy::default());
     let one = range(0, 1);
     // The worker falls silent, another runs the first of them, and then the worker is heard again.
@@ -121,7 +121,7 @@ fn task_that_used_a_superseded_outcome_is_rerun() {
 }
 
 #[test]
-fn chain_can_be_reported_in_parts() {
+fn worker_may_report_part_of_a_sequence_of_dependent_tasks() {
     let (mut leader, first) = chained(Policy::default());
     for part in [range(0, 2), range(2, 3), range(3, 4)] {
         leader.end(1, first, 1, part, made(values(part), part));
@@ -130,7 +130,7 @@ fn chain_can_be_reported_in_parts() {
 }
 
 #[test]
-fn chain_stops_before_a_task_with_another_dependency() {
+fn task_with_a_second_unfinished_dependency_is_not_dispatched_with_its_first() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));

@@ -20,7 +20,7 @@ fn running(tasks: u32) -> Leader {
 }
 
 #[test]
-fn cycle_of_forwarded_outcomes_is_an_error() {
+fn tasks_that_return_handles_to_each_other_fail_with_a_cycle_error() {
     let mut leader = running(2);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.kept(2, 1, &[names(0, task(0, 0), Need::End)]);
@@ -36,7 +36,7 @@ fn cycle_of_forwarded_outcomes_is_an_error() {
 }
 
 #[test]
-fn argument_cycle_fails_the_task_that_closes_it() {
+fn dependency_cycle_fails_the_task_that_completes_the_cycle() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 3, &[value(0, task(0, 1)), value(1, task(0, 2)), value(2, task(0, 0))]);
     assert!(is_circle(&leader, task(0, 2)));
@@ -47,7 +47,7 @@ fn argument_cycle_fails_the_task_that_closes_it() {
 }
 
 #[test]
-fn dependency_forwarded_to_its_own_dependant_is_a_cycle() {
+fn task_that_returns_the_handle_of_its_own_dependant_causes_a_cycle_error() {
     let mut leader = running(1);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.tell(1, attempt(0), task(0, 0), forwarded(0, task(1, 0)));
@@ -55,7 +55,7 @@ fn dependency_forwarded_to_its_own_dependant_is_a_cycle() {
 }
 
 #[test]
-fn blocking_on_a_dependant_is_reported_as_a_cycle() {
+fn two_tasks_that_wait_for_each_other_cause_a_cycle_error() {
     let mut leader = running(2);
     assert_eq!(gives(&leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]))), []);
     let actions = leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));
@@ -104,7 +104,7 @@ fn wait_for_several_tasks_deadlocks_only_if_all_are_stuck() {
 }
 
 #[test]
-fn outcome_forwarded_to_its_waiter_is_a_cycle() {
+fn task_that_returns_the_handle_of_a_task_waiting_for_it_causes_a_cycle_error() {
     let mut leader = running(2);
     leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]));
     let actions = leader.tell(1, attempt(1), task(0, 1), forwarded(1, task(0, 0)));
@@ -114,7 +114,7 @@ fn outcome_forwarded_to_its_waiter_is_a_cycle() {
 }
 
 #[test]
-fn parent_waiting_for_a_child_that_needs_its_value_is_a_cycle() {
+fn parent_waiting_for_a_child_that_needs_its_result_gets_a_cycle_error() {
     let mut leader = running(1);
     let parent = task(0, 0);
     let named = allhands_common::wire::worker::ChildCall {

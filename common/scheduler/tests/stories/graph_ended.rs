@@ -37,7 +37,7 @@ fn segment_of(leader: &Leader, task: TaskId) -> SegmentId {
 }
 
 #[test]
-fn older_finished_calls_are_compacted_to_their_value_location() {
+fn leader_retains_only_the_result_location_of_older_finished_child_calls() {
     let (mut leader, parent, calls) = with_ended_calls();
     assert_eq!(calls.map(|call| is_whole(&leader, call)), [false, false, true]);
     for on in calls {
@@ -56,7 +56,7 @@ fn older_finished_calls_are_compacted_to_their_value_location() {
 }
 
 #[test]
-fn rerun_caller_finds_its_finished_calls() {
+fn rerun_parent_reuses_its_finished_child_calls() {
     let (mut leader, parent, calls) = with_ended_calls();
     let again = leader.call(1, vec![call(parent, attempt(0), 0)]);
     assert_eq!(answered(&again), [(1, calls[0].batch, attempt(0))]);
@@ -64,7 +64,7 @@ fn rerun_caller_finds_its_finished_calls() {
 }
 
 #[test]
-fn finished_calls_are_removed_with_their_caller_unless_referenced() {
+fn finished_child_calls_are_removed_with_their_parent_unless_referenced() {
     let (mut leader, parent, calls) = with_ended_calls();
     let named = Dependency { index: 0, on: calls[0], need: Need::Handle };
     leader.kept(1, 1, &[named]);
@@ -91,7 +91,7 @@ fn finished_calls_survive_a_snapshot_and_end_with_their_session() {
 }
 
 #[test]
-fn failed_call_is_not_compacted() {
+fn leader_retains_the_full_record_of_a_failed_child_call() {
     let (mut leader, parent, _) = with_ended_calls();
     let failed = child(parent, 3);
     let given = given_out(&leader.call(1, vec![call(parent, attempt(0), 3)]));

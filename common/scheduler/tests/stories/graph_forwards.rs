@@ -18,7 +18,7 @@ fn with_all(tasks: u32) -> Leader {
 }
 
 #[test]
-fn forwarding_chain_resolved_backwards_takes_one_step_per_task() {
+fn tasks_that_each_return_the_handle_of_the_next_point_straight_at_the_last() {
     const TASKS: u32 = 50;
     let mut leader = with_all(TASKS);
     let last = task(0, TASKS - 1);
@@ -31,7 +31,7 @@ fn forwarding_chain_resolved_backwards_takes_one_step_per_task() {
 }
 
 #[test]
-fn waiter_follows_each_forwarding_step_only_once() {
+fn waiting_through_ten_thousand_returned_task_handles_takes_linear_time() {
     // From the first each time these are 50 million steps for each of the two who wait.
     const TASKS: u32 = 10_000;
     let mut leader = with_all(TASKS);

@@ -46,7 +46,7 @@ fn located(leader: &Leader, of: TaskId) -> TaskRange {
 }
 
 #[test]
-fn caller_receives_batch_outcomes_as_they_finish() {
+fn parent_receives_the_results_of_its_child_tasks_as_they_finish() {
     let (mut leader, parent, given) = with_many(3, Policy::default());
     let at = |index: usize| TaskId { index: given[index].0.start, ..child(parent, 0) };
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, next(parent, 0, 0))), []);
@@ -83,7 +83,7 @@ fn new_leader_resumes_delivery_of_batch_outcomes() {
 }
 
 #[test]
-fn waiting_for_more_outcomes_than_exist_is_an_error() {
+fn parent_waiting_for_more_results_of_a_stopped_batch_gets_an_error() {
     let policy = Policy { fail_after: Some(1), ..Policy::default() };
     let (mut leader, parent, given) = with_many(8, policy);
     leader.tell(1, attempt(0), parent, next(parent, 0, 0));
@@ -97,7 +97,7 @@ fn waiting_for_more_outcomes_than_exist_is_an_error() {
 }
 
 #[test]
-fn child_tasks_are_cancelled_together_or_with_their_caller() {
+fn batch_of_child_tasks_can_be_cancelled_directly_or_through_its_parent() {
     let open = |leader: &Leader, parent, call| {
         let batch_state = leader.state.batches.get(&child(parent, call).batch);
         batch_state.is_some_and(|batch| !batch.over())
@@ -128,7 +128,7 @@ fn batches_of_one_call_share_its_n_jobs_limit() {
 }
 
 #[test]
-fn cycle_through_a_child_batch_is_detected() {
+fn parent_waiting_for_a_batch_that_depends_on_it_gets_a_cycle_error() {
     let (mut leader, parent, _) = with_many(1, Policy::default());
     let mut named = many(parent, 1, 2, Policy::default());
     named.dependencies = vec![value(0, parent), value(1, parent)];

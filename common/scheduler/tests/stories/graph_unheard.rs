@@ -23,7 +23,7 @@ fn each_dependant_gets_its_own_grace_period_for_an_unknown_task() {
 }
 
 #[test]
-fn client_that_asks_later_gets_its_own_grace_period() {
+fn client_awaiting_an_unknown_task_gets_its_own_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4000);
@@ -33,7 +33,7 @@ fn client_that_asks_later_gets_its_own_grace_period() {
 }
 
 #[test]
-fn repeated_wait_does_not_extend_the_grace_period() {
+fn repeated_wait_for_an_unknown_task_does_not_extend_the_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[]);
     leader.tell(1, attempt(0), task(1, 0), blocked(&[task(0, 0)]));

@@ -14,7 +14,7 @@ use allhands_scheduler::{Action, AgentAction, AgentEvent, Event, ExecutorEvent, 
 use crate::support::*;
 
 #[test]
-fn n_jobs_caps_the_dispatched_ranges() {
+fn n_jobs_limits_the_number_of_simultaneous_assignments() {
     let mut leader = Leader::with_workers(2, 4);
     let actions = leader.submit(0, 100, Policy { n_jobs: 3, ..Policy::default() });
     let given = runs(&actions);
@@ -33,7 +33,7 @@ fn threads(actions: &[Action]) -> BTreeMap<u64, u16> {
 }
 
 #[test]
-fn n_jobs_is_divided_exactly_among_threaded_workers() {
+fn n_jobs_threads_are_divided_exactly_among_the_workers() {
     let given = |workers, n_jobs| {
         let mut leader = Leader::with_workers(workers, 2);
         let given = threads(&leader.submit(0, 100_000, threaded(n_jobs)));
@@ -47,7 +47,7 @@ fn n_jobs_is_divided_exactly_among_threaded_workers() {
 }
 
 #[test]
-fn threads_are_divided_among_eligible_workers() {
+fn draining_and_disconnected_workers_get_no_share_of_the_n_jobs_threads() {
     let mut leader = Leader::with_workers(3, 2);
     leader.worker(2, FromWorker::Draining);
     leader.step(Event::WorkerGone { worker: WorkerId(3) });
@@ -55,7 +55,7 @@ fn threads_are_divided_among_eligible_workers() {
 }
 
 #[test]
-fn joining_worker_gets_the_remaining_threads() {
+fn new_worker_gets_a_share_of_the_n_jobs_threads_only_when_another_frees_it() {
     let mut leader = Leader::with_workers(2, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     assert_eq!(given.len(), 4, "two each: one that runs and the next");
@@ -70,7 +70,7 @@ fn joining_worker_gets_the_remaining_threads() {
 }
 
 #[test]
-fn new_leader_reserves_threads_for_workers_that_have_not_reported() {
+fn new_leader_stays_within_n_jobs_when_the_thread_count_of_a_worker_is_unknown() {
     let mut leader = Leader::with_workers(3, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     let mut leader = leader.succeed();
@@ -99,7 +99,7 @@ fn call_at_its_thread_limit_does_not_block_other_calls() {
 }
 
 #[test]
-fn a_fixed_batch_size_is_honoured_to_the_last_range() {
+fn every_assignment_but_the_last_has_exactly_batch_size_tasks() {
     let mut leader = Leader::with_workers(1, 8);
     let mut given =
         runs(&leader.submit(0, 10, Policy { batch_size: Some(4), ..Policy::default() }));
@@ -109,7 +109,7 @@ fn a_fixed_batch_size_is_honoured_to_the_last_range() {
 }
 
 #[test]
-fn a_fixed_batch_size_waits_for_a_whole_range() {
+fn dispatch_waits_for_batch_size_tasks_or_the_end_of_the_input() {
     let mut leader = Leader::with_workers(1, 8);
     leader.open(JobId(0), 0, Policy { batch_size: Some(4), ..Policy::default() });
     assert_eq!(runs(&leader.append(0, range(0, 3))), []);
@@ -149,7 +149,7 @@ fn jobs_and_their_batches_share_slots_evenly() {
 }
 
 #[test]
-fn jobs_with_different_needs_share_evenly() {
+fn jobs_with_different_resource_needs_share_slots_evenly() {
     let mut leader = Leader::with_workers(0, 0);
     leader.register(1, Resources::cpus(4).with("licence", 100), Vec::new());
     leader.open_job(1);
@@ -282,7 +282,7 @@ fn queue_timeout_spares_tasks_not_yet_reported_to_a_new_leader() {
 }
 
 #[test]
-fn worker_returns_all_unstarted_tasks() {
+fn worker_hands_back_all_unstarted_tasks_at_their_queue_timeout() {
     let mut leader = Leader::with_workers(0, 0);
     let mut worker = TestWorker::new(1);
     worker.step(leader.now, AgentEvent::Connected { term: Term(1) });
@@ -311,7 +311,7 @@ fn worker_returns_all_unstarted_tasks() {
 }
 
 #[test]
-fn cancel_is_committed_before_recall_and_notification() {
+fn cancelling_a_batch_stops_its_tasks_on_workers_and_notifies_the_client() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 5, Policy { batch_size: Some(1), ..Policy::default() });
     let actions = leader.cancel(0);
@@ -382,7 +382,7 @@ fn threads_count_toward_n_jobs_even_if_it_equals_the_slot_count() {
 }
 
 #[test]
-fn dispatched_range_carries_its_deadlines() {
+fn worker_is_told_the_earliest_deadline_of_the_tasks_it_is_assigned() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { deadline_ms: Some(5000), batch_size: Some(2), ..Policy::default() };
     leader.now = leader.now + Duration::from_millis(100);

@@ -76,7 +76,7 @@ fn only_the_worker_running_a_task_may_log_for_it() {
 }
 
 #[test]
-fn excess_log_lines_are_counted() {
+fn log_lines_over_the_limit_are_dropped_and_counted() {
     let mut leader = running();
     let long = || line(&"x".repeat(4000));
     let heard = says(&mut leader, 1, (0..100).map(|_| long()).collect());

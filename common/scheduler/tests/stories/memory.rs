@@ -24,7 +24,7 @@ fn leader(slots: u32) -> Leader {
 }
 
 #[test]
-fn task_that_is_too_large_fails_only_on_the_largest_worker() {
+fn task_that_runs_out_of_memory_fails_only_after_trying_the_largest_worker() {
     let mut leader = leader(4);
     leader.submit(0, 1, singly());
     leader.register(2, Resources::cpus(1).memory(200), Vec::new());

@@ -138,7 +138,7 @@ fn tasks_wait_for_memory_once_similar_tasks_were_measured() {
 }
 
 #[test]
-fn memory_shortage_stops_idle_executors_before_the_youngest_task() {
+fn memory_shortage_stops_idle_processes_before_the_youngest_task() {
     let mut host = Host::new(Policy::default());
     (0..3).for_each(|index| _ = host.run(index));
     host.sample(&[(0, 10), (1, 10), (2, 10)], 0);
@@ -153,7 +153,7 @@ fn memory_shortage_stops_idle_executors_before_the_youngest_task() {
 }
 
 #[test]
-fn non_idempotent_task_is_not_evicted_and_reports_its_memory_if_oom_killed() {
+fn non_idempotent_task_is_never_evicted_and_its_oom_error_states_its_memory_use() {
     let mut host = Host::new(Policy { idempotent: false, ..Policy::default() });
     (0..2).for_each(|index| _ = host.run(index));
     assert_eq!(host.sample(&[(0, 1000), (1, 999)], 0), [0; 0]);
@@ -213,7 +213,7 @@ fn task_is_not_blamed_for_memory_that_earlier_tasks_leaked() {
 }
 
 #[test]
-fn idle_executor_with_state_has_no_timeout_and_is_evicted_last() {
+fn idle_process_with_state_has_no_timeout_and_is_the_last_stopped_to_free_memory() {
     let env = vec![(AFFINITY.into(), "1".into()), (ISOLATION.into(), "task".into())];
     let mut host = Host::of(BatchSpec { env, ..spec(Policy::default()) });
     (0..3).for_each(|index| _ = host.run(index));

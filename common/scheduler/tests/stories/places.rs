@@ -148,7 +148,7 @@ fn tasks_run_on_the_worker_that_holds_their_data() {
 }
 
 #[test]
-fn range_is_split_where_data_moves_to_another_holder() {
+fn tasks_of_one_batch_are_split_between_the_workers_that_have_their_data() {
     let mut leader = Leader::with_workers(2, 1);
     let needs = || Needs {
         blobs: vec![BLOB, BlobId([6; 32])],
@@ -206,7 +206,7 @@ fn busy_holder(ms: u64) -> (Leader, Vec<(AttemptId, TaskRange)>) {
 }
 
 #[test]
-fn task_waits_for_a_busy_holder_as_long_as_a_transfer_takes() {
+fn task_waits_for_a_briefly_busy_worker_that_has_its_data() {
     // 20 ms, and 256 chunks travel for a second.
     let (mut leader, given) = busy_holder(10);
     assert_eq!(runs(&submit(&mut leader, 2, 1, whole(1, 256))), [], "it waits");
@@ -220,7 +220,7 @@ fn task_waits_for_a_busy_holder_as_long_as_a_transfer_takes() {
 }
 
 #[test]
-fn task_stops_waiting_for_a_holder_that_stays_busy() {
+fn task_runs_elsewhere_if_the_worker_with_its_data_stays_busy() {
     let (mut leader, _) = busy_holder(10);
     submit(&mut leader, 2, 1, whole(1, 256));
     assert_eq!(runs(&leader.live(&[1, 2], 990)), []);
@@ -229,14 +229,14 @@ fn task_stops_waiting_for_a_holder_that_stays_busy() {
 }
 
 #[test]
-fn task_skips_a_holder_busy_for_longer_than_a_transfer_takes() {
+fn task_runs_elsewhere_at_once_if_copying_its_data_is_faster_than_waiting() {
     let (mut leader, _) = busy_holder(600);
     let given = runs(&submit(&mut leader, 2, 1, whole(1, 256)));
     assert_eq!(given.iter().map(|run| (run.0, run.2)).collect::<Vec<_>>(), [(2, range(0, 1))]);
 }
 
 #[test]
-fn fixed_size_range_follows_the_data_of_its_first_task() {
+fn group_of_batch_size_tasks_goes_whole_to_the_worker_with_its_data() {
     let mut leader = Leader::with_workers(2, 1);
     let fixed = Policy { batch_size: Some(3), ..Policy::default() };
     say(&mut leader, 0, slices(12));
@@ -257,7 +257,7 @@ fn fixed_size_range_follows_the_data_of_its_first_task() {
 }
 
 #[test]
-fn task_does_not_wait_for_a_holder_without_timings() {
+fn task_does_not_wait_for_the_worker_with_its_data_if_the_wait_is_unknown() {
     let mut leader = Leader::with_workers(1, 1);
     have(&mut leader, 1, true);
     let single = Policy { batch_size: Some(1), ..Policy::default() };
@@ -268,7 +268,7 @@ fn task_does_not_wait_for_a_holder_without_timings() {
 }
 
 #[test]
-fn task_queued_at_a_holder_is_not_stolen_within_transfer_time() {
+fn task_queued_near_its_data_is_stolen_only_after_waiting_as_long_as_a_copy_takes() {
     let (mut leader, given) = busy_holder(10);
     let (id, tasks) = given[0];
     submit(&mut leader, 2, 1, whole(1, 256));
@@ -333,7 +333,7 @@ fn new_leader_learns_data_locations_from_workers() {
 }
 
 #[test]
-fn chunk_needs_of_a_client_are_bounded_and_removed_with_it() {
+fn data_locality_hints_of_a_client_are_bounded_and_removed_with_its_session() {
     let mut leader = Leader::with_workers(1, 1);
     let wrong = |part| Needs { blobs: vec![BLOB], runs: vec![Run { tasks: 1, parts: vec![part] }] };
     let nothing = BlobPart { blob: 0, chunks: ChunkRange::new(3, 3) };
@@ -355,7 +355,7 @@ fn chunk_needs_of_a_client_are_bounded_and_removed_with_it() {
 }
 
 #[test]
-fn chunk_needs_are_removed_with_their_tasks() {
+fn data_locality_hints_are_removed_with_their_tasks() {
     let mut leader = Leader::with_workers(1, 1);
     let mut machines = Machines::default();
     let actions = submit(&mut leader, 0, 8, slices(8));

@@ -16,7 +16,7 @@ fn needing(resources: Resources) -> Policy {
 }
 
 #[test]
-fn the_scarcest_resource_decides_how_many_workers_tasks_fill() {
+fn scarcest_resource_decides_how_many_more_workers_are_requested() {
     let offer = Resources::cpus(8).memory(9).with("gpu", 1);
     for (policy, workers) in [
         (Policy::default(), 2),
@@ -35,7 +35,7 @@ fn the_scarcest_resource_decides_how_many_workers_tasks_fill() {
 }
 
 #[test]
-fn tasks_that_queue_at_a_worker_count_as_far_as_n_jobs_allows() {
+fn queued_tasks_create_demand_for_workers_only_as_far_as_n_jobs_allows() {
     for (n_jobs, tasks) in [(-1, 3), (3, 1), (2, 0), (1, 0)] {
         let mut leader = Leader::with_workers(1, 2);
         leader.submit(0, 5, Policy { n_jobs, ..Policy::default() });
@@ -44,7 +44,7 @@ fn tasks_that_queue_at_a_worker_count_as_far_as_n_jobs_allows() {
 }
 
 #[test]
-fn a_task_that_only_a_pool_can_run_waits_as_long_as_the_pool_asks() {
+fn task_that_no_worker_can_run_waits_while_an_autoscaler_could_start_one_for_it() {
     let (mut leader, gpu) = (Leader::with_workers(1, 1), Resources::cpus(1).with("gpu", 1));
     leader.submit(0, 1, needing(gpu.clone()));
     let ten_seconds = |leader: &mut Leader| {

@@ -49,7 +49,7 @@ fn ran_for(range: TaskRange, run_us: u64) -> RangeEnd {
 }
 
 #[test]
-fn each_phase_of_a_range_has_a_timestamp() {
+fn timeline_has_a_timestamp_for_each_phase_of_a_task() {
     let mut leader = Leader::with_workers(1, 1);
     later(&mut leader, 5);
     leader.submit(0, 8, Policy { batch_size: Some(4), ..Policy::default() });
@@ -76,7 +76,7 @@ fn each_phase_of_a_range_has_a_timestamp() {
 }
 
 #[test]
-fn consecutive_similar_outcomes_merge_into_one_record_entry() {
+fn consecutive_tasks_with_similar_outcomes_merge_into_one_timeline_entry() {
     for kept in [false, true] {
         let mut leader = Leader::with_workers(1, 1);
         let policy = Policy { batch_size: Some(10), ..Policy::default() };
@@ -138,7 +138,7 @@ fn blocked_periods_of_a_task_are_recorded() {
 }
 
 #[test]
-fn record_shows_dependencies_and_when_they_were_ready() {
+fn timeline_shows_dependencies_and_when_they_were_ready() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let named = [value(0, task(0, 0)), names(1, task(0, 0), Need::Handle)];
@@ -160,7 +160,7 @@ fn record_shows_dependencies_and_when_they_were_ready() {
 }
 
 #[test]
-fn each_retry_has_its_own_record_entry() {
+fn each_retry_has_its_own_timeline_entry() {
     let mut leader = Leader::with_workers(1, 1);
     let backoff = Backoff { first_ms: 100, max_ms: 100 };
     leader.submit(0, 1, Policy { retries: 1, backoff, ..Policy::default() });
@@ -178,7 +178,7 @@ fn each_retry_has_its_own_record_entry() {
 }
 
 #[test]
-fn record_shows_why_a_task_never_ran() {
+fn timeline_shows_why_a_task_never_ran() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
@@ -202,7 +202,7 @@ fn record_shows_why_a_task_never_ran() {
 }
 
 #[test]
-fn record_keeps_attempts_across_worker_loss_and_failover() {
+fn timeline_shows_attempts_lost_with_a_worker_or_inherited_from_an_old_leader() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     later(&mut leader, 1);
@@ -227,7 +227,7 @@ fn record_keeps_attempts_across_worker_loss_and_failover() {
 }
 
 #[test]
-fn worker_reports_a_start_before_the_run_time() {
+fn start_time_estimated_from_a_heartbeat_is_corrected_when_the_task_ends() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     later(&mut leader, 50);
@@ -239,7 +239,7 @@ fn worker_reports_a_start_before_the_run_time() {
 }
 
 #[test]
-fn nothing_is_recorded_when_recording_is_off() {
+fn timeline_stays_empty_when_recording_is_off() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 10, Policy { record: false, ..Policy::default() });
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -248,7 +248,7 @@ fn nothing_is_recorded_when_recording_is_off() {
 }
 
 #[test]
-fn the_record_outlives_the_job_and_is_bounded() {
+fn timeline_outlives_its_job_and_is_bounded() {
     let mut leader = Leader::with_workers(1, 1);
     leader.keep(0, 5000, true, &[], Policy { batch_size: Some(5000), ..Policy::default() });
     let single = (0..5000).map(|number| {
@@ -273,7 +273,7 @@ fn the_record_outlives_the_job_and_is_bounded() {
 }
 
 #[test]
-fn dependencies_follow_their_tasks_when_a_range_is_split() {
+fn dependencies_stay_with_their_tasks_when_a_timeline_entry_is_split() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     leader.done(1, attempt(0), task(0, 0));
@@ -294,7 +294,7 @@ fn dependencies_follow_their_tasks_when_a_range_is_split() {
 }
 
 #[test]
-fn page_of_the_job_record_fits_in_one_reply() {
+fn page_of_a_timeline_fits_in_one_reply() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = || Policy { n_jobs: 1, ..Policy::default() };
     leader.keep(0, 2000, true, &[], policy());
@@ -310,7 +310,7 @@ fn page_of_the_job_record_fits_in_one_reply() {
 }
 
 #[test]
-fn waits_and_dependencies_beyond_the_limit_are_only_counted() {
+fn timeline_lists_a_limited_number_of_waits_and_dependencies_per_task() {
     let mut leader = Leader::with_workers(1, 8);
     let many = STRETCH_EDGES_MAX as u32 + 10;
     leader.keep(0, many, true, &[], Policy { n_jobs: 1, ..Policy::default() });

@@ -173,7 +173,7 @@ proptest! {
     }
 
     #[test]
-    fn duplicated_log_entries_give_the_same_batches(log in prop::collection::vec(command(), 0..60)) {
+    fn applying_each_log_entry_twice_leaves_batches_as_if_applied_once(log in prop::collection::vec(command(), 0..60)) {
         // Every command twice in a row, as a client that did not hear repeats itself.
         let quiet = |command: &&Command| !matches!(
             command,

@@ -88,7 +88,7 @@ fn named(task: TaskId) -> String {
 }
 
 #[test]
-fn blocked_task_keeps_its_gpu_but_not_its_slot() {
+fn blocked_task_keeps_its_gpu_but_frees_its_cpu_slot() {
     let mut leader = gpus(1);
     let (parent, on, actions) = runs_and_waits(&mut leader, (0, gpu()), Policy::default());
     assert_eq!(begun(&actions), [on]);
@@ -107,7 +107,7 @@ fn gpu_is_never_assigned_twice() {
 }
 
 #[test]
-fn running_attempt_wins_when_two_claim_one_gpu() {
+fn new_leader_cancels_the_queued_task_if_a_running_one_has_the_same_gpu() {
     let mut leader = gpus(1);
     leader.submit(0, 2, gpu());
     let mut leader = leader.succeed();
@@ -120,7 +120,7 @@ fn running_attempt_wins_when_two_claim_one_gpu() {
 }
 
 #[test]
-fn child_needing_a_resource_of_its_caller_fails_and_names_it() {
+fn child_that_needs_the_gpu_of_its_waiting_parent_fails_with_the_name_of_the_parent() {
     let mut leader = gpus(1);
     let (parent, on, actions) = runs_and_waits(&mut leader, (0, gpu()), gpu());
     assert_eq!(begun(&actions), []);
@@ -180,7 +180,7 @@ fn gpu_deadlock_fails_one_of_the_two_tasks() {
 }
 
 #[test]
-fn memory_is_overcommitted_to_one_task_at_a_time() {
+fn only_one_child_at_a_time_may_overcommit_memory_reserved_by_its_waiting_parent() {
     let mut leader = with(Resources::cpus(4).memory(10));
     let parent = starts(&mut leader, 0, memory(8));
     leader.call(1, (0..2).map(|number| called(parent, number, 1, memory(8))).collect());

@@ -59,7 +59,7 @@ fn recurrent_task_reruns_after_its_delay_until_it_has_a_result() {
 }
 
 #[test]
-fn round_of_a_recurrent_task_is_not_recorded_as_a_failure() {
+fn recurrent_task_without_a_result_yet_is_not_recorded_as_failed() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap();
@@ -68,7 +68,7 @@ fn round_of_a_recurrent_task_is_not_recorded_as_a_failure() {
 }
 
 #[test]
-fn each_round_resets_the_retry_count() {
+fn each_run_of_a_recurrent_task_gets_a_fresh_retry_count() {
     let backoff = Backoff { first_ms: 10, max_ms: 10 };
     let mut leader = in_its_first_round(Policy { retries: 1, backoff, ..recurrent() });
     let panics = || ran(error(panic()), range(0, 1));
@@ -93,7 +93,7 @@ fn each_round_resets_the_retry_count() {
 }
 
 #[test]
-fn a_round_that_is_reported_twice_counts_once() {
+fn run_of_a_recurrent_task_that_is_reported_twice_counts_once() {
     let mut leader = in_its_first_round(recurrent());
     leader.slow = true;
     leader.tell(1, attempt(0), task(0, 0), again());
@@ -103,7 +103,7 @@ fn a_round_that_is_reported_twice_counts_once() {
 }
 
 #[test]
-fn new_leader_continues_a_recurrent_task() {
+fn new_leader_continues_to_rerun_a_recurrent_task() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let mut leader = leader.succeed();
@@ -112,7 +112,7 @@ fn new_leader_continues_a_recurrent_task() {
 }
 
 #[test]
-fn duplicate_report_does_not_replace_a_non_idempotent_round() {
+fn stale_report_does_not_cancel_the_current_run_of_a_non_idempotent_recurrent_task() {
     let mut leader = in_its_first_round(Policy { idempotent: false, ..recurrent() });
     leader.register(2, Resources::cpus(1), Vec::new());
     leader.tell(1, attempt(0), task(0, 0), again());
@@ -132,7 +132,7 @@ fn duplicate_report_does_not_replace_a_non_idempotent_round() {
 }
 
 #[test]
-fn next_round_does_not_cancel_calls_of_the_previous_one() {
+fn next_run_of_a_recurrent_task_does_not_cancel_children_of_the_previous_run() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);
     let [early, late] = [0, 1].map(|number| child(parent, number));
@@ -147,7 +147,7 @@ fn next_round_does_not_cancel_calls_of_the_previous_one() {
 }
 
 #[test]
-fn calls_of_a_lost_attempt_are_cancelled_when_the_round_ends() {
+fn children_of_a_crashed_recurrent_task_are_cancelled_when_its_retry_ends() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -174,7 +174,7 @@ fn permanent_failure_is_not_retried() {
 }
 
 #[test]
-fn only_retryable_tasks_of_a_range_are_retried() {
+fn only_the_retryable_tasks_of_an_assignment_are_retried() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { retries: 1, batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::support::*;
 
 #[test]
-fn batch_runs_on_a_real_agent_and_leaves_no_state() {
+fn batch_runs_to_completion_and_leaves_no_state_on_leader_or_worker() {
     let mut leader = Leader::with_workers(0, 0);
     let mut worker = TestWorker::new(2);
     worker.step(leader.now, AgentEvent::Connected { term: Term(1) });
@@ -42,7 +42,7 @@ fn batch_runs_on_a_real_agent_and_leaves_no_state() {
 }
 
 #[test]
-fn threads_of_one_worker_share_a_range_that_keeps_all_of_them_busy() {
+fn worker_is_assigned_enough_tasks_at_once_to_keep_all_its_threads_busy() {
     let mut leader = Leader::with_workers(1, 2);
     let policy = Policy { prefer: Prefer::Threads, n_jobs: 20, ..Policy::default() };
     let given = full_runs(&leader.submit(0, 40, policy));
@@ -51,7 +51,7 @@ fn threads_of_one_worker_share_a_range_that_keeps_all_of_them_busy() {
 }
 
 #[test]
-fn a_call_of_one_task_is_one_message_and_one_command() {
+fn submitting_one_task_takes_one_message_and_one_log_command() {
     let mut leader = Leader::with_workers(1, 1);
     let (id, spec) = (batch(0), spec(Policy::default()).into());
     leader.slow = true;
@@ -74,7 +74,7 @@ fn a_call_of_one_task_is_one_message_and_one_command() {
 }
 
 #[test]
-fn only_short_calls_are_queued_at_a_worker() {
+fn worker_gets_a_long_queue_only_of_calls_known_to_be_short() {
     let mut leader = Leader::with_workers(1, 1);
     let calls = |leader: &mut Leader, from: u32| {
         let given = (from..from + 40).map(|n| runs(&leader.submit(n, 1, Policy::default())).len());
@@ -88,7 +88,7 @@ fn only_short_calls_are_queued_at_a_worker() {
 }
 
 #[test]
-fn a_new_batch_starts_small_on_the_least_loaded_worker() {
+fn first_tasks_of_a_batch_go_one_by_one_to_the_least_loaded_worker() {
     let mut leader = Leader::with_workers(2, 1);
     let actions = leader.submit(0, 4, Policy::default());
     let mut given = runs(&actions);
@@ -105,7 +105,7 @@ fn a_new_batch_starts_small_on_the_least_loaded_worker() {
 }
 
 #[test]
-fn idle_worker_steals_part_of_a_range_while_other_tasks_wait() {
+fn idle_worker_steals_tasks_even_while_tasks_that_it_cannot_run_are_queued() {
     let mut leader = Leader::with_workers(1, 1);
     let resources = Resources::cpus(1).with("gpu", 1);
     leader.submit(0, 1, Policy { resources, ..Policy::default() });
@@ -118,7 +118,7 @@ fn idle_worker_steals_part_of_a_range_while_other_tasks_wait() {
 }
 
 #[test]
-fn idle_worker_steals_from_a_range_behind_many_newer_ones() {
+fn idle_worker_steals_from_an_old_assignment_despite_many_newer_ones() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 4, Policy { n_jobs: 1, ..Policy::default() });
     let here = |number, tasks| held(attempt(number), batch(0), &[tasks], &[]);
@@ -177,7 +177,7 @@ fn large_assignment_is_split_into_messages() {
 }
 
 #[test]
-fn a_range_of_fixed_length_is_never_longer_than_a_message() {
+fn message_size_limit_overrides_a_fixed_batch_size() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open(JobId(0), 0, Policy { batch_size: Some(100), ..Policy::default() });
     let mut given = Vec::new();

@@ -42,7 +42,7 @@ fn batches(actions: &[Action]) -> Vec<BatchId> {
 }
 
 #[test]
-fn another_identity_gets_the_next_free_slot() {
+fn user_without_running_tasks_gets_the_next_free_slot() {
     let mut leader = Leader::with_workers(1, 2);
     let given = runs(&leader.submit(0, 50, Policy { priority: 9, ..singly() }));
     leader.open_job(1);
@@ -63,7 +63,7 @@ fn another_identity_gets_the_next_free_slot() {
 }
 
 #[test]
-fn identities_take_turns_on_a_single_slot() {
+fn users_take_turns_on_a_single_slot() {
     let mut leader = Leader::with_workers(1, 1);
     let given = runs(&leader.submit(0, 50, singly()));
     bob_submits(&mut leader, JobId(1));

@@ -27,7 +27,7 @@ fn filled() -> Leader {
 }
 
 #[test]
-fn slots_of_a_starting_job_are_lent_to_another_job() {
+fn another_job_may_use_the_slots_of_a_job_whose_processes_are_still_starting() {
     let mut leader = filled();
     assert_eq!(runs(&leader.submit_in(JobId(1), 1, 9, singly())), []);
     let given = given_out(&starting(&mut leader, 1, &[attempt(0), attempt(1)]));
@@ -37,7 +37,7 @@ fn slots_of_a_starting_job_are_lent_to_another_job() {
 }
 
 #[test]
-fn slots_lent_during_executor_start_are_reclaimed_at_the_next_heartbeat() {
+fn slots_of_a_starting_job_close_to_other_jobs_unless_each_heartbeat_frees_them() {
     let mut leader = filled();
     starting(&mut leader, 1, &[attempt(0), attempt(1)]);
     leader.heartbeat(1, 1, 0, Vec::new());
@@ -45,14 +45,14 @@ fn slots_lent_during_executor_start_are_reclaimed_at_the_next_heartbeat() {
 }
 
 #[test]
-fn range_waiting_for_an_executor_counts_toward_n_jobs() {
+fn task_waiting_for_its_process_to_start_counts_toward_n_jobs() {
     let mut leader = Leader::with_workers(1, 4);
     assert_eq!(runs(&leader.submit(0, 9, Policy { n_jobs: 1, ..singly() })).len(), 1);
     assert_eq!(runs(&starting(&mut leader, 1, &[attempt(0)])), []);
 }
 
 #[test]
-fn a_range_that_is_queued_elsewhere_moves_to_a_lent_slot() {
+fn queued_task_moves_to_a_worker_whose_slot_idles_while_a_process_starts() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open_job(1);
     leader.submit(0, 2, singly());

@@ -137,7 +137,7 @@ fn measured(did: &Did) -> Vec<Measurement> {
 }
 
 #[test]
-fn slot_is_lent_while_an_executor_starts_and_never_used_twice() {
+fn slot_runs_another_job_while_a_process_starts_but_never_two_tasks_at_once() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(machine.run(1, 1, 1).spawned, []);
@@ -152,14 +152,14 @@ fn slot_is_lent_while_an_executor_starts_and_never_used_twice() {
 }
 
 #[test]
-fn a_job_starts_no_more_executors_on_the_slots_that_it_has_lent() {
+fn job_whose_processes_start_slowly_starts_no_more_of_them_than_there_are_slots() {
     let mut machine = Machine::new(2);
     assert_eq!(machine.run(0, 9, 1).spawned.len(), 2);
     assert_eq!(machine.wait(60_000).spawned, []);
 }
 
 #[test]
-fn all_slots_of_a_large_worker_are_lent_and_the_starts_are_bounded() {
+fn worker_limits_how_many_processes_of_different_jobs_start_at_once() {
     let mut machine = Machine::new(16);
     let starts = (0..9).map(|job| {
         let spawned = machine.run(job, 16, 1).spawned.len();
@@ -169,7 +169,7 @@ fn all_slots_of_a_large_worker_are_lent_and_the_starts_are_bounded() {
 }
 
 #[test]
-fn slots_are_reserved_for_a_wide_task_for_a_limited_time() {
+fn slots_are_reserved_for_a_multi_core_task_for_a_limited_time() {
     let mut machine = Machine::new(2);
     let wide = machine.run(0, 1, 2).spawned[0];
     machine.wait(500);
@@ -184,7 +184,7 @@ fn slots_are_reserved_for_a_wide_task_for_a_limited_time() {
 }
 
 #[test]
-fn tasks_are_refused_after_their_executor_twice_fails_to_start() {
+fn worker_refuses_tasks_after_their_process_twice_fails_to_start() {
     let mut machine = Machine::new(1);
     let mut did = machine.run(0, 1, 1);
     for _ in 0..2 {
@@ -197,7 +197,7 @@ fn tasks_are_refused_after_their_executor_twice_fails_to_start() {
 }
 
 #[test]
-fn pending_starts_are_reported_only_to_leaders_that_support_it() {
+fn worker_reports_starting_processes_only_to_leaders_that_support_the_report() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(measured(&machine.wait(500)), []);
@@ -212,7 +212,7 @@ fn pending_starts_are_reported_only_to_leaders_that_support_it() {
 }
 
 #[test]
-fn starting_executor_keeps_its_slot_longer_from_another_identity() {
+fn starting_process_waits_longer_before_yielding_its_slot_to_another_user() {
     let mut machine = Machine::new(1);
     let of_ann = machine.run(0, 1, 1).spawned[0];
     machine.ready(of_ann);

@@ -51,7 +51,7 @@ impl Log {
 }
 
 #[test]
-fn token_use_is_limited_and_a_retry_counts_once() {
+fn join_token_has_limited_uses_and_a_repeated_request_counts_once() {
     let mut log = Log::default();
     log.add(Role::Worker, 2, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
@@ -76,7 +76,7 @@ fn invalid_token_error_gives_the_reason() {
 }
 
 #[test]
-fn only_a_worker_may_reuse_a_name_that_is_taken() {
+fn only_a_worker_may_get_a_certificate_for_a_name_that_is_taken() {
     let mut log = Log::default();
     log.add(Role::Worker, 9, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
@@ -95,7 +95,7 @@ fn only_a_worker_may_reuse_a_name_that_is_taken() {
 }
 
 #[test]
-fn revoked_name_is_valid_for_newer_certificates() {
+fn certificate_issued_after_its_name_was_revoked_is_valid() {
     let mut log = Log::default();
     log.add(Role::Client, 9, NOW.0);
     log.issue("a", "1", Role::Client, NOW.0).unwrap();
@@ -109,7 +109,7 @@ fn revoked_name_is_valid_for_newer_certificates() {
 }
 
 #[test]
-fn the_sessions_of_a_revoked_name_end_with_it() {
+fn revoking_a_user_ends_their_sessions() {
     let mut log = Log::default();
     log.commit(Command::OpenSession { session: SESSION, owner: "ann".into() });
     log.change(Change::Revoke { name: "bob".into() }).unwrap();

@@ -36,7 +36,7 @@ fn told_fetched(actions: &[allhands_scheduler::Action]) -> Vec<(u64, Vec<TaskRan
 }
 
 #[test]
-fn unfetched_results_throttle_dispatch() {
+fn dispatch_pauses_while_the_client_is_far_behind_in_downloading_results() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 20, policy));
@@ -65,7 +65,7 @@ fn unfetched_results_throttle_dispatch() {
 }
 
 #[test]
-fn results_that_are_never_fetched_do_not_block_the_batch() {
+fn batch_does_not_pause_for_a_client_that_downloads_no_results_at_all() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 20, policy));
@@ -83,7 +83,7 @@ fn results_that_are_never_fetched_do_not_block_the_batch() {
 }
 
 #[test]
-fn a_task_that_ran_twice_counts_once() {
+fn result_reported_repeatedly_counts_once_toward_the_download_backlog() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let given = runs(&leader.submit(0, 2, policy));

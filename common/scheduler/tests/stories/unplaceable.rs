@@ -23,7 +23,7 @@ fn lacks(leader: &Leader, index: u32) -> String {
 }
 
 #[test]
-fn unplaceable_task_fails_soon_and_names_the_missing_resource() {
+fn task_that_no_worker_can_run_fails_soon_and_names_the_missing_resource() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 3, needs_a_gpu());
     assert_eq!(delivered(&leader.live(&[1, 2], 4900)), []);
@@ -50,7 +50,7 @@ fn program_for_another_platform_fails_soon() {
 }
 
 #[test]
-fn joining_worker_takes_an_unplaceable_task_in_time() {
+fn task_that_no_worker_can_run_is_saved_by_a_suitable_worker_joining_in_time() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, needs_a_gpu());
     leader.live(&[1], 3000);
@@ -71,7 +71,7 @@ fn task_waits_when_the_cluster_has_no_workers() {
 }
 
 #[test]
-fn placeable_tasks_are_unaffected() {
+fn tasks_that_only_wait_for_a_busy_gpu_do_not_fail() {
     let mut leader = Leader::with_workers(1, 1);
     leader.register(2, Resources::cpus(1).with("gpu", 1), Vec::new());
     leader.submit(0, 9, needs_a_gpu());

@@ -53,7 +53,7 @@ fn running_task_is_listed_and_flagged_as_a_straggler() {
 }
 
 #[test]
-fn stacks_are_taken_only_of_the_job_that_was_asked_for() {
+fn stack_traces_are_taken_only_of_the_requested_job() {
     let mut host = host();
     host.step(AgentEvent::Leader(ToWorker::TakeStacks(JobId(1))));
     host.step(AgentEvent::Leader(ToWorker::TakeStacks(JobId(0))));
@@ -67,7 +67,7 @@ fn stacks_are_taken_only_of_the_job_that_was_asked_for() {
 }
 
 #[test]
-fn timeout_with_a_stack_is_an_outcome_that_every_release_reads() {
+fn timeout_error_with_a_stack_trace_stays_readable_by_older_releases() {
     let (mut host, cause) = (host(), Cause::TimedOut { limit_ms: 7 });
     host.step(stack());
     let (running, culprit) = (vec![(attempt(0), 0)], Some((attempt(0), 0)));

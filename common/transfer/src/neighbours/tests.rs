@@ -55,7 +55,7 @@ impl Lender for InPlace {
 }
 
 #[tokio::test]
-async fn store_takes_a_blob_from_a_local_neighbour() {
+async fn store_gets_a_blob_from_another_store_on_the_same_machine() {
     let machine = tempfile::tempdir().unwrap();
     let start = |cluster, quota| start(&machine, cluster, quota, of_store);
     let (lender, asker) = (start(CLUSTER, 1 << 30), start(CLUSTER, 1 << 30));
@@ -92,7 +92,7 @@ async fn user_writable_file_is_copied_and_verified() {
 }
 
 #[tokio::test]
-async fn stopped_neighbour_is_asked_only_once() {
+async fn unresponsive_store_on_the_same_machine_is_asked_only_once() {
     let machine = tempfile::tempdir().unwrap();
     let mut asker = start(&machine, CLUSTER, 1 << 30, of_store);
     // The system takes the connections of a process that is stopped, and nobody answers.

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_assemble_into_a_manifest() {
+    fn blob_manifest_is_assembled_from_its_pages() {
         let mut pages = Pages::default();
         assert_eq!(pages.add(3 * MIB, 0, &ids(2)), Paged::More(2));
         let whole =
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_pages_are_rejected() {
+    fn inconsistent_pages_of_a_blob_manifest_are_rejected() {
         let after_two = |bytes, first, page: Bytes| {
             let mut pages = Pages::default();
             assert_eq!(pages.add(3 * MIB, 0, &ids(2)), Paged::More(2));

@@ -125,7 +125,7 @@ async fn malformed_requests_do_not_affect_other_peers() {
 
 /// On the threads that a worker has for this.
 #[test]
-fn vanished_requesters_are_forgotten() {
+fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
     let runtime = allhands_transfer::node::runtime().unwrap();
     runtime.block_on(async {
         let cluster = Cluster::new();
@@ -153,7 +153,7 @@ fn vanished_requesters_are_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fetch_switches_away_from_misbehaving_holders() {
+async fn fetch_switches_away_from_sources_that_send_malformed_answers() {
     let cluster = Cluster::new();
     let (from, to) = (cluster.node("source"), cluster.node("sink"));
     for (number, attack) in (0_u8..).zip(hostile_answers()) {

@@ -20,7 +20,7 @@ fn endless() -> Arc<Manifest> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_of_another_length_is_refused_at_its_first_page() {
+async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     let cluster = Cluster::new();
     let liar = TestStore::with(Fault { other_manifest: Some(endless()), ..Fault::default() });
     let (honest, sink) = (TestStore::new(), TestStore::new());
@@ -46,7 +46,7 @@ async fn a_manifest_of_another_length_is_refused_at_its_first_page() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handle_with_the_wrong_length_gets_an_error() {
+async fn fetch_of_a_blob_with_the_wrong_expected_length_fails() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -60,7 +60,7 @@ async fn handle_with_the_wrong_length_gets_an_error() {
 
 /// Two wait for one blob and disagree about its length: the manifest decides between them.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_request_with_the_right_length_is_served() {
+async fn fetch_succeeds_while_another_fetch_expects_the_wrong_length_of_the_same_blob() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));

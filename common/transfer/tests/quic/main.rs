@@ -40,7 +40,7 @@ async fn blob_is_transferred_between_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_chunks_of_a_range_are_transferred() {
+async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -54,7 +54,7 @@ async fn only_the_chunks_of_a_range_are_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_following_another_download_closes_its_connection_and_can_redial() {
+async fn download_that_streams_behind_another_closes_its_connection_and_can_reconnect() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
@@ -69,7 +69,7 @@ async fn node_following_another_download_closes_its_connection_and_can_redial() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broadcast_is_forwarded_between_peers() {
+async fn nodes_that_fetch_the_same_blob_pass_chunks_to_each_other() {
     let cluster = Cluster::new();
     let source = TestStore::new();
     let from = cluster.worker("source", &source);
@@ -113,7 +113,7 @@ async fn wrong_bytes_are_refused_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fetch_fails_when_the_only_holder_sends_wrong_bytes() {
+async fn fetch_fails_when_the_only_source_sends_wrong_bytes() {
     let cluster = Cluster::new();
     let liar = TestStore::with(Fault { lies: true, ..Fault::default() });
     let sink = TestStore::new();
@@ -130,7 +130,7 @@ async fn fetch_fails_when_the_only_holder_sends_wrong_bytes() {
 
 /// Its process vanishes: no close, no reset, nothing more on its socket.
 #[test]
-fn a_holder_killed_in_mid_transfer_is_replaced() {
+fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
     let runtime = || tokio::runtime::Runtime::new().unwrap();
     let (victim_runtime, runtime) = (runtime(), runtime());
     let cluster = Cluster::new();
@@ -165,7 +165,7 @@ fn a_holder_killed_in_mid_transfer_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unresponsive_holder_is_replaced() {
+async fn fetch_switches_source_when_one_stops_responding() {
     let cluster = Cluster::new();
     let stalled = TestStore::with(Fault { hangs_after: Some(2), ..Fault::default() });
     let (living, sink) = (TestStore::new(), TestStore::new());
@@ -207,7 +207,7 @@ async fn client_may_not_fetch_from_a_client() {
 
 /// Who has started again numbers its questions anew: it gets nothing of what was read for it before.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_for_an_old_link_are_discarded() {
+async fn reconnected_peer_gets_no_answers_to_its_earlier_requests() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(0), ..Fault::default() });
     let from = cluster.worker("source", &slow);
@@ -234,7 +234,7 @@ async fn answers_for_an_old_link_are_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blob_without_a_reachable_holder_is_lost() {
+async fn blob_without_a_reachable_source_is_reported_lost() {
     let cluster = Cluster::new();
     let store = TestStore::new();
     let config = Config {
@@ -262,7 +262,7 @@ async fn blob_without_a_reachable_holder_is_lost() {
 
 /// A client serves on the connection that it opened; nobody dials it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_serves_on_its_own_connection() {
+async fn client_serves_blobs_over_the_connection_that_it_opened() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let client = cluster.node(Role::Client, "alice", &source, Config::default());

@@ -48,7 +48,7 @@ fn a_node_with_four_sockets_serves_and_fetches_from_nodes_with_one_or_two() {
 }
 
 #[test]
-fn dials_rotate_over_one_socket_per_thread() {
+fn outgoing_connections_rotate_over_one_socket_per_thread() {
     for count in [1, 4] {
         threads(count).block_on(async {
             let cluster = Cluster::new();

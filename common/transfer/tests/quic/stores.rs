@@ -23,7 +23,7 @@ const MIB: usize = 1 << 20;
 /// One of two holders has a flipped bit. Nobody gets it, everybody gets the right chunk from the other, and
 /// the holder has it again at the end, without anybody's doing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_is_never_served_and_is_healed() {
+async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
     let cluster = Cluster::new();
     let (damaged, whole) = (TestStore::new(), TestStore::new());
     let mut bad = cluster.worker("damaged", &damaged);
@@ -83,7 +83,7 @@ async fn a_node_that_is_still_fetching_fetches_its_damaged_chunk_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_store_error_reaches_all_waiters() {
+async fn every_fetch_of_a_blob_gets_the_error_when_the_store_is_full() {
     let cluster = Cluster::new();
     let (source, full) = (TestStore::new(), TestStore::small(8 * MIB as u64));
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &full));
@@ -108,7 +108,7 @@ async fn full_store_error_reaches_all_waiters() {
 /// What is being fetched is not evicted by what is fetched beside it, and what was fetched not before its
 /// handle is dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn blob_being_fetched_is_not_evicted() {
+async fn fetched_blob_is_not_evicted_until_its_handle_is_dropped() {
     let cluster = Cluster::new();
     let (source, small) = (TestStore::new(), TestStore::small(20 * MIB as u64));
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &small));
@@ -223,7 +223,7 @@ impl Drop for Receiver {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_receiver_resumes_with_what_it_has() {
+async fn killed_download_resumes_without_fetching_its_stored_chunks_again() {
     const CHUNKS: usize = 24;
     let (cluster, dir) = (Cluster::new(), tempfile::tempdir().unwrap());
     cluster.save(&dir.path().join("authority"));

@@ -80,12 +80,12 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
-    fn source_sends_a_broadcast_about_once(seed in seeds()) {
+    fn source_uploads_about_one_copy_of_a_blob_that_all_workers_fetch(seed in seeds()) {
         assert_about_once(&broadcast(seed, Faults::default(), Config::default()), &[]);
     }
 
     #[test]
-    fn a_holder_that_dies_in_mid_broadcast_is_replaced(seed in seeds()) {
+    fn broadcast_completes_when_a_peer_dies_midway(seed in seeds()) {
         let world = broadcast(seed, one_dies(), Config::default());
         prop_assert!(world.died(3), "nobody died, seed {seed}");
         assert_about_once(&world, &[3]);
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn holder_of_wrong_bytes_is_reported_and_avoided(seed in seeds()) {
+    fn peer_that_sends_wrong_bytes_is_reported_and_avoided(seed in seeds()) {
         let faults = Faults { liars: vec![5], ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
         assert_all_done(&world, &[]);
@@ -131,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn slices_are_transferred_once(seed in seeds()) {
+    fn workers_that_fetch_disjoint_slices_of_a_blob_transfer_about_one_copy_in_total(seed in seeds()) {
         let faults = Faults::default();
         let config = Config::default();
         let setup = Setup { seed, nodes: WORKERS + 1, chunks: CHUNKS, faults, config };
@@ -151,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn late_joiner_fetches_from_all_holders(seed in seeds()) {
+    fn fetch_is_spread_over_all_nodes_that_have_the_blob(seed in seeds()) {
         let faults = Faults::default();
         let config = Config::default();
         let setup = Setup { seed, nodes: 5, chunks: CHUNKS, faults, config };
@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn fetch_without_a_holder_fails_with_an_error(seed in seeds()) {
+    fn fetch_fails_if_the_only_source_of_its_missing_chunks_dies(seed in seeds()) {
         let faults = Faults { deaths: vec![(0, 0.3)], ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
         for worker in 1..=WORKERS {
@@ -187,7 +187,7 @@ proptest! {
 
 /// There a chunk takes longer from the source to the first who pass it on than others wait for it at once.
 #[test]
-fn waiters_on_slow_links_do_not_fall_back_to_the_source() {
+fn source_uploads_about_one_copy_of_a_broadcast_even_over_slow_links() {
     assert_about_once(&broadcast(1800542053995265208, Faults::default(), Config::default()), &[]);
     for seed in [3839991528126197210, 12589887055499032671] {
         assert_about_once(&broadcast(seed, one_dies(), Config::default()), &[3]);
@@ -197,7 +197,7 @@ fn waiters_on_slow_links_do_not_fall_back_to_the_source() {
 /// Two that want the same chunk of one node share a request, and two that want it of one source share its
 /// copy.
 #[test]
-fn waiters_share_requests() {
+fn overlapping_fetches_on_one_node_download_each_chunk_once() {
     let (faults, config) = (Faults::default(), Config::default());
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, Some(0..10 * CHUNK), &[0]);
@@ -209,7 +209,7 @@ fn waiters_share_requests() {
 }
 
 #[test]
-fn slow_link_does_not_time_out() {
+fn fetch_over_a_slow_link_does_not_time_out() {
     let (faults, config) = (Faults { slow: true, ..Faults::default() }, Config::default());
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, None, &[0]);
@@ -219,7 +219,7 @@ fn slow_link_does_not_time_out() {
 }
 
 #[test]
-fn slow_disk_does_not_time_out() {
+fn fetch_with_slow_disks_does_not_time_out() {
     let faults = Faults { slow_disks: true, ..Faults::default() };
     let config = Config::default();
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
@@ -239,7 +239,7 @@ fn fetch_fails_at_its_deadline() {
 }
 
 #[test]
-fn a_source_that_never_answers_is_given_up() {
+fn fetch_fails_if_its_source_never_answers() {
     let (faults, config) = (Faults { stalls: vec![0], ..Faults::default() }, Config::default());
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, None, &[0]);
@@ -270,7 +270,7 @@ fn pipelined_broadcast_is_much_faster_than_a_single_source() {
 
 /// A run is a function of its seed.
 #[test]
-fn same_seed_gives_the_same_run() {
+fn same_seed_gives_the_same_simulated_transfer() {
     let run = || {
         let faults = Faults { loss: 0.02, deaths: vec![(1, 0.5)], ..Faults::default() };
         let world = broadcast(42, faults, Config::default());

@@ -65,7 +65,7 @@ fn last(batch: BatchId, sequence: u32) -> ToClient {
 }
 
 #[test]
-fn attached_client_reads_and_acknowledges_a_few_batches_at_a_time() {
+fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
     let most = u8::try_from(READING_MAX).unwrap();
     let mut bench = detached(most + 2);
     let all = (0..most + 2).map(id).collect();
@@ -87,7 +87,7 @@ fn attached_client_reads_and_acknowledges_a_few_batches_at_a_time() {
 }
 
 #[test]
-fn reading_resumes_after_a_new_leader_or_session() {
+fn client_resumes_reading_a_detached_job_after_a_reconnect_or_session_expiry() {
     let mut bench = detached(2);
     bench.step(Event::Read { batches: vec![id(0), id(1)] });
     bench.hear(outcomes(id(0), 0, TaskRange::new(0, 1)));
@@ -110,7 +110,7 @@ fn reading_resumes_after_a_new_leader_or_session() {
 }
 
 #[test]
-fn refused_attach_is_reported_once() {
+fn refusal_to_attach_to_a_detached_job_is_reported_once() {
     let mut bench = bench(Purpose::Attach(JOB));
     bench.attach();
     let reason = || "is over and forgotten".to_owned();
@@ -123,7 +123,7 @@ fn refused_attach_is_reported_once() {
 }
 
 #[test]
-fn waiting_caller_is_notified_when_there_is_no_leader() {
+fn reading_a_detached_job_times_out_without_a_leader() {
     let mut bench = detached(2);
     bench.step(Event::Read { batches: vec![id(0), id(1)] });
     bench.step(Event::LinkDown { peer: LEADER });
@@ -137,7 +137,7 @@ fn waiting_caller_is_notified_when_there_is_no_leader() {
 }
 
 #[test]
-fn detached_job_opens_at_once_and_reports_an_expired_session() {
+fn client_opens_a_detached_job_at_once_and_fails_its_calls_if_the_session_expires() {
     let mut bench = bench(Purpose::Detached { retention_ms: 5 });
     let asked = bench.attach();
     let opens =

@@ -30,7 +30,7 @@ fn next_leader(bench: &mut Bench, term: u64, batches: Vec<(BatchId, u32)>) -> Ve
 }
 
 #[test]
-fn cancel_without_a_leader_reaches_the_next_leader() {
+fn cancel_made_while_there_is_no_leader_reaches_the_next_leader() {
     let mut bench = Bench::new();
     let ((one, says), (all, say_all)) = (tasks(7), group());
     assert_eq!(cancelled(&bench.step(one)), []);
@@ -40,7 +40,7 @@ fn cancel_without_a_leader_reaches_the_next_leader() {
 }
 
 #[test]
-fn cancel_is_resent_until_a_leader_has_held_it_long_enough() {
+fn client_resends_only_recent_cancels_to_a_new_leader() {
     let mut bench = Bench::attached();
     let ((one, says), (all, say_all)) = (tasks(7), group());
     assert_eq!(cancelled(&bench.step(one)), slice::from_ref(&says));
@@ -54,7 +54,7 @@ fn cancel_is_resent_until_a_leader_has_held_it_long_enough() {
 }
 
 #[test]
-fn resent_group_cancel_spares_later_submissions() {
+fn cancel_of_a_task_group_is_not_resent_once_the_group_has_newer_tasks() {
     let mut bench = Bench::attached();
     bench.one_task();
     let (all, say_all) = group();
@@ -65,7 +65,7 @@ fn resent_group_cancel_spares_later_submissions() {
 }
 
 #[test]
-fn cancel_is_sent_for_execution_returned_by_a_finished_task() {
+fn client_sends_a_cancel_even_for_a_task_that_has_finished() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));

@@ -61,7 +61,7 @@ fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
 }
 
 #[test]
-fn arguments_bypass_the_log_only_if_large_enough_for_the_latency() {
+fn arguments_go_straight_to_a_worker_only_if_large_enough_to_repay_the_latency() {
     let bypass = |round_trip_ms, tasks, task_bytes| {
         let (mut bench, batch) = opened(Some(round_trip_ms));
         stubs(&append(&mut bench, batch, tasks, task_bytes)) == [true]
@@ -71,7 +71,7 @@ fn arguments_bypass_the_log_only_if_large_enough_for_the_latency() {
 }
 
 #[test]
-fn long_arguments_wait_once_for_a_direct_link_then_use_the_log() {
+fn large_arguments_go_through_the_leader_if_no_worker_connects_in_time() {
     let (mut bench, batch) = opened(None);
     let asked = append(&mut bench, batch, 2, 100_000);
     assert_eq!(asked, [Action::Send { peer: LEADER, message: FromClient::WantWorker }]);
@@ -81,7 +81,7 @@ fn long_arguments_wait_once_for_a_direct_link_then_use_the_log() {
 }
 
 #[test]
-fn outcomes_are_declined_while_the_buffer_is_full() {
+fn client_declines_results_from_workers_while_its_buffer_is_full() {
     let (mut bench, batch) = opened(Some(0));
     let (long, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
     let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &long)).count();

@@ -32,7 +32,7 @@ fn let_go(number: u8) -> Event {
 }
 
 #[test]
-fn blob_claim_is_sent_to_each_leader_until_last_handle_drops() {
+fn client_asks_each_leader_to_retain_a_blob_until_its_last_handle_is_dropped() {
     let mut bench = Bench::new();
     assert_eq!(bench.step(keeps(&[keep(1, 1)])), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
@@ -61,14 +61,14 @@ fn blob_claim_is_sent_to_each_leader_until_last_handle_drops() {
 }
 
 #[test]
-fn session_without_blob_claims_sends_none() {
+fn client_without_blob_handles_sends_no_request_to_retain_blobs() {
     let mut bench = Bench::new();
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     assert_eq!(sent_messages(&bench.hear(attached(1))), Vec::<&FromClient>::new());
 }
 
 #[test]
-fn fetched_results_are_reported_once_there_is_a_leader() {
+fn client_reports_which_results_it_has_downloaded_once_there_is_a_leader() {
     let mut bench = Bench::new();
     let batch = BatchId([4; 16]);
     let fetched = |start, end| Event::Fetched { batch, tasks: TaskRange::new(start, end) };

@@ -36,7 +36,7 @@ fn order(actions: &[Action]) -> Vec<(BatchId, bool)> {
 }
 
 #[test]
-fn segments_of_kept_batches_are_sent_in_submission_order() {
+fn tasks_of_interdependent_batches_are_sent_in_submission_order() {
     let mut bench = Bench::attached();
     let (a, b) = (open(&mut bench), open(&mut bench));
     append(&mut bench, a, None);
@@ -87,7 +87,7 @@ fn batch_waits_until_its_dependencies_are_sent() {
 }
 
 #[test]
-fn kept_batch_is_dropped_once_finished_and_released() {
+fn client_forgets_a_batch_once_it_has_finished_and_its_handles_are_dropped() {
     let done = |actions: &[Action], batch| {
         sent_messages(actions).iter().any(|message| match message {
             FromClient::Acknowledge(all) => all.contains(&(batch, DONE_WITH_BATCH)),
@@ -119,7 +119,7 @@ fn kept_batch_is_dropped_once_finished_and_released() {
 }
 
 #[test]
-fn outcome_is_requested_from_each_leader_once_its_task_is_known() {
+fn client_asks_each_leader_for_an_awaited_result_once_the_task_is_committed() {
     let mut bench = Bench::attached();
     bench.one_task();
     let own = open(&mut bench);
@@ -175,7 +175,7 @@ fn outcome_of_a_finished_batch_can_always_be_requested() {
 }
 
 #[test]
-fn final_acknowledgements_are_resent_to_a_late_leader() {
+fn client_resends_its_last_acknowledgements_after_a_long_time_without_a_leader() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));

@@ -10,7 +10,7 @@ use allhands_common::wire::needs::{BlobPart, Needs, Run};
 use super::*;
 
 #[test]
-fn chunk_needs_are_sent_and_resent_ahead_of_their_tasks() {
+fn client_announces_the_chunks_that_tasks_need_before_sending_the_tasks() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     let needs = |blob| {

@@ -7,7 +7,7 @@ use allhands_common::blob::BlobRef;
 use super::*;
 
 #[test]
-fn result_location_is_requested_from_each_leader_while_awaited() {
+fn client_asks_each_new_leader_where_a_result_is_stored_while_it_is_awaited() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let long = |number| BlobRef { id: blob(number), bytes: 9 };

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn recalled_transfer_forgets_only_chunks_that_have_not_arrived() {
+    fn leader_forgets_only_the_undelivered_chunks_of_a_cancelled_transfer() {
         let mut locations = ChunkLocations::default();
         locations.send(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_worker_of_each_chunk_is_tracked() {
+    fn leader_remembers_the_last_worker_that_each_chunk_was_sent_to() {
         // Every pair of ranges, and who asks about which chunk, against a list of chunks.
         let mut seed = 7u32;
         let mut next = |below: u32| {

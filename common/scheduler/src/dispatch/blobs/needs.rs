@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_split_by_needed_chunks_cover_every_task_once() {
+    fn grouping_tasks_by_the_chunks_they_need_covers_every_task_once() {
         let needs = needs(&[5, 5, 1]);
         let all =
             [(0, 10, None), (10, 15, Some(0)), (15, 20, None), (20, 21, Some(2)), (21, 99, None)];
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn chunk_needs_of_finished_tasks_are_dropped() {
+    fn leader_forgets_which_chunks_a_task_needs_once_it_has_finished() {
         let mut needs = needs(&[10, 2, 10]);
         let end = |needs: &mut Needs, start, end| needs.ended(BATCH, TaskRange::new(start, end));
         end(&mut needs, 12, 15);

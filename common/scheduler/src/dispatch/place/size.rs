@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_grow_with_the_cluster() {
+    fn larger_cluster_gets_more_tasks_per_assignment() {
         let mut cost = Cost::default();
         cost.measure(1, 10_000);
         let tasks = |slots| cost.range_tasks(10_000_000, slots, Cost::default());
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn quick_tasks_with_large_results_get_short_ranges() {
+    fn quick_tasks_with_large_results_are_assigned_in_small_groups() {
         let mut cost = Cost::default();
         cost.measure(2, 20);
         cost.weigh(2, 200_000);
@@ -126,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn ranges_start_small_without_timings() {
+    fn first_assignment_has_few_tasks_when_their_duration_is_unknown() {
         let first = |pending| Cost::default().range_tasks(pending, 2, Cost::default());
         assert_eq!([1_000_000, 4, 1].map(first), [FIRST_TASKS, 1, 1]);
     }
 
     #[test]
-    fn timings_from_earlier_calls_shorten_the_first_range() {
+    fn timings_of_earlier_calls_decide_how_many_tasks_the_first_assignment_has() {
         let first = |task_us| {
             let mut learned = Cost::default();
             learned.measure(1, task_us);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_first_task_soon_stops_affecting_range_size() {
+    fn slow_first_task_soon_stops_affecting_the_estimated_task_duration() {
         let mut cost = Cost::default();
         cost.measure(1, 100);
         cost.measure(1000, 50);

@@ -43,7 +43,7 @@ fn begun(actions: &[Action], called: TaskId) -> (u64, AttemptId) {
 }
 
 #[test]
-fn worker_keeps_blob_of_a_task_until_the_last_call_ends() {
+fn worker_retains_a_blob_passed_to_child_tasks_until_the_last_of_them_ends() {
     let (mut leader, parent) = with_parent(3, None);
     let [one, other] = [0, 1].map(|number| child(parent, number));
     let first = leader.call(1, vec![given(parent, attempt(0), 0, true)]);
@@ -62,7 +62,7 @@ fn worker_keeps_blob_of_a_task_until_the_last_call_ends() {
 }
 
 #[test]
-fn program_holds_its_blob_for_calls_that_outlive_their_caller() {
+fn program_retains_its_blob_for_child_tasks_that_outlive_their_parent() {
     let (mut leader, parent) = with_parent(2, None);
     offer(&mut leader);
     have(&mut leader, 2, true);
@@ -75,7 +75,7 @@ fn program_holds_its_blob_for_calls_that_outlive_their_caller() {
 }
 
 #[test]
-fn new_leader_keeps_claims_of_open_calls_and_ends_the_rest() {
+fn new_leader_has_a_blob_retained_only_while_unfinished_child_tasks_need_it() {
     let (mut leader, parent) = with_parent(1, None);
     offer(&mut leader);
     leader.call(1, vec![given(parent, attempt(0), 0, false)]);
@@ -104,7 +104,7 @@ fn draining_worker_hands_over_blobs_that_calls_need() {
 }
 
 #[test]
-fn rerun_caller_recreates_its_lost_blob() {
+fn blob_recreated_by_a_rerun_parent_task_is_retained_on_its_new_worker() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     leader.step(Event::WorkerGone { worker: WorkerId(1) });
@@ -116,7 +116,7 @@ fn rerun_caller_recreates_its_lost_blob() {
 }
 
 #[test]
-fn worker_that_recreates_a_blob_keeps_it_despite_another_claim() {
+fn worker_that_recreates_a_blob_retains_it_even_if_another_was_asked_to() {
     let (mut leader, parent) = with_parent(3, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.
@@ -129,7 +129,7 @@ fn worker_that_recreates_a_blob_keeps_it_despite_another_claim() {
 }
 
 #[test]
-fn worker_keeps_the_blob_if_the_program_may_detach() {
+fn blob_for_child_tasks_of_a_detached_job_is_retained_by_a_worker_not_the_client() {
     let (mut leader, parent) = with_parent(1, Some(60_000));
     assert_eq!(leader.state.holder_for(JobId(0)), None);
     offer(&mut leader);

@@ -19,7 +19,7 @@ fn told_changed(actions: &[Action]) -> Vec<(u64, &str)> {
 }
 
 #[test]
-fn changed_file_is_reported_to_current_and_later_requesters() {
+fn workers_that_request_a_blob_are_told_that_its_source_file_has_changed() {
     let mut leader = with_workers(4);
     offer(&mut leader);
     want(&mut leader, 1);
@@ -47,7 +47,7 @@ fn complete_copy_is_used_even_if_the_source_file_changed() {
 }
 
 #[test]
-fn changed_file_is_available_again_after_a_new_offer() {
+fn blob_whose_file_changed_is_available_once_the_client_announces_it_again() {
     let mut leader = with_workers(1);
     change(&mut leader, "/data/cube");
     assert_eq!(told_changed(&want(&mut leader, 1)), [(1, "/data/cube")]);

@@ -208,7 +208,7 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
 }
 
 #[test]
-fn job_claims_are_limited_and_made_only_by_its_client() {
+fn only_the_client_of_a_job_can_persist_blobs_for_it_and_only_up_to_a_limit() {
     let mut leader = opened(1);
     let some = |from: usize, many: usize| {
         let one = |number| BlobRef { id: blob(number), bytes: 1 };

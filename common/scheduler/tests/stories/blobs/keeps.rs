@@ -54,7 +54,7 @@ fn leave(leader: &mut Leader, worker: u64) -> Vec<(u64, bool)> {
 }
 
 #[test]
-fn an_idle_worker_is_released_only_when_another_has_its_blob() {
+fn idle_worker_may_leave_only_once_another_worker_has_a_copy_of_its_blob() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(leave(&mut leader, 1), [(2, true)]);
@@ -65,7 +65,7 @@ fn an_idle_worker_is_released_only_when_another_has_its_blob() {
 }
 
 #[test]
-fn an_idle_worker_keeps_a_blob_that_the_other_has_no_room_for() {
+fn idle_worker_stays_if_no_other_worker_has_room_for_its_blob() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     leave(&mut leader, 1);
@@ -102,7 +102,7 @@ fn producer_keeps_a_blob_until_the_last_handle_drops() {
 }
 
 #[test]
-fn second_holder_keeps_a_blob_while_the_first_is_disconnected() {
+fn second_worker_retains_its_copy_of_a_blob_while_the_first_is_disconnected() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     assert_eq!(words(&have(&mut leader, 2, true)), []);
@@ -112,7 +112,7 @@ fn second_holder_keeps_a_blob_while_the_first_is_disconnected() {
 }
 
 #[test]
-fn any_complete_holder_keeps_a_blob_without_a_named_producer() {
+fn blob_of_unknown_origin_is_retained_by_the_first_worker_with_a_complete_copy() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, None), [], "nobody has it");
     have(&mut leader, 3, false);
@@ -142,7 +142,7 @@ fn failed_replica_is_assigned_to_another_worker() {
 }
 
 #[test]
-fn worker_that_failed_to_fetch_keeps_the_blob_it_recomputes() {
+fn worker_retains_a_blob_that_it_recomputed_after_failing_to_download_it() {
     let mut leader = with_workers(1);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     register(&mut leader, 1, &[]);
@@ -257,7 +257,7 @@ fn lost_replica_is_replaced_from_a_surviving_one() {
 }
 
 #[test]
-fn worker_returning_without_a_blob_is_no_longer_its_holder() {
+fn blob_is_unavailable_after_its_only_worker_reconnects_without_it() {
     let mut leader = with_workers(2);
     have(&mut leader, 1, true);
     cache_needs(&mut leader, true);
@@ -283,7 +283,7 @@ fn draining_worker_releases_a_blob_once_it_is_replicated() {
 }
 
 #[test]
-fn draining_worker_does_not_wait_without_a_successor() {
+fn draining_worker_gives_up_a_blob_that_no_other_worker_can_store() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
@@ -292,7 +292,7 @@ fn draining_worker_does_not_wait_without_a_successor() {
 }
 
 #[test]
-fn new_leader_rebuilds_claims_from_sessions_and_notifies_workers() {
+fn new_leader_learns_from_clients_which_blobs_workers_must_retain() {
     let mut leader = with_workers(2);
     keep(&mut leader, 2, Some(1));
     have(&mut leader, 2, true);
@@ -305,7 +305,7 @@ fn new_leader_rebuilds_claims_from_sessions_and_notifies_workers() {
 }
 
 #[test]
-fn blob_dropped_while_disconnected_is_released_on_reconnect() {
+fn blob_that_a_disconnected_client_dropped_is_released_when_it_reconnects() {
     let mut leader = with_workers(1);
     keep(&mut leader, 1, Some(1));
     leader.step(Event::ClientGone { session: SESSION });
@@ -325,7 +325,7 @@ fn closed_session_releases_its_blobs() {
 }
 
 #[test]
-fn handles_per_session_are_limited() {
+fn leader_retains_a_limited_number_of_blobs_per_session() {
     let mut leader = with_workers(1);
     let one = |number| Keep { blob: BlobRef { id: blob(number), bytes: 1 }, ..keep_of(1, Some(1)) };
     let all: Vec<Keep> = (0..SESSION_KEEPS_MAX + 9).map(one).collect();
@@ -377,7 +377,7 @@ proptest! {
     /// Whatever comes and goes: what workers were told is what the leader has them keep, its books agree
     /// (`Leader::step` looks), and once there is no handle nobody keeps anything.
     #[test]
-    fn no_worker_keeps_a_blob_without_a_handle(steps in proptest::collection::vec(step(), 1..60)) {
+    fn no_worker_is_asked_to_retain_a_blob_after_its_last_handle_is_dropped(steps in proptest::collection::vec(step(), 1..60)) {
         let mut leader = Leader::new();
         leader.attach(&[]);
         let mut there: BTreeSet<u64> = BTreeSet::new();

@@ -33,7 +33,7 @@ pub(super) fn answers(actions: &[Action]) -> Vec<Vec<(Holder, bool)>> {
 }
 
 #[test]
-fn session_is_given_only_workers_as_holders() {
+fn client_is_given_only_workers_as_blob_sources() {
     let mut leader = with_workers(2);
     offer(&mut leader);
     assert_eq!(answers(&ask(&mut leader)), [vec![]], "it can dial no client");
@@ -42,7 +42,7 @@ fn session_is_given_only_workers_as_holders() {
 }
 
 #[test]
-fn session_is_notified_when_a_holder_appears() {
+fn client_waiting_for_a_blob_is_notified_when_a_source_appears() {
     let mut leader = with_workers(2);
     assert_eq!(answers(&ask(&mut leader)), [vec![]]);
     assert_eq!(leader.dispatcher.blobs().blobs[0].wanted_by, 1);
@@ -51,7 +51,7 @@ fn session_is_notified_when_a_holder_appears() {
 }
 
 #[test]
-fn session_is_not_notified_after_it_stops_asking_or_disconnects() {
+fn client_is_not_told_of_blob_sources_after_it_stops_asking_or_disconnects() {
     let mut leader = with_workers(1);
     ask(&mut leader);
     ask_no_more(&mut leader);
@@ -69,7 +69,7 @@ fn session_is_not_notified_after_it_stops_asking_or_disconnects() {
 }
 
 #[test]
-fn a_session_asks_a_new_leader_again() {
+fn new_leader_tells_a_waiting_client_where_a_blob_is_once_its_worker_registers() {
     let mut leader = with_workers(1);
     have(&mut leader, 1, true);
     let mut leader = leader.succeed();
@@ -80,7 +80,7 @@ fn a_session_asks_a_new_leader_again() {
 }
 
 #[test]
-fn lost_worker_is_not_listed_as_holder() {
+fn lost_worker_is_not_listed_as_a_blob_source() {
     let mut leader = with_workers(1);
     have(&mut leader, 1, true);
     leader.step(Event::WorkerGone { worker: WorkerId(1) });

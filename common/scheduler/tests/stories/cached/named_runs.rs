@@ -50,7 +50,7 @@ fn ended(leader: &Leader) -> [bool; 3] {
 }
 
 #[test]
-fn later_run_replaces_the_unstarted_calls_of_a_program_that_is_gone() {
+fn resuming_a_named_run_cancels_the_unstarted_calls_of_its_exited_program() {
     let mut leader = begun();
     leader.client(FromClient::Detach);
     begin_another(&mut leader, 101, "bob", "sweep");
@@ -61,7 +61,7 @@ fn later_run_replaces_the_unstarted_calls_of_a_program_that_is_gone() {
 }
 
 #[test]
-fn named_run_is_not_replaced_while_its_program_is_connected() {
+fn resuming_a_named_run_cancels_nothing_while_its_first_program_is_connected() {
     let mut leader = begun();
     begin_another(&mut leader, 101, "ann", "sweep");
     assert_eq!(ended(&leader), [false; 3]);

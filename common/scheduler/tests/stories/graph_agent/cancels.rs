@@ -13,7 +13,7 @@ fn cancels(worker: &mut TestWorker) -> Vec<Option<String>> {
 }
 
 #[test]
-fn group_cancel_is_sent_once_and_job_cancel_to_each_leader() {
+fn worker_resends_the_cancel_of_a_job_to_each_leader_but_not_that_of_a_task_group() {
     let mut worker = working(Policy::default());
     let late = Some("late".to_owned());
     let ends = |group: &Option<String>| {
@@ -78,7 +78,7 @@ fn cancel_of_a_call_waits_until_the_call_is_committed() {
 }
 
 #[test]
-fn group_cancel_includes_calls_made_just_before_it() {
+fn cancel_of_a_task_group_is_sent_after_the_calls_made_just_before_it() {
     let mut worker = working(Policy::default());
     let (attempt, group, reason) = (attempt(0), Some("late".into()), String::new());
     let events = [
@@ -96,7 +96,7 @@ fn group_cancel_includes_calls_made_just_before_it() {
 }
 
 #[test]
-fn group_cancel_keeps_its_order_among_calls_without_a_leader() {
+fn calls_and_group_cancels_made_without_a_leader_are_later_sent_in_order() {
     let mut worker = working(Policy::default());
     let call = |number| ExecutorEvent::Called(call(task(0, 0), attempt(0), number));
     hear(&mut worker, call(0));

@@ -25,7 +25,7 @@ fn the_slot_of_a_blocked_task_goes_to_another_process() {
 }
 
 #[test]
-fn an_isolated_executor_stops_with_its_job() {
+fn process_is_stopped_at_the_end_of_its_job_only_if_tasks_are_process_isolated() {
     for (mut worker, stops) in [(isolated(), true), (working(Policy::default()), false)] {
         worker.run_one(Instant(0));
         worker.step(Instant(0), AgentEvent::Leader(ToWorker::Jobs(vec![JobId(0)])));

@@ -170,7 +170,7 @@ fn manifest_requests_count_toward_the_request_limit() {
 }
 
 #[test]
-fn node_following_another_download_fetches_in_order_from_it_alone() {
+fn download_that_streams_behind_another_fetches_in_order_from_that_node_alone() {
     let exchange = Exchange::new(Config { place: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn requesters_form_a_binary_tree() {
+    fn redirects_arrange_the_requesters_of_a_chunk_in_a_binary_tree() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
             .map(|asker| recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true).unwrap().0)
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn repeat_requester_is_redirected_to_an_earlier_one_or_served() {
+    fn peer_that_asks_again_for_a_chunk_is_redirected_to_an_earlier_requester_or_served() {
         let mut recent = line_of(5);
         let without = |failed: u32| move |peer: Peer| peer.0 != failed;
         let again = recent.redirect_target(Instant(0), KEY, Peer(3), &without(2));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn redirect_queue_expires_after_the_last_request_is_served() {
+    fn requesters_of_a_chunk_stop_being_redirect_targets_soon_after_being_served() {
         let mut recent = line_of(1);
         recent.served(KEY, Peer(0), Instant(10));
         recent.forget(Instant(9));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn no_redirect_points_to_a_withdrawn_requester() {
+    fn no_request_is_redirected_to_a_peer_that_withdrew_its_own() {
         let mut recent = line_of(1);
         recent.withdraw(KEY, Peer(0));
         assert_eq!(recent.redirect_target(Instant(0), KEY, Peer(1), &|_| true), None);

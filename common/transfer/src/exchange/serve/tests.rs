@@ -77,7 +77,7 @@ fn duplicate_request_id_is_answered_once() {
 }
 
 #[test]
-fn disconnected_waiter_leaves_no_redirect_queue() {
+fn no_request_is_redirected_to_a_peer_that_disconnected_while_waiting() {
     let mut asked = Asked::new();
     asked.wants();
     asked.is_asked(0, ticket(0, 1));
@@ -103,7 +103,7 @@ fn chunk_that_arrives_during_lookup_is_served() {
 }
 
 #[test]
-fn duplicate_subscription_is_notified_once() {
+fn duplicate_subscription_to_a_blob_is_ignored() {
     let mut asked = Asked::new();
     let follows = || Event::Followed { peer: Peer(0), blob: BLOB };
     assert!(matches!(asked.hears(0, follows())[..], [Action::LookUp { .. }]));

@@ -34,7 +34,7 @@ fn assign(records: &mut Records, job: u64, range: TaskRange, number: u64) -> Att
 }
 
 #[test]
-fn the_oldest_jobs_are_forgotten() {
+fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
     let mut records = Records::default();
     let one = TaskRange::new(0, 1);
     for job in 0..JOBS_MAX as u64 + 10 {
@@ -55,7 +55,7 @@ fn the_oldest_jobs_are_forgotten() {
 }
 
 #[test]
-fn ready_time_is_recorded_when_a_range_is_split_off() {
+fn remaining_tasks_keep_their_ready_time_when_their_neighbours_are_assigned() {
     let mut records = Records::default();
     records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
     records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
@@ -70,12 +70,12 @@ fn ready_time_is_recorded_when_a_range_is_split_off() {
 }
 
 #[test]
-fn recorded_stretch_is_small_in_memory() {
+fn timeline_entry_is_small_in_memory() {
     assert!(size_of::<Stretch>() <= 288, "{}", size_of::<Stretch>());
 }
 
 #[test]
-fn history_gets_a_running_attempt_that_the_leader_evicted_from_memory() {
+fn job_history_includes_a_long_attempt_despite_the_limit_on_timelines_in_memory() {
     let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
