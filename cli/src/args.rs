@@ -575,12 +575,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn argument_definition_is_consistent() {
+    fn command_line_definition_passes_the_checks_of_clap() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn user_is_a_name_or_uid_and_gid() {
+    fn user_flag_accepts_a_name_or_a_uid_gid_pair() {
         assert_eq!("tasks".parse(), Ok(User::Name("tasks".into())));
         assert_eq!("1:2".parse(), Ok(User::Numbers(1, 2)));
         for wrong in ["", "1", "1:", "tasks:1", "1:tasks"] {
@@ -589,14 +589,14 @@ mod tests {
     }
 
     #[test]
-    fn bare_port_means_loopback() {
+    fn port_without_a_host_parses_as_a_loopback_address() {
         assert_eq!(http("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
         assert_eq!(http("0.0.0.0:9100"), Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100))));
         assert!(http("host").is_err() && http("99999").is_err());
     }
 
     #[test]
-    fn members_have_an_id_and_an_address() {
+    fn coordinator_list_entry_needs_an_id_and_an_address() {
         assert_eq!(member("2=host:7100"), Ok((CoordinatorId(2), "host:7100".into())));
         for wrong in ["host:7100", "a=host:7100", "0=host:7100", "1=host", "1=host:99999"] {
             assert!(member(wrong).is_err(), "{wrong}");

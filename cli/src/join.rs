@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn azure_preemption_drains_only_the_affected_machine() {
+    async fn azure_preemption_notice_stops_only_the_workers_on_the_named_machines() {
         let event = |kind: &str, names: &[&str]| {
             json!({
                 "EventType": kind, "ResourceType": "VirtualMachine", "Resources": names, "Description": "Preempt pool_1",
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn aws_interruption_notice_drains_the_machine() {
+    async fn aws_spot_interruption_notice_makes_the_worker_shut_down() {
         let calm = Router::new().route("/latest/api/token", put("secret"));
         let notice = get(r#"{"action": "terminate"}"#);
         assert!(
@@ -234,7 +234,7 @@ mod tests {
 
     /// `packaging/test` tests what the script does on a machine.
     #[test]
-    fn join_script_and_its_worker_config_both_parse() {
+    fn generated_worker_setup_script_and_its_config_both_parse() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
         let script = script(coordinators, &token, None, Some(Spot::Aws), toml::Table::new());

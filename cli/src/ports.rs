@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_port_can_be_claimed_only_once() {
+    fn reserved_port_cannot_be_reserved_again_until_released() {
         let (address, claim) = free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
         assert!(Claim::on(address.port()).is_none(), "nobody listens there yet, but it is taken");
         drop(claim);

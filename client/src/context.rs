@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn context_is_absent_outside_a_task() {
+    fn task_context_is_unavailable_outside_a_task() {
         let context = context();
         assert_eq!((context.task(), context.attempt(), context.job()), (None, None, None));
         assert_eq!(context.deadline(), None);

@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn harness_name_of_a_test_is_derived_from_its_path() {
+    fn libtest_filter_for_a_test_is_its_path_without_the_crate_name() {
         let arguments = test_arguments("my_crate::tests::inner::works");
         assert_eq!(arguments[..2], ["--exact", "tests::inner::works"]);
     }
 
     #[test]
-    fn missing_init_is_reported_with_advice() {
+    fn error_for_a_missing_init_call_suggests_a_fix() {
         let error = check().unwrap_err().to_string();
         assert!(error.contains("allhands::init() was not called"), "{error}");
         assert!(

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_task_indices_map_back_to_call_indices() {
+    fn task_index_within_a_batch_maps_back_to_its_position_in_the_input() {
         let mut indices = Indices::default();
         [0, 1, 2, 7, 8, 20].into_iter().for_each(|index| indices.push(index));
         assert_eq!((indices.index(2), indices.index(3), indices.index(5)), (2, 7, 20));

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_is_too_long_or_names_too_many_executions_is_refused() {
+    fn call_with_oversized_arguments_or_too_many_dependencies_is_refused() {
         let long = delayed(|text: String| text.len())("x".repeat(CALL_BYTES_MAX));
         let tasks =
             (0..=DEPENDENCIES_MAX as u32).map(|index| TaskId { batch: BatchId([7; 16]), index });

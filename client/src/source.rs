@@ -77,7 +77,7 @@ mod tests {
     use super::Digest;
 
     #[test]
-    fn every_kind_of_change_alters_the_source_digest() {
+    fn every_kind_of_code_change_alters_the_source_hash() {
         let start = Digest(7);
         let digests = [
             start,
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn source_digest_depends_on_the_crate_but_not_the_module() {
+    fn source_hash_depends_on_the_crate_name_but_not_the_module() {
         let of = |path| Digest(7).crate_of(path);
         assert_eq!(of("app::jobs::night"), of("app::jobs"));
         assert_ne!(of("app"), of("ap"));

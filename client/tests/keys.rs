@@ -68,7 +68,7 @@ async fn later(x: u64) -> u64 {
 
 /// joblib's `test_memory_integration`, `test_memory_args_as_kwargs`.
 #[test]
-fn equal_calls_have_one_key() {
+fn identical_calls_have_the_same_cache_key() {
     assert_eq!(key(&square::delayed(3)), key(&square::delayed(3)));
     assert_ne!(key(&square::delayed(3)), key(&square::delayed(4)));
     // However it is made.
@@ -90,7 +90,7 @@ fn equal_calls_have_one_key() {
 
 /// joblib's `test_memory_ignore`.
 #[test]
-fn ignored_arguments_do_not_affect_the_key() {
+fn ignored_arguments_do_not_affect_the_cache_key() {
     let one = key(&rate::delayed("EUR", 7, false));
     assert_eq!(one, key(&rate::delayed(String::from("EUR"), 7, true)));
     assert_ne!(one, key(&rate::delayed("EUR", 8, false)));
@@ -102,7 +102,7 @@ fn ignored_arguments_do_not_affect_the_key() {
 
 /// joblib's `test_memory_numpy`, `test_hash_memmap`, `test_dict_hash`.
 #[test]
-fn arrays_are_keyed_by_content() {
+fn cache_key_of_an_array_depends_on_its_content() {
     let numbers = vec![0.5; 20_000];
     let one = key(&sum::delayed(&numbers));
     assert_eq!(one, key(&sum::delayed(numbers.clone())));
@@ -220,7 +220,7 @@ fn versions_of_a_function_are_cached_side_by_side() {
 
 /// joblib's `test_hashes_stay_the_same`: what is cached would be lost.
 #[test]
-fn keys_never_change() {
+fn cache_keys_match_golden_values() {
     let keys = [
         key(&rate::delayed("EUR", 7, true)),
         key(&square::delayed(3)),
@@ -236,7 +236,7 @@ fn keys_never_change() {
 
 /// As `client/src/payload/canonical.rs` says it.
 #[test]
-fn a_key_is_made_as_documented() {
+fn cache_key_is_computed_as_documented() {
     let mut function = blake3::Hasher::new_derive_key("allhands 2026 cached function");
     for text in ["fx", "keys::rate", "2", ""] {
         function.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
@@ -260,7 +260,7 @@ fn of_this_build(x: u64) -> u64 {
 }
 
 #[test]
-fn functions_sharing_a_task_have_distinct_keys() {
+fn instantiations_of_a_generic_task_have_distinct_cache_keys() {
     assert_eq!(key(&size_of::delayed::<u8>()), key(&size_of::delayed::<u8>()));
     assert_ne!(key(&size_of::delayed::<u8>()), key(&size_of::delayed::<u16>()));
     assert!(caching(&of_this_build::delayed(1)).version.len() > 64);
@@ -268,7 +268,7 @@ fn functions_sharing_a_task_have_distinct_keys() {
 
 /// joblib's `test_memory_lambda`, `test_memory_warning_lambda_collisions`.
 #[allhands::test]
-fn memory_caches_any_function() {
+fn plain_functions_and_closures_can_be_cached() {
     fn twice(x: u64) -> u64 {
         x * 2
     }
@@ -303,7 +303,7 @@ fn key_there(x: u64) -> [u8; 32] {
 
 /// joblib's `test_hashes_stay_the_same_with_numpy_objects`.
 #[allhands::test]
-fn keys_are_the_same_in_every_process() {
+fn cache_keys_are_the_same_in_every_process() {
     assert_eq!(key_there::submit(3).unwrap().result().unwrap(), key_there(3));
 }
 
@@ -341,7 +341,7 @@ fn cached_calls_run_like_uncached_ones() {
 }
 
 #[allhands::test]
-fn an_error_does_not_show_the_key() {
+fn task_error_does_not_show_the_cache_key() {
     let error = first_line::submit(Path::new("/a")).unwrap().result().unwrap();
     assert_eq!(error, Err("/a is empty".into()));
     fn fails(x: u32) -> u32 {

@@ -15,7 +15,7 @@ fn quickstart_prints_five_factorials_and_their_workers() {
 }
 
 #[test]
-fn transform_keeps_the_order() {
+fn transform_example_returns_results_in_input_order() {
     let text = run("transform");
     assert!(text.starts_with("item 7 squared is 49\n100 items in "), "{text}");
 }
@@ -43,7 +43,7 @@ fn broadcast_example_shares_one_model_among_all_tasks() {
 }
 
 #[test]
-fn random_walks_stay_on_workers_until_read() {
+fn walks_example_prints_the_longest_random_walk() {
     let text = run("walks");
     assert!(text.starts_with("16 walks of 8 MiB, the longest way: "), "{text}");
     assert!(text.contains("its last steps: ["), "{text}");
@@ -70,7 +70,7 @@ fn orders_example_prints_the_same_order_for_all_three_call_styles() {
 }
 
 #[test]
-fn pipeline_fans_out_and_in_and_is_cancelled() {
+fn pipeline_example_counts_letters_and_cancels_remaining_tasks_on_failure() {
     let text = run("pipeline");
     let rest = text.strip_prefix("127995 letters in 8 books, the e 12798 times\n").unwrap();
     let (called_off, why) = rest.split_once(' ').unwrap();

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_printed_id_form_parses() {
+    fn job_and_task_ids_parse_in_every_form_that_is_printed() {
         let (whole, short) = (Batch::Whole(BatchId([0x11; 16])), Batch::Short([0xab, 0xcd, 1, 2]));
         let tasks = |batch, range| Ok(Target::Tasks(Tasks { batch, range }));
         assert_eq!("17".parse(), Ok(Target::Job(JobId(17))));

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_goes_only_if_a_leader_has_reported_no_job_for_nearly_the_whole_timeout() {
+    fn idle_shutdown_deletes_data_only_if_a_leader_confirmed_the_idle_time() {
         let after = |minutes| end(Duration::from_mins(minutes), Duration::from_mins(60));
         assert_eq!([0, 50].map(after), [End::NoLeader, End::NoLeader]);
         assert_eq!([59, 60].map(after), [End::Forgotten, End::Forgotten]);

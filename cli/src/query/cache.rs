@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn functions_and_namespaces_are_listed() {
+    fn cache_listings_show_statistics_per_function_and_per_namespace() {
         let function = CachedFunction {
             owner: "ann".into(),
             namespace: "fx".into(),

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_are_nodes_and_dependencies_are_edges() {
+    fn graph_output_has_tasks_as_nodes_and_dependencies_as_edges() {
         let text = Graph(&record()).to_string();
         let (b, c) = ("bb".repeat(16), "cc".repeat(16));
         for line in [

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn maintenance_check_requires_a_remaining_majority() {
+    fn coordinator_is_safe_to_stop_only_if_a_majority_remains() {
         assert!(judged(3, &[2, 3], &[], "coordinator-2").is_ok());
         assert!(judged(3, &[2, 3], &[], "coordinator-1").is_ok(), "another one leads then");
         assert!(judged(3, &[2], &[], "coordinator-3").is_ok(), "it is gone already");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn maintenance_check_requires_a_remaining_worker() {
+    fn worker_is_safe_to_stop_only_if_another_worker_remains() {
         assert!(judged(1, &[], &["a", "b"], "a").is_ok());
         assert!(judged(1, &[], &["a"], "a").unwrap_err().contains("no other worker"));
         assert!(judged(3, &[2, 3], &["a", "b"], "a coordinator-3").is_ok());

@@ -229,7 +229,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn history_is_ordered_by_assignment_and_uses_cluster_time() {
+    fn timeline_of_a_past_job_is_sorted_by_when_tasks_were_assigned() {
         let Run { mut spans, functions, .. } = record().run;
         spans.truncate(2);
         spans.reverse();
@@ -242,7 +242,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn json_output_is_complete() {
+    fn timeline_json_includes_states_workers_waits_and_dependencies() {
         let json = serde_json::to_value(record()).unwrap();
         let first = &json["attempts"][0];
         assert_eq!((&first["state"], &first["worker"]), (&"done".into(), &"host".into()));

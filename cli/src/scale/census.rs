@@ -108,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn pool_size_counts_its_workers_including_those_that_may_reconnect() {
+    fn autoscaler_counts_only_its_own_workers_including_recently_disconnected_ones() {
         let others = [("gpu-1", None), ("gpu-big-0000000a", None), ("gpu-0000000b", Some(61))];
         assert_eq!(census(&others).size(), 0);
         assert_eq!(census(&[("gpu-0000000a", None), ("gpu-0000000b", Some(59))]).size(), 2);
     }
 
     #[test]
-    fn starts_under_way_count_against_the_demand_and_the_most() {
+    fn autoscaler_counts_starting_workers_toward_demand_and_the_maximum() {
         let one = Census { starting: 1, workers: 1, ..Census::default() };
         assert!(one.needs_another(2, 3));
         assert!(!one.needs_another(1, 3) && !one.needs_another(2, 2));

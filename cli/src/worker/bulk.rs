@@ -139,14 +139,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loopback_coordinators_are_dialled_from_loopback() {
+    fn source_ip_is_loopback_if_the_coordinator_is_on_loopback() {
         let coordinator = (Ipv4Addr::LOCALHOST, 7100).into();
         assert_eq!(source_ip(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
         assert_eq!(source_ip(&[]), None);
     }
 
     #[test]
-    fn announced_address_is_dialable() {
+    fn worker_advertises_concrete_addresses_instead_of_a_wildcard() {
         let local_ip = IpAddr::from([10, 0, 0, 7]);
         let bound = |text: &str| text.parse().unwrap();
         let one = announced(&[], bound("10.0.0.5:71"), local_ip).unwrap();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn space_used_by_the_store_counts_as_available() {
+    fn worker_counts_its_own_stored_data_as_available_disk_space() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let mut file = std::fs::File::create(dir.path().join("blobs/one")).unwrap();

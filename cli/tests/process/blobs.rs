@@ -43,7 +43,7 @@ fn put(dev: &Dev, worker: &str, bytes: &[u8]) -> BlobId {
 }
 
 #[test]
-fn worker_serves_its_blobs_to_another_worker() {
+fn worker_serves_its_stored_data_to_another_worker() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "2"]);
     assert_eq!(output(&mut dev.ask(["blobs", "--json"])), "{\"blobs\":[],\"more\":0}\n");
     let content: Vec<u8> = (0..5_000_000u32).flat_map(u32::to_le_bytes).collect();
@@ -134,7 +134,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
 }
 
 #[test]
-fn worker_reports_an_unusable_transfer_address() {
+fn worker_reports_an_unusable_address_for_data_transfers() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("x");
     output(allhands(["init"]).arg(&dir).args(["--coordinators", "1"]));

@@ -23,7 +23,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "slow"]
-fn thousand_simultaneous_dials_are_admitted_without_failover() {
+fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "1"]);
     let leadership = || {
         let status = eventually("a leader", || dev.status());

@@ -182,7 +182,7 @@ fn daemons_report_their_status_to_systemd() {
 }
 
 #[test]
-fn cluster_is_bootstrapped_only_once() {
+fn coordinator_that_lost_its_data_does_not_silently_start_a_new_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let alone = Coordinators::new(temporary.path().join("x"), 1);
     let command = || alone.command(1);

@@ -67,7 +67,7 @@ fn dev_cluster_survives_leader_loss_and_stops_on_ctrl_c() {
 }
 
 #[test]
-fn no_process_outlives_a_killed_parent() {
+fn killing_the_dev_command_ends_all_its_child_processes() {
     let mut dev = Dev::start(&["--coordinators", "1", "--workers", "1"]);
     dev.signal(Signal::KILL);
     dev.ended();
@@ -75,7 +75,7 @@ fn no_process_outlives_a_killed_parent() {
 }
 
 #[test]
-fn second_run_reuses_the_cluster() {
+fn dev_command_reuses_the_cluster_directory_of_an_earlier_run() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("dev");
     let mut first = Dev::start_in(&dir, &["--coordinators", "1", "--workers", "1"]);
@@ -110,7 +110,7 @@ fn second_run_reuses_the_cluster() {
 }
 
 #[test]
-fn foreign_directory_is_left_untouched() {
+fn dev_command_refuses_a_directory_with_unrelated_files() {
     let temporary = tempfile::tempdir().unwrap();
     std::fs::write(temporary.path().join("thesis.txt"), "chapter one").unwrap();
     let (code, _, error) = run(allhands(["dev", "--dir"]).arg(temporary.path()));

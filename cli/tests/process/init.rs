@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::{allhands, output, run};
 
 #[test]
-fn init_creates_an_authority_and_a_folder_per_process() {
+fn init_creates_a_certificate_authority_and_credentials_for_each_node() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("new/cluster");
     let mut command = allhands(["init"]);
@@ -26,7 +26,7 @@ fn init_creates_an_authority_and_a_folder_per_process() {
 }
 
 #[test]
-fn init_prints_copy_and_start_instructions() {
+fn init_prints_how_to_copy_credentials_and_start_the_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let printed = output(allhands(["init"]).arg(temporary.path()).args(["--coordinators", "1"]));
     for part in ["coordinator-1", "allhands worker --coordinators", "ca.key", "ALLHANDS_CLUSTER"] {
@@ -46,7 +46,7 @@ fn init_refuses_a_non_empty_directory() {
 }
 
 #[test]
-fn init_adds_an_identity_only_once() {
+fn init_refuses_to_add_credentials_under_an_existing_name() {
     let temporary = tempfile::tempdir().unwrap();
     output(allhands(["init"]).arg(temporary.path()));
     let mut add = allhands(["init"]);
@@ -77,7 +77,7 @@ fn invalid_init_is_refused_and_leaves_no_files() {
 }
 
 #[test]
-fn invalid_node_counts_are_refused() {
+fn init_refuses_an_even_number_of_coordinators() {
     let (code, _, error) = run(&mut allhands(["init", "x", "--coordinators", "2"]));
     assert_eq!(code, Some(2));
     assert!(error.contains("1, 3 or 5"), "{error}");

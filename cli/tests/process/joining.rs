@@ -29,7 +29,7 @@ fn names(dev: &Dev, state: &str) -> Vec<String> {
 }
 
 #[test]
-fn worker_joins_and_restarts_with_one_command_and_is_revoked() {
+fn worker_can_rejoin_with_the_same_command_until_its_certificate_is_revoked() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
     let temporary = tempfile::tempdir().unwrap();
     let (dir, log) = (temporary.path().join("new/data"), temporary.path().join("log"));
@@ -90,7 +90,7 @@ fn failed_join_changes_nothing_and_gives_advice() {
 }
 
 #[test]
-fn refused_revoke_or_token_request_gives_the_reason() {
+fn error_says_why_a_revocation_or_a_request_for_a_join_token_was_refused() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     for (words, code, says) in [
         (&["identity", "revoke", "admin"][..], 1, "another admin"),
@@ -110,7 +110,7 @@ fn refused_revoke_or_token_request_gives_the_reason() {
 }
 
 #[test]
-fn issuer_can_be_added_to_an_existing_cluster() {
+fn init_can_add_an_issuing_certificate_to_an_existing_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("x");
     output(allhands(["init", "--coordinators", "1"]).arg(&dir));
@@ -133,7 +133,7 @@ fn issuer_can_be_added_to_an_existing_cluster() {
 }
 
 #[test]
-fn coordinators_are_found_by_a_command() {
+fn coordinator_addresses_can_come_from_the_output_of_a_shell_command() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
     let (dir, admin) = (dev.dir().display(), dev.dir().join("admin"));
     // As a cloud's own tool: one a line.

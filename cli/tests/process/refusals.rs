@@ -33,7 +33,7 @@ fn error_names_a_port_in_use() {
 }
 
 #[test]
-fn a_coordinator_needs_its_own_identity() {
+fn coordinator_refuses_to_start_with_the_certificate_of_another() {
     let cluster = cluster_of_one();
     let (code, error) = coordinator(cluster.path(), "2", "127.0.0.1:0", "2=127.0.0.1:1");
     assert_eq!(code, Some(1));
@@ -76,7 +76,7 @@ fn worker_of_another_cluster_exits_with_the_reason() {
 }
 
 #[test]
-fn error_names_an_invalid_identity_folder() {
+fn error_names_an_invalid_credentials_folder() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path().join("nothing");
     let mut status = allhands(["status", "--cluster", "127.0.0.1:1", "--identity"]);
@@ -86,7 +86,7 @@ fn error_names_an_invalid_identity_folder() {
 }
 
 #[test]
-fn query_needs_a_cluster_and_an_identity() {
+fn query_command_fails_without_a_cluster_address_or_credentials() {
     let (code, _, error) = run(&mut allhands(["status"]));
     assert_eq!(code, Some(2));
     assert!(error.contains("--cluster"), "{error}");
@@ -123,7 +123,7 @@ fn error_names_an_unreachable_address() {
 }
 
 #[test]
-fn query_uses_the_admin_identity_beside_a_client_identity() {
+fn status_command_finds_admin_credentials_next_to_the_client_credentials() {
     let cluster = cluster_of_one();
     let deaf = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = deaf.local_addr().unwrap().to_string();
@@ -135,7 +135,7 @@ fn query_uses_the_admin_identity_beside_a_client_identity() {
 }
 
 #[test]
-fn cluster_rejects_foreign_identities_and_unknown_jobs() {
+fn query_fails_for_credentials_of_another_cluster_or_for_an_unknown_job() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
 

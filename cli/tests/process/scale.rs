@@ -3,7 +3,7 @@
 use crate::support::{Again, Dev, allhands, eventually, output, run};
 
 #[test]
-fn wrong_flags_of_a_pool_are_refused() {
+fn scale_command_refuses_invalid_flags() {
     for (words, cause) in [
         ("--max 0 -- true", "--max"),
         ("--max 1", "<COMMAND>"),

@@ -82,7 +82,7 @@ impl Drop for Laptop {
 }
 
 #[test]
-fn up_skips_bad_hosts_adds_them_later_and_down_leaves_no_files() {
+fn up_command_skips_bad_hosts_and_can_add_them_later_and_down_cleans_up() {
     let laptop = Laptop::new();
     let (code, out, stderr) =
         laptop.up("unknown a=127.0.0.1 locked a.alias=127.0.0.1 --idle-timeout 5min");
@@ -125,7 +125,7 @@ fn up_skips_bad_hosts_adds_them_later_and_down_leaves_no_files() {
 }
 
 #[test]
-fn a_cluster_that_cannot_start_leaves_nothing() {
+fn failed_up_command_leaves_nothing_behind() {
     let laptop = Laptop::new();
     for (words, cause) in [
         ("", "cannot start a cluster without hosts"),
@@ -142,7 +142,7 @@ fn a_cluster_that_cannot_start_leaves_nothing() {
 }
 
 #[test]
-fn one_login_at_a_time_may_prompt_on_a_terminal() {
+fn ssh_logins_prompt_on_the_terminal_one_at_a_time() {
     let laptop = Laptop::new();
     let terminal = fs::File::open("/dev/ptmx").unwrap();
     let ended = laptop.command("up asks-1 asks-2 asks-3").stdin(terminal).output().unwrap();
@@ -151,7 +151,7 @@ fn one_login_at_a_time_may_prompt_on_a_terminal() {
 }
 
 #[test]
-fn a_worker_with_an_idle_timeout_ends_at_down() {
+fn down_command_also_stops_a_joined_worker_that_has_an_idle_timeout() {
     let laptop = Laptop::new();
     output(&mut laptop.command("up --host-dir hosts --dedicated a=127.0.0.1"));
     let line = output(&mut laptop.command("token create"));

@@ -76,11 +76,11 @@ fn with_workers(workers: &str) -> Dev {
     Dev::start(&["--coordinators", "1", "--workers", workers, "--slots", "1"])
 }
 
-pub(crate) fn long_segments_bypass_the_log() {
+pub(crate) fn large_task_data_bypasses_the_replicated_log() {
     bypass_the_log(&with_workers("2"));
 }
 
-pub(crate) fn the_relay_carries_the_segments_of_an_unreachable_worker() {
+pub(crate) fn coordinator_relays_task_data_for_an_unreachable_worker() {
     let (dev, (_socket, address)) = (with_workers("1"), silent());
     let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
     bypass_the_log(&dev);
@@ -104,7 +104,7 @@ pub(crate) fn a_worker_of_the_last_release_gets_its_arguments() {
     run_on_both_workers(&dev);
 }
 
-pub(crate) fn segments_survive_worker_and_leader_loss() {
+pub(crate) fn task_data_sent_directly_to_workers_survives_worker_and_leader_loss() {
     let dev = cluster();
     run(&connect(&dev), 6 * CALLS, |n| {
         if n == 2 * CALLS {

@@ -28,7 +28,7 @@ pub(crate) fn job_survives_a_killed_leader() {
 }
 
 /// It hands over before it ends.
-pub(crate) fn stopped_leader_hands_over() {
+pub(crate) fn leader_that_is_shut_down_hands_over_leadership() {
     let dev = cluster();
     let leader = leader(&dev);
     let came = all_results_come(&dev, || {
@@ -105,7 +105,7 @@ pub(crate) fn job_survives_killing_all_coordinators() {
 
 /// A call that has no leader for longer than its deadline ends of that, long before its client gives the
 /// cluster up.
-pub(crate) fn a_deadline_needs_no_coordinator() {
+pub(crate) fn deadline_expires_even_if_no_coordinator_is_reachable() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let cluster = connect(&dev);
     kill_9(dev.pid("coordinator-1"));
@@ -192,7 +192,7 @@ pub(crate) fn be_client(directory: &str) {
 }
 
 /// What it left is cancelled when its lease is over, which begins anew with each leader.
-pub(crate) fn calls_of_a_killed_client_are_cancelled_after_its_lease() {
+pub(crate) fn calls_of_a_killed_program_are_cancelled_after_a_grace_period() {
     let dev = cluster();
     let mut client = Client(
         Command::new(std::env::current_exe().unwrap())
@@ -247,7 +247,7 @@ pub(crate) fn be_sleeper(directory: &str) {
     assert!(once.wait().unwrap_err().to_string().contains("longer than its lease"));
 }
 
-pub(crate) fn program_that_wakes_after_its_lease_submits_its_calls_again() {
+pub(crate) fn program_paused_until_its_session_expires_submits_its_calls_again() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "8"]);
     let mut program = Command::new(std::env::current_exe().unwrap());
     let mut program = Client(program.arg(AS_SLEEPER).arg(dev.dir()).spawn().unwrap());

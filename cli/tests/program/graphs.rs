@@ -198,7 +198,7 @@ async fn awaits(folder: PathBuf, number: usize) -> Result<u64, Failure> {
 }
 
 /// The parents that waited there run again, and get the children that they had: these are submitted once.
-pub(crate) fn blocked_parents_of_a_killed_worker_reuse_their_children() {
+pub(crate) fn parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_tasks() {
     let dev = cluster();
     let cluster = connect(&dev);
     let folder = dev.dir().join("family");

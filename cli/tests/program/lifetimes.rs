@@ -106,7 +106,7 @@ fn text(path: &Path) -> Option<String> {
 
 /// The program has no handle any more, the task that was given one has ended, and its worker is gone with its copy; so is
 /// the leader.
-pub(crate) fn an_array_of_the_program_outlives_its_handles() {
+pub(crate) fn tasks_can_read_an_array_after_the_program_drops_its_handles() {
     for leader_dies in [false, true] {
         let dev = cluster();
         let cluster = connect(&dev);

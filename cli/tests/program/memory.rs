@@ -27,7 +27,7 @@ fn crowd(log: PathBuf, number: u8) -> u8 {
     eventually("an eviction", || was_stopped().then_some(number))
 }
 
-pub(crate) fn tasks_that_exceed_the_offered_memory_run_one_after_the_other() {
+pub(crate) fn tasks_that_do_not_fit_in_worker_memory_together_run_one_at_a_time() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "2"]);
     kill_9(dev.pid("worker-1"));
     let (_worker, log) = dev.start_again_as("worker-1", |mut command| {

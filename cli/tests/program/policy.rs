@@ -66,7 +66,7 @@ fn kill_the_leader(dev: &Dev) -> crate::support::Again {
     dev.start_again(&leader)
 }
 
-pub(crate) fn policies_survive_leader_changes() {
+pub(crate) fn per_task_options_still_apply_after_leader_changes() {
     let dev = cluster();
     let cluster = connect(&dev);
     let folder = dev.dir().join("policy");

@@ -39,7 +39,7 @@ pub(crate) fn workers_that_cannot_reach_each_other_get_a_program_from_the_relay(
     assert_eq!(sources(&cluster(), ["--data-address", &address]), ["coordinator-1"; 2]);
 }
 
-pub(crate) fn workers_that_reach_only_the_leader_get_a_program_over_their_links() {
+pub(crate) fn workers_that_reach_only_the_leader_download_the_executable_from_it() {
     let (dev, (_socket, address)) = (cluster(), silent());
     let _coordinator = block_relay(&dev, &address);
     assert_eq!(sources(&dev, ["--data-address", &address]), ["the leader"; 2]);

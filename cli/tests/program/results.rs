@@ -24,7 +24,7 @@ fn noted(seed: u64, note: String) -> (Vec<u64>, String) {
 }
 
 /// A result that comes in one of the three ways in which one can.
-pub(crate) fn long_results_come_from_workers() {
+pub(crate) fn large_results_are_downloaded_from_workers() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);

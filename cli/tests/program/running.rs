@@ -32,7 +32,7 @@ fn oversleep(_: u8) {
     std::thread::sleep(Duration::from_secs(600));
 }
 
-pub(crate) fn running_task_shows_its_call_its_use_and_its_stack() {
+pub(crate) fn operator_sees_the_arguments_resource_usage_and_stack_of_a_running_task() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1", "--http"]);
     let (cluster, file) = (connect(&dev), dev.dir().join("enough"));
     let execution = cluster.submit(delayed(churn_until)(file.clone())).unwrap();

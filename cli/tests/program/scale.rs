@@ -55,7 +55,7 @@ impl Pool {
     }
 }
 
-pub(crate) fn workers_come_for_tasks_and_the_last_copy_of_an_array_stays() {
+pub(crate) fn scaling_workers_up_and_down_preserves_the_last_copy_of_an_array() {
     let dev = without_workers();
     let pool = Pool::start(&dev, "--max 2 --slots 1 --idle-timeout 2s", &["sh"]);
     let (cluster, gate) = (connect(&dev), dev.dir().join("gate"));
@@ -91,7 +91,7 @@ pub(crate) fn only_the_pool_with_what_a_task_needs_starts_a_worker() {
     pool.stop();
 }
 
-pub(crate) fn a_restart_counts_the_starts_under_way() {
+pub(crate) fn restarted_autoscaler_counts_workers_that_are_still_starting() {
     let dev = without_workers();
     let cluster = connect(&dev);
     let calls: Vec<_> =
@@ -117,7 +117,7 @@ pub(crate) fn a_restart_counts_the_starts_under_way() {
     assert!(eventually("the job's end", || job.0.try_wait().unwrap()).success());
 }
 
-pub(crate) fn a_start_that_fails_is_reported() {
+pub(crate) fn autoscaler_reports_a_worker_that_fails_to_start() {
     let dev = without_workers();
     let cluster = connect(&dev);
     let _call = cluster.submit(delayed(u64::isqrt)(4)).unwrap();

@@ -53,7 +53,7 @@ fn without_network(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-pub(crate) fn a_program_without_udp_survives_its_leader_and_its_ssh() {
+pub(crate) fn program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tunnel() {
     if !without_network("true").status().is_ok_and(|status| status.success()) {
         return println!("skipped: this system lets nobody make a network namespace");
     }

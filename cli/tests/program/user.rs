@@ -59,7 +59,7 @@ fn read(path: PathBuf) -> Option<String> {
 }
 
 /// The tasks' user cannot read the program's folder, so the worker needs a copy.
-pub(crate) fn named_files_travel_as_they_are_at_each_run() {
+pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
     with_another_user(|dev| {
         let folder = tempfile::tempdir_in(".").unwrap();
         std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();

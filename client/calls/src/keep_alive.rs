@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_is_kept_until_the_last_of_its_outcomes_was_taken() {
+    fn array_stays_alive_until_all_tasks_that_use_it_have_had_their_results_read() {
         let ((_one, a), (_other, b)) = (array(3), array(4));
         let mut keep_alives = KeepAlives::default();
         (0..3).for_each(|place| keep_alives.keep(place, vec![a.clone()]));

@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn all_options_parse_together() {
+    fn all_task_attribute_options_parse_together() {
         let read = TaskAttribute::parse(quote!(
             name = "a.b",
             retries = 3,
@@ -422,13 +422,13 @@ mod tests {
     }
 
     #[test]
-    fn omitted_options_stay_unset() {
+    fn omitted_task_attribute_options_stay_unset() {
         let read = TaskAttribute::parse(Tokens::new()).unwrap();
         assert!(read.retries.is_none() && read.resources.is_none() && read.idempotent.is_none());
     }
 
     #[test]
-    fn wait_option_parses_to_a_bit_mask() {
+    fn parameter_names_in_task_attribute_options_parse_to_a_bit_mask() {
         let function = syn::parse_quote!(
             fn f(user: u8, product: &str, _: u8) {}
         );
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_suggest_a_fix() {
+    fn task_attribute_errors_suggest_a_fix() {
         assert!(error(quote!(retry = 3)).starts_with("#[task] takes `name`, `retries`"));
         assert!(error(quote!(memo, defer)).ends_with("use only one of them"));
         assert!(error(quote!(group = "")).starts_with("a group name"));

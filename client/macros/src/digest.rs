@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_ignores_whitespace_comments_and_trailing_commas() {
+    fn source_hash_ignores_whitespace_comments_and_trailing_commas() {
         same("fn f(a: u8, b: u8) { a+1 }", "fn  f ( a : u8 ,\r\n b : u8 , )\n{ a + 1 /* x */ }");
         same("fn f() { g(-1) }", "/// Doc\nfn f() { //! inner\n g( - 1) }");
         same("fn f() { struct S { a: u8 } }", "fn f() { struct S { /// nested\n a: u8 } }");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_changes_with_the_code() {
+    fn source_hash_changes_with_the_code() {
         other("a && b", "a & &b");
         other("a + 1", "a + 2");
         other("f(1, 2)", "f(12)");
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn invisible_token_group_does_not_change_the_digest() {
+    fn source_hash_ignores_invisible_delimiters_from_macro_expansion() {
         let inner: Tokens = "1 + 2".parse().unwrap();
         let group = TokenTree::Group(Group::new(Delimiter::None, inner.clone()));
         let of = |tokens| constant(tokens, "", &quote!(p)).to_string();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_includes_cfg_env_and_included_files() {
+    fn source_hash_covers_cfg_and_env_macros_and_included_files() {
         let made = digest(
             "fn f() { #[cfg(unix)] a(); if cfg!(debug_assertions) { include_str!(\"x.sql\") }
               #[cfg_attr(test, inline)] fn g() {} std::env!(\"HOME\"); option_env!(\"X\") }",
@@ -237,13 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn digest_changes_with_the_codec() {
+    fn source_hash_changes_with_the_serialization_format() {
         let of = |codec| constant(quote!(a), codec, &quote!(p)).to_string();
         assert_ne!(of("bincode"), of("cbor"));
     }
 
     #[test]
-    fn the_digest_of_a_known_source_never_changes() {
+    fn source_hash_matches_a_golden_value() {
         // A change would invalidate cached results.
         let made = digest("pub fn f(a: u64) -> u64 { a * 2 }");
         assert!(

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn main_calls_init_first_and_keeps_its_runtime() {
+    fn main_attribute_initializes_allhands_before_the_tokio_runtime() {
         let made = main(
             Tokens::new(),
             quote!(
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_test_calls_init_first_with_its_own_path() {
+    fn test_attribute_initializes_allhands_with_the_test_name_before_the_body() {
         let made = test(
             quote!(crate = a::b),
             quote!(
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_suggest_a_fix() {
+    fn errors_of_the_main_and_test_attributes_suggest_a_fix() {
         let nothing = Tokens::new;
         let runtime = text(test(
             nothing(),

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn planned_call_counts_add_up_unless_one_is_unknown() {
+    fn expected_task_total_is_the_sum_over_all_runs_unless_one_is_unknown() {
         let session = Arc::new(Session::default());
         let (mut first, mut second) = (session.plan(), session.plan());
         first.set(Some(5000));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn new_job_does_not_inherit_planned_call_counts() {
+    fn new_job_does_not_inherit_the_expected_task_total() {
         let session = Arc::new(Session::default());
         let mut old = session.plan();
         old.set(None);

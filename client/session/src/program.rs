@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn executable_pieces_match_the_announced_program() {
+    fn executable_reassembled_from_its_chunks_has_the_expected_hash_and_size() {
         let executable = Executable::hashed().unwrap();
         let (id, bytes) = (executable.program.id, executable.program.bytes);
         let directory = tempfile::tempdir().unwrap();

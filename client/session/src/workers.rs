@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_worker_names_are_bounded() {
+    fn client_remembers_a_limited_number_of_worker_names() {
         let mut workers = Workers::default();
         let many = (0..WORKERS_MAX as u64 + 1).map(|id| (WorkerId(id), "oak".into()));
         workers.learn(many.collect());

@@ -53,7 +53,7 @@ fn long_arguments_are_truncated_at_a_character_boundary() {
 }
 
 #[test]
-fn function_error_keeps_its_type() {
+fn error_returned_by_a_task_keeps_its_type() {
     for codec in [Codec::Bincode, Codec::Cbor] {
         let mut bytes = Vec::new();
         encode(codec, &Err::<u64, _>(("disk".to_owned(), 5u8)), &mut bytes).unwrap();
@@ -64,7 +64,7 @@ fn function_error_keeps_its_type() {
 }
 
 #[test]
-fn cluster_error_gives_subject_cause_and_advice() {
+fn cluster_error_says_what_failed_and_why_and_what_to_do() {
     let no_link = |cause: &str, retry_can_help| {
         let cause = cause.to_owned();
         Some(NoLink { cause, retry_can_help, last_words: None })
@@ -109,7 +109,7 @@ fn cluster_error_gives_subject_cause_and_advice() {
 }
 
 #[test]
-fn causes_are_chained_once() {
+fn debug_output_of_an_error_ends_with_its_cause() {
     let cause = std::io::Error::other("no such file");
     let error = ClusterError::caused(ErrorKind::Identity { directory: "/x".into() }, cause);
     let text = format!("{error:?}");
@@ -120,7 +120,7 @@ fn causes_are_chained_once() {
 }
 
 #[test]
-fn too_large_error_states_the_limit() {
+fn size_limit_error_states_the_limit() {
     let what = "task 3, app::heavy: its arguments".to_owned();
     let error = RunError::new(Reason::TooLarge { what, bytes: 9, limit: 8 }, Finished::default());
     assert!(

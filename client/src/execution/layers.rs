@@ -164,7 +164,7 @@ mod tests {
     use crate::Execution;
 
     #[test]
-    fn result_types_are_detected() {
+    fn std_result_is_told_apart_from_other_return_types() {
         assert!(is_result::<Result<u8, String>>() && is_result::<Result<Result<u8, u8>, u8>>());
         assert!(
             !is_result::<Option<u8>>() && !is_result::<()>() && !is_result::<Vec<Result<u8, u8>>>()
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn only_executions_and_results_of_executions_are_detected() {
+    fn return_type_counts_as_a_task_handle_only_if_bare_or_wrapped_in_ok() {
         assert_eq!(of::<Execution<u8>>(), Layers::Execution);
         assert_eq!(of::<Execution<Execution<u8>>>(), Layers::Execution);
         assert_eq!(of::<Result<Execution<u8>, String>>(), Layers::ResultOfExecution);

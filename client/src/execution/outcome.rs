@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_result_type_error_names_both_types() {
+    fn error_for_a_mismatched_result_type_names_both_types() {
         let name = std::any::type_name::<before::Point>();
         let shape = shape_digest::<before::Point>().short();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn result_types_are_compared_by_name_only_if_the_names_are_unambiguous() {
+    fn result_type_mismatch_is_not_inferred_from_names_of_user_defined_types() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(differ("u64", "f64") && differ(vec, "alloc::vec::Vec<(u32, i8)>"));
         assert!(!differ(vec, vec));

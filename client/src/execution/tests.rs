@@ -45,7 +45,7 @@ fn stuck() -> crate::Cluster {
 }
 
 #[test]
-fn task_takes_the_results_of_two_executions_as_arguments() {
+fn task_takes_the_results_of_two_other_tasks_as_arguments() {
     let cluster = cluster(Manner::default());
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let other = cluster.submit(delayed(add)(3, 4)).unwrap();
@@ -57,7 +57,7 @@ fn task_takes_the_results_of_two_executions_as_arguments() {
 }
 
 #[test]
-fn chain_is_submitted_in_order_without_waiting() {
+fn sequence_of_dependent_tasks_is_submitted_without_waiting_for_results() {
     let (cluster, told) = watched(Manner::default());
     let mut last = cluster.submit(delayed(add)(0, 0)).unwrap();
     // Of two functions, so that the batches take turns.
@@ -118,7 +118,7 @@ fn timed_wait_reports_a_timeout() {
 }
 
 #[test]
-fn nested_execution_resolves_in_every_supported_way() {
+fn task_handle_returned_by_a_task_can_be_read_or_flattened_or_passed_on() {
     fn leads(to: Execution<u64>) -> Execution<u64> {
         to
     }
@@ -144,7 +144,7 @@ fn nested_execution_resolves_in_every_supported_way() {
 }
 
 #[test]
-fn a_batch_is_released_with_the_last_of_its_executions() {
+fn cluster_may_free_results_once_all_task_handles_of_their_batch_are_dropped() {
     let (cluster, told) = watched(Manner::default());
     let executions: Vec<_> = (0..10).map(|n| cluster.submit(delayed(add)(n, n)).unwrap()).collect();
     let batch = executions[0].id().batch;
@@ -167,7 +167,7 @@ fn a_batch_is_released_with_the_last_of_its_executions() {
 }
 
 #[test]
-fn wait_accepts_several_executions() {
+fn wait_returns_on_first_result_or_first_error_or_all_results_as_requested() {
     let cluster = stuck();
     let all: Vec<_> = (0..3).map(|n| cluster.submit(delayed(add)(n, n)).unwrap()).collect();
     let soon = Duration::from_millis(10);
@@ -184,7 +184,7 @@ fn wait_accepts_several_executions() {
 }
 
 #[test]
-fn executions_are_yielded_as_they_complete() {
+fn task_handles_are_yielded_in_order_of_completion() {
     let cluster = cluster(Manner::default());
     let all: Vec<_> = (0..100).map(|n| cluster.submit(delayed(checked)(n)).unwrap()).collect();
     let mut taken: Vec<usize> = as_completed(&all)
@@ -200,7 +200,7 @@ fn executions_are_yielded_as_they_complete() {
 }
 
 #[test]
-fn calls_are_submitted_as_results_are_consumed() {
+fn cluster_map_submits_more_calls_only_as_results_are_consumed() {
     let (cluster, told) = watched(Manner::default());
     let mut results = cluster.map((0u64..).map(|n| delayed(add)(n, 1)), 5);
     for n in 0..20 {
@@ -212,7 +212,7 @@ fn calls_are_submitted_as_results_are_consumed() {
 }
 
 #[test]
-fn executions_can_be_awaited() {
+fn task_handles_can_be_awaited() {
     let cluster = cluster(Manner::default());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
@@ -241,7 +241,7 @@ fn callbacks_run_on_another_thread_and_may_block() {
 }
 
 #[test]
-fn parallel_accepts_executions_as_arguments() {
+fn parallel_accepts_task_handles_as_arguments() {
     let (cluster, told) = watched(Manner::default());
     let base = cluster.submit(delayed(add)(1, 2)).unwrap();
     let calls = (0..1000).map(|n| call(add, (&base, n)));
@@ -259,7 +259,7 @@ fn parallel_accepts_executions_as_arguments() {
 }
 
 #[test]
-fn handle_without_a_cluster_returns_an_error() {
+fn reading_a_task_handle_without_a_cluster_is_an_error() {
     let task = TaskId { batch: BatchId([1; 16]), index: 0 };
     let text = unknown::<u8>(task).result().unwrap_err().to_string();
     assert!(text.contains("init() was not called") || text.contains("not connected"), "{text}");
@@ -270,7 +270,7 @@ fn handle_without_a_cluster_returns_an_error() {
 }
 
 #[test]
-fn serialized_handle_resolves_to_its_execution() {
+fn task_handle_still_yields_its_result_after_a_serde_round_trip() {
     let cluster = cluster(Manner::default());
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let text = serde_json::to_string(&one).unwrap();
@@ -287,7 +287,7 @@ fn serialized_handle_resolves_to_its_execution() {
 }
 
 #[test]
-fn pending_executions_end_with_their_session() {
+fn pending_tasks_fail_when_the_cluster_session_ends() {
     let cluster = stuck();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
     let own = Execution::<u64>::of(Untyped::of_promise(&one.untyped.promise));
@@ -297,7 +297,7 @@ fn pending_executions_end_with_their_session() {
 }
 
 #[test]
-fn dropping_a_long_promise_chain_does_not_overflow_the_stack() {
+fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
     let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: false };
     let mut origin = None;
     for _ in 0..200_000 {

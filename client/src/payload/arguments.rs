@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn each_argument_is_one_byte_string() {
+    fn bincode_encodes_each_argument_as_a_separate_byte_string() {
         let arguments = written(Codec::Bincode);
         assert_eq!(arguments.ends(), [8, 8, 19]);
         let strings: Vec<&[u8]> = arguments.iter().collect();
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_up_to_32_bytes_are_stored_inline() {
+    fn arguments_up_to_32_bytes_need_no_heap_allocation() {
         for numbers in 0..=8u64 {
             let mut arguments = Arguments::new(Codec::Bincode);
             let mut writer = ArgWriter::new(&mut arguments);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn cbor_arguments_have_the_same_layout() {
+    fn cbor_encodes_each_argument_as_a_separate_byte_string() {
         let arguments = written(Codec::Cbor);
         let strings: Vec<&[u8]> = arguments.iter().collect();
         assert_eq!(strings, [&[7][..], &[0xf6], b"\x63abc"]);

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn only_err_counts_as_a_failure() {
+    fn return_value_counts_as_a_failure_only_if_it_is_a_top_level_err() {
         assert!(is_failed(&Err::<u8, String>("no".into())));
         assert!(!is_failed(&Ok::<u8, String>(1)));
         assert!(!is_failed(&7u64));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn returned_execution_is_followed_only_if_bare_or_wrapped_in_ok() {
+    fn returned_task_handle_is_detected_only_if_bare_or_wrapped_in_ok() {
         let task = TaskId { batch: allhands_common::id::BatchId([7; 16]), index: 3 };
         let execution = || crate::execution::tests::unknown::<u8>(task);
         assert_eq!(forwarded(&execution()), Some(task));

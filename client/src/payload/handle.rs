@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoding_matches_golden_bytes() {
+    fn handle_encoding_matches_golden_bytes() {
         let task = TaskId { batch: allhands_common::id::BatchId([7; 16]), index: 0x0102 };
         let of = Awaited { task, follow: true };
         let bytes = write(of, ClusterId([9; 16]));

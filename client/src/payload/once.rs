@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_value_is_encoded_once_while_held() {
+    fn clones_of_an_arc_argument_are_serialized_only_once() {
         let array = Arc::new(vec![7u64; 10_000]);
         let first = write(Codec::Bincode, &array).unwrap().unwrap();
         let again = write(Codec::Bincode, &Arc::clone(&array)).unwrap().unwrap();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_key_hashes_the_encoded_value_once() {
+    fn arc_argument_is_hashed_only_once_for_cache_keys() {
         let array = Arc::new(vec![7u64; 10_000]);
         assert!(write(Codec::Canonical, &array).unwrap().is_none(), "nothing was written");
         let once = write(Codec::Cbor, &array).unwrap().unwrap();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_value_is_stored_once_per_cluster_while_held() {
+    fn arc_argument_is_stored_only_once_per_cluster() {
         let array = Arc::new(vec![7u8; BYTES_MIN]);
         let once = write(Codec::Bincode, &array).unwrap().unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn reused_address_is_treated_as_a_new_value() {
+    fn new_arc_at_a_reused_memory_address_is_serialized_afresh() {
         let mut last = None;
         for number in 0..50u64 {
             // As a rule the allocator gives the address that was just freed.
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn short_or_mutable_values_are_not_deduplicated() {
+    fn small_or_mutable_arguments_are_not_deduplicated() {
         assert!(write(Codec::Bincode, &Arc::new(vec![1u8; 100])).unwrap().is_none());
         let inner = Arc::new(Mutex::new(vec![1u8; 100_000]));
         assert!(write(Codec::Bincode, &inner).unwrap().is_none());

@@ -70,7 +70,7 @@ mod tests {
     use crate::payload::{Codec, encode};
 
     #[test]
-    fn row_is_raw_bytes_and_serializes_like_a_vector() {
+    fn fast_path_for_numeric_vectors_writes_the_same_bytes_as_bincode() {
         let mut row = vec![1.5f64, -2.0, f64::NAN];
         let (name, bytes) = bytes_of(&row).unwrap();
         assert_eq!((name, bytes.len()), ("f64", 24));

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_types_need_no_field_names() {
+    fn ordinary_types_need_no_self_describing_format() {
         assert!(!needs_names::<u64>());
         assert!(!needs_names::<()>());
         assert!(!needs_names::<Result<Vec<(String, f64)>, String>>());
@@ -384,13 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn probing_recursive_types_terminates() {
+    fn inspecting_the_structure_of_a_recursive_type_terminates() {
         assert!(!needs_names::<List>());
         assert_eq!(digest::<List>(), digest::<List>());
     }
 
     #[test]
-    fn any_type_change_changes_its_digest() {
+    fn type_hash_changes_with_any_change_to_fields_or_variants() {
         macro_rules! digest_of {
             ($item:item) => {{
                 #[derive(Deserialize)]
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn self_describing_value_is_detected_at_any_depth() {
+    fn type_that_needs_a_self_describing_format_is_detected_at_any_depth() {
         assert!(needs_names::<serde_json::Value>());
         assert!(needs_names::<Result<u8, serde_json::Value>>(), "in the second variant");
         assert!(needs_names::<BTreeMap<u8, Vec<Option<serde_json::Value>>>>());

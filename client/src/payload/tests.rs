@@ -117,19 +117,19 @@ fn large_and_deeply_nested_lists_round_trip() {
 }
 
 #[test]
-fn an_option_inside_an_option_needs_bincode() {
+fn bincode_preserves_none_nested_in_some() {
     // CBOR has one null: `Some(None)` is read back as `None`. A function gets CBOR only if it must.
     fits_both(vec![None, Some(Some(5u8))]);
     assert_eq!(round(Codec::Bincode, &Some(None::<u8>)), Ok(Some(None)));
 }
 
 #[test]
-fn defaulted_and_skipped_fields_fit_both_codecs() {
+fn defaulted_and_skipped_fields_round_trip_in_bincode_and_cbor() {
     fits_both(Defaulted { a: 3, b: 0 });
 }
 
 #[test]
-fn omitted_field_is_rejected_during_encoding() {
+fn conditionally_skipped_field_is_rejected_by_bincode_but_works_in_cbor() {
     let missing = Opt { id: 9, note: None, size: 0 };
     let there = Opt { id: 7, note: Some(0), size: 5 };
     fits_cbor_only((missing.clone(), there.clone()), "field `note` of `Opt` is left out");
@@ -144,14 +144,14 @@ fn serialize_and_deserialize_mismatch_is_detected_by_a_round_trip() {
 }
 
 #[test]
-fn flatten_is_refused_while_it_is_encoded() {
+fn serde_flatten_is_rejected_by_bincode_but_works_in_cbor() {
     let rest = BTreeMap::from([("b".to_owned(), 2)]);
     assert!(needs_names::<Vec<Flat>>());
     fits_cbor_only(Flat { a: 1, rest }, "map of unknown length");
 }
 
 #[test]
-fn self_describing_types_are_detected_by_decoding_again() {
+fn types_that_need_a_self_describing_format_fail_in_bincode_but_work_in_cbor() {
     assert!(needs_names::<Untagged>() && needs_names::<Vec<Tagged>>());
     fits_cbor_only(Untagged::Text("x".into()), "self-describing format");
     fits_cbor_only(vec![Untagged::Number(4)], "self-describing format");
@@ -161,7 +161,7 @@ fn self_describing_types_are_detected_by_decoding_again() {
 }
 
 #[test]
-fn shape_of_adjacently_tagged_enum_agrees_with_decoding() {
+fn bincode_support_is_predicted_correctly_for_adjacently_tagged_enums() {
     for value in [Adjacent::A(1), Adjacent::B] {
         let readable = round(Codec::Bincode, &value).is_ok();
         assert_eq!(readable, !needs_names::<Adjacent>(), "{value:?}");
@@ -181,7 +181,7 @@ fn trailing_bytes_are_an_error() {
 }
 
 #[test]
-fn encoding_guard_does_not_change_the_bytes() {
+fn checked_encoder_writes_the_same_bytes_as_plain_bincode() {
     let value = (vec![1u32, 2, 3], Shape::Struct { a: 1, b: None }, "text");
     let mut guarded = Vec::new();
     encode(Codec::Bincode, &value, &mut guarded).unwrap();
@@ -189,7 +189,7 @@ fn encoding_guard_does_not_change_the_bytes() {
 }
 
 #[test]
-fn a_codec_is_one_byte() {
+fn serialization_format_is_identified_by_one_byte() {
     for codec in [Codec::Bincode, Codec::Cbor] {
         assert_eq!(Codec::from_byte(codec.byte()), Some(codec));
     }

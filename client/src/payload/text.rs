@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_shown_as_length_and_first_sixteen() {
+    fn byte_string_is_displayed_as_its_length_and_first_sixteen_bytes() {
         assert_eq!(bytes_text(&[]), "<0 bytes>");
         assert_eq!(bytes_text(&[1, 2, 3, 4, 255]), "<5 bytes: 01020304 ff>");
         assert_eq!(bytes_text(&[7; 40]), "<40 bytes: 07070707 07070707 07070707 07070707 …>");

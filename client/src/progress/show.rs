@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_line_shows_the_available_numbers() {
+    fn progress_line_shows_only_the_numbers_that_are_known() {
         let mut progress =
             Progress { done: 30, failed: 0, total: Some(90), elapsed: Duration::from_secs(3) };
         assert_eq!(Line(&progress).to_string(), "30 of 90 tasks, 3.0 s, 10 tasks/s, 6 s left");

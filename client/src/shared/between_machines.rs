@@ -15,7 +15,7 @@ use cluster::*;
 const MIB: usize = 1 << 20;
 
 #[test]
-fn blob_spreads_from_one_worker_to_another() {
+fn worker_fetches_data_from_another_worker_after_the_program_drops_it() {
     let cluster = TestCluster::start(1);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -84,7 +84,7 @@ fn file_truncated_during_use_is_reported_as_changed() {
 }
 
 #[test]
-fn a_holder_that_is_killed_is_replaced() {
+fn download_uses_another_worker_if_one_with_a_copy_is_killed() {
     let cluster = TestCluster::start(1);
     let (one, two, three) = (cluster.worker("one"), cluster.worker("two"), cluster.worker("three"));
     let client = cluster.client();
@@ -101,7 +101,7 @@ fn a_holder_that_is_killed_is_replaced() {
 }
 
 #[test]
-fn blob_without_a_holder_is_an_error() {
+fn fetching_data_that_no_machine_has_is_an_error() {
     let cluster = TestCluster::start(1);
     let (worker, _other) = (cluster.worker("one"), cluster.worker("two"));
     let error = worker.fetch(BlobId([9; 32]), MIB).unwrap_err();
@@ -111,7 +111,7 @@ fn blob_without_a_holder_is_an_error() {
 }
 
 #[test]
-fn waiting_fetch_resumes_when_a_holder_appears() {
+fn waiting_download_resumes_when_a_copy_becomes_available() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker("one");
     let client = cluster.client();
@@ -126,7 +126,7 @@ fn waiting_fetch_resumes_when_a_holder_appears() {
 }
 
 #[test]
-fn waiting_fetch_survives_a_leader_change() {
+fn waiting_download_survives_a_leader_change() {
     let mut cluster = TestCluster::start(3);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -162,7 +162,7 @@ fn coordinator_relays_a_blob_to_an_unreachable_worker() {
 }
 
 #[test]
-fn workers_share_a_blob_that_all_of_them_need() {
+fn workers_that_need_the_same_data_download_parts_from_each_other() {
     let cluster = TestCluster::start(1);
     let workers: Vec<_> = ["a", "b", "c", "d"].map(|name| cluster.worker(name)).into();
     let client = cluster.client();

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn npy_array_is_written_and_opened_in_place() {
+    fn npy_file_can_be_written_and_then_opened_without_a_copy() {
         let folder = tempfile::tempdir().unwrap();
         let raw = folder.path().join("raw");
         let numbers: Vec<f64> = (0..24).map(f64::from).collect();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn python_2_header_is_parsed() {
+    fn npy_header_written_by_python_2_is_parsed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("array.npy");
         let data: Vec<u8> = [1.5f64, 2.5].iter().flat_map(|n| n.to_le_bytes()).collect();

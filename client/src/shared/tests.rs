@@ -27,7 +27,7 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
 }
 
 #[test]
-fn slices_rows_and_shapes_are_parts_of_one_map() {
+fn slicing_and_reshaping_an_array_reuse_its_memory_map() {
     let (_file, all) = numbers(24);
     assert_eq!((all.len(), all.shape()), (24, vec![24]));
     let part = all.slice(5..9);
@@ -58,7 +58,7 @@ fn rows_out_of_bounds_panic() {
 }
 
 #[test]
-fn invalid_array_input_is_named_in_the_error() {
+fn error_says_why_a_file_cannot_be_opened_as_an_array() {
     let file = file_of(&[1u8, 2, 3, 4, 5, 6, 7, 8, 9]);
     let error = |result: Result<Shared<[u32]>>| format!("{:?}", result.unwrap_err());
     let odd = error(Shared::open(file.path()));
@@ -81,7 +81,7 @@ fn invalid_array_input_is_named_in_the_error() {
 }
 
 #[test]
-fn serialized_handle_is_small_and_resolves_to_the_same_memory_map() {
+fn serialized_array_handle_is_small_and_resolves_to_the_same_memory_map() {
     let (_file, all) = numbers(4096);
     let part = all.slice(1024..2048).reshape(&[32, 32]).unwrap();
     for codec in [Codec::Bincode, Codec::Cbor] {
@@ -104,7 +104,7 @@ fn handle_of_a_removed_array_returns_an_error() {
 }
 
 #[test]
-fn handle_rejects_the_wrong_element_type() {
+fn array_handle_rejects_the_wrong_element_type() {
     let (_file, all) = numbers(16);
     let error = decode::<Shared<[u16]>>(Codec::Bincode, &encoded(&all)).unwrap_err().to_string();
     assert!(error.contains("elements have 8 bytes"), "{error}");
@@ -124,7 +124,7 @@ fn writes_to_a_private_copy_do_not_affect_the_original() {
 }
 
 #[test]
-fn call_keeps_arrays_nested_anywhere_in_its_arguments() {
+fn shared_arrays_are_found_at_any_depth_in_the_arguments_of_a_call() {
     fn total(parts: Vec<Option<Shared<[u64]>>>, _: u64) -> u64 {
         parts.iter().flatten().map(|part| part.iter().sum::<u64>()).sum()
     }
@@ -142,7 +142,7 @@ fn call_keeps_arrays_nested_anywhere_in_its_arguments() {
 }
 
 #[test]
-fn handles_are_created_and_dropped_concurrently() {
+fn array_handles_can_be_created_and_dropped_concurrently() {
     let (_file, all) = numbers(4096);
     let bytes = encoded(&all.slice(8..16));
     std::thread::scope(|scope| {

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_view_has_the_shape_and_the_elements() {
+    fn ndarray_view_of_a_shared_array_has_the_same_shape_and_memory() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let numbers: Vec<u32> = (0..12).collect();
         std::fs::write(file.path(), bytemuck::cast_slice(&numbers)).unwrap();

@@ -45,7 +45,7 @@ fn tasks_read_slices_of_a_stored_array() {
 }
 
 #[allhands::test]
-fn call_keeps_an_array_that_its_caller_dropped() {
+fn task_can_read_an_array_argument_that_its_caller_has_dropped() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let calls = (0..50u64).map(|n| {
         // Nobody but the call has it.
@@ -56,7 +56,7 @@ fn call_keeps_an_array_that_its_caller_dropped() {
 }
 
 #[allhands::test]
-fn reader_is_stored_without_buffering_it_in_memory() {
+fn shared_array_can_be_created_from_an_io_reader() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let bytes: Vec<u8> = (0..3_000_001u32).map(|at| at as u8).collect();
     let shared = cluster.put_reader(&bytes[..]).unwrap();
@@ -67,7 +67,7 @@ fn reader_is_stored_without_buffering_it_in_memory() {
 }
 
 #[allhands::test]
-fn rows_of_a_file_in_place_are_read_without_a_copy() {
+fn tasks_read_rows_of_a_memory_mapped_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let cube: Vec<u8> = (0..8 * 16 * 16u32).map(|at| (at % 251) as u8).collect();
     std::fs::write(file.path(), &cube).unwrap();
@@ -85,7 +85,7 @@ fn rows_of_a_file_in_place_are_read_without_a_copy() {
 }
 
 #[allhands::test]
-fn a_context_may_hold_shared_arrays() {
+fn map_with_value_may_contain_shared_arrays() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let table = cluster.put(&numbers(1000)).unwrap();
     let looked_up = Parallel::new()
@@ -105,7 +105,7 @@ fn task_can_return_a_slice_of_its_argument() {
 }
 
 #[allhands::test]
-fn a_file_that_changed_after_it_was_opened_is_noticed() {
+fn change_to_an_array_file_after_opening_is_detected() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();
@@ -126,7 +126,7 @@ fn a_file_that_changed_after_it_was_opened_is_noticed() {
 }
 
 #[allhands::test]
-fn a_file_that_changes_under_a_task_is_noticed() {
+fn change_to_an_array_file_while_a_task_reads_it_is_detected() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();
@@ -222,7 +222,7 @@ fn large_and_small_arguments_can_be_mixed_in_one_call() {
 }
 
 #[allhands::test]
-fn an_error_names_a_long_argument_by_its_length() {
+fn error_shows_the_length_of_a_large_argument_instead_of_its_content() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let fail = |text: String| -> u8 { panic!("no use for {} bytes", text.len()) };
     let error =
@@ -232,7 +232,7 @@ fn an_error_names_a_long_argument_by_its_length() {
 }
 
 #[allhands::test]
-fn long_results_come_back_whatever_their_number_and_their_length() {
+fn large_results_are_returned_whatever_their_number_and_size() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let make = |n: u64| vec![n; 1 << 20];
     // 8 MiB each, and the half of them equal.
@@ -248,7 +248,7 @@ fn long_results_come_back_whatever_their_number_and_their_length() {
 }
 
 #[allhands::test]
-fn error_carries_large_finished_results() {
+fn error_of_a_failed_run_includes_large_results_finished_so_far() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let make = |n: u64| {
         assert!(n != 3, "three is too much");
@@ -265,7 +265,7 @@ fn error_carries_large_finished_results() {
 }
 
 #[allhands::test]
-fn every_task_checks_a_shared_context_file_for_changes() {
+fn change_to_a_file_shared_through_map_with_fails_all_later_tasks() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();

@@ -95,7 +95,7 @@ async fn deep(depth: u64) -> Result<(u64, u64), Failure> {
 }
 
 #[allhands::test]
-fn tasks_nest_a_thousand_deep_on_one_slot() {
+fn async_tasks_can_nest_a_thousand_deep_on_one_core() {
     let (depth, most) = one_slot().submit(deep::delayed(1000)).unwrap().ok().unwrap();
     assert_eq!(depth, 1000);
     assert!(most < THREADS_MAX, "{most} threads");
@@ -123,7 +123,7 @@ async fn tree(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn tasks_that_block_and_tasks_that_await_call_each_other() {
+fn blocking_and_async_tasks_can_call_each_other() {
     for slots in [1, 2] {
         let cluster = Cluster::embedded().slots(slots).start().unwrap();
         let expected = |depth| (0..depth).fold((1, 1), |(a, s), _| (s + 2 * a, 2 * a)).0;
@@ -134,7 +134,7 @@ fn tasks_that_block_and_tasks_that_await_call_each_other() {
 }
 
 #[allhands::test]
-fn threads_of_one_process_run_nested_async_tasks() {
+fn nested_async_tasks_work_with_prefer_threads() {
     let parallel = Parallel::new().prefer(Prefer::Threads).n_jobs(4);
     let sums = parallel.try_run((0..400).map(|n| tree::delayed(n % 4))).unwrap();
     assert_eq!(sums, [1, 3, 8, 22].repeat(100));
@@ -294,7 +294,7 @@ async fn several(count: u64) -> Result<(u64, u64, u64), Failure> {
 }
 
 #[allhands::test]
-fn several_executions_are_awaited_at_once() {
+fn async_task_can_await_several_tasks_at_once() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let all: Vec<_> =
         (1..5).map(|count| cluster.submit(several::delayed(count * 20)).unwrap()).collect();
@@ -321,7 +321,7 @@ async fn looks(n: u64) -> Result<(Vec<Option<TaskId>>, Vec<Option<String>>, Vec<
 }
 
 #[allhands::test]
-fn task_context_follows_the_task_across_threads() {
+fn async_task_keeps_its_id_and_log_attribution_across_threads() {
     let cluster = Cluster::from_env().unwrap();
     let (tell, told) = std::sync::mpsc::channel();
     cluster.listen(move |note| _ = tell.send(note)).unwrap();
@@ -372,7 +372,7 @@ async fn runtime(ms: u64) -> Result<(u64, bool, bool), Failure> {
 }
 
 #[allhands::test]
-fn timers_sockets_and_spawned_tasks_work() {
+fn async_task_can_use_timers_and_sockets_and_spawn_futures() {
     let cluster = one_slot();
     let all: Vec<_> = (0..3).map(|_| cluster.submit(runtime::delayed(5)).unwrap()).collect();
     for execution in all {
@@ -416,7 +416,7 @@ fn has_a_runtime(n: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn an_execution_is_awaited_wherever_a_task_awaits_it() {
+fn task_can_await_other_tasks_in_spawned_futures_or_its_own_runtime() {
     let cluster = one_slot();
     let (spawns, has) = (spawns::delayed(5), has_a_runtime::delayed(5));
     assert_eq!(cluster.submit(spawns).unwrap().ok().unwrap(), 6 + 7 + 6);
@@ -463,7 +463,7 @@ async fn dies(gate: Execution<u64>, begun: &Path, n: u64) -> Result<u64, Failure
 }
 
 #[allhands::test]
-fn task_that_kills_its_process_is_named_and_others_are_rerun() {
+fn error_names_the_task_that_killed_its_process_and_other_tasks_are_rerun() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let open = folder.path().join("open");

@@ -148,7 +148,7 @@ fn owned_and_borrowed_vectors_share_a_cache_key() {
 }
 
 #[allhands::test]
-fn result_is_computed_once_for_all_callers() {
+fn cached_result_is_computed_once_for_all_callers() {
     let place = Place::new();
     let cluster = place.cluster();
     let call = |n| square::delayed(n, &place.counts);
@@ -185,7 +185,7 @@ fn sequential_calls_are_cached_too() {
 }
 
 #[allhands::test]
-fn cached_execution_behaves_like_any_other() {
+fn task_handle_for_a_cache_hit_behaves_like_any_other() {
     let place = Place::new();
     let cluster = place.cluster();
     cluster.submit(square::delayed(3, &place.counts)).unwrap().result().unwrap();
@@ -216,7 +216,7 @@ fn sum_of(numbers: Vec<u64>) -> u64 {
 }
 
 #[allhands::test]
-fn cache_hit_keeps_its_value_when_passed_to_other_tasks() {
+fn cache_hit_can_be_passed_to_other_tasks_after_the_cache_is_cleared() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -244,7 +244,7 @@ fn refreshes(counts: PathBuf) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn program_sees_results_refreshed_by_others() {
+fn program_sees_the_new_cached_result_after_another_caller_refreshes_it() {
     let place = Place::new();
     let cluster = place.cluster();
     let ask = || cluster.submit(times::delayed(&place.counts)).unwrap().result().unwrap();
@@ -274,7 +274,7 @@ fn failure_to_clear_the_cache_is_reported() {
 }
 
 #[allhands::test]
-fn equal_cached_calls_share_a_timeout_unless_their_limit_is_longer() {
+fn identical_cached_calls_time_out_together_except_those_with_longer_timeouts() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
@@ -318,7 +318,7 @@ fn failures_are_never_cached() {
 }
 
 #[allhands::test]
-fn only_one_of_many_callers_computes() {
+fn concurrent_identical_cached_calls_run_only_once() {
     let place = Place::new();
     let cluster = place.cluster();
     std::thread::scope(|scope| {
@@ -392,7 +392,7 @@ fn callers_can_validate_cached_results() {
 }
 
 #[allhands::test]
-fn only_calls_that_fail_validation_are_recomputed() {
+fn only_cached_results_that_fail_validation_are_recomputed() {
     const CALLS: u64 = 900;
     let place = Place::new();
     let cluster = place.cluster();
@@ -424,7 +424,7 @@ fn content(file: &Path, counts: &Path, gate: &Path) -> String {
 }
 
 #[allhands::test]
-fn call_started_before_forget_or_refresh_is_not_cached() {
+fn result_is_not_cached_if_its_entry_was_invalidated_while_the_task_ran() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, open) = (place.folder.join("file"), place.folder.clone());
@@ -462,7 +462,7 @@ fn call_started_before_forget_or_refresh_is_not_cached() {
 }
 
 #[allhands::test]
-fn cached_results_can_be_inspected_forgotten_and_cleared() {
+fn cached_results_can_be_inspected_and_removed_singly_or_in_bulk() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -484,7 +484,7 @@ fn cached_results_can_be_inspected_forgotten_and_cleared() {
 }
 
 #[allhands::test]
-fn hits_are_counted_while_the_program_runs() {
+fn cache_hits_are_counted_while_the_program_runs() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -498,7 +498,7 @@ fn hits_are_counted_while_the_program_runs() {
 }
 
 #[allhands::test]
-fn memory_caches_functions_in_its_namespace() {
+fn results_are_cached_under_the_chosen_namespace() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster).namespace("fx");
@@ -528,7 +528,7 @@ fn ask_for_long(place: &Place) {
 }
 
 #[allhands::test]
-fn long_results_and_arrays_outlive_their_program() {
+fn large_cached_results_and_arrays_are_reused_by_a_later_program() {
     if let Some(place) = Place::of_another() {
         return ask_for_long(&place);
     }
@@ -537,7 +537,8 @@ fn long_results_and_arrays_outlive_their_program() {
     assert_eq!(place.counted(), 3);
     ask_for_long(&place);
     let mut another = std::process::Command::new(std::env::current_exe().unwrap());
-    another.args(["--exact", "cache::long_results_and_arrays_outlive_their_program"]);
+    another
+        .args(["--exact", "cache::large_cached_results_and_arrays_are_reused_by_a_later_program"]);
     let printed = another.env(FOUND_BY_ANOTHER, &place.folder).output().unwrap();
     let printed = String::from_utf8_lossy(&printed.stdout);
     assert!(printed.contains("1 passed"), "{printed}");
@@ -545,7 +546,7 @@ fn long_results_and_arrays_outlive_their_program() {
 }
 
 #[allhands::test]
-fn refresh_repairs_a_corrupt_long_result() {
+fn cache_refresh_repairs_a_corrupt_large_result() {
     let place = Place::new();
     let call = || long::delayed(7, &place.counts);
     let expected: Vec<u64> = (0..LONG).map(|at| 7 * at).collect();
@@ -567,7 +568,7 @@ fn refresh_repairs_a_corrupt_long_result() {
 }
 
 #[allhands::test]
-fn result_being_read_survives_a_clear() {
+fn result_being_read_survives_clearing_the_cache() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);
@@ -585,7 +586,7 @@ fn result_being_read_survives_a_clear() {
 }
 
 #[allhands::test]
-fn result_with_missing_data_is_recomputed() {
+fn cached_result_with_missing_data_is_recomputed() {
     let place = Place::new();
     let ask = || {
         let cluster = place.cluster();
@@ -608,7 +609,7 @@ fn result_with_missing_data_is_recomputed() {
 }
 
 #[allhands::test]
-fn a_result_that_holds_executions_is_not_cached() {
+fn result_that_contains_task_handles_is_not_cached() {
     let place = Place::new();
     let cluster = place.cluster();
     for _ in 0..2 {
@@ -619,7 +620,7 @@ fn a_result_that_holds_executions_is_not_cached() {
 }
 
 #[allhands::test]
-fn files_orphaned_by_a_crash_are_not_results() {
+fn cache_does_not_trust_files_left_by_a_crash() {
     let ask = |place: &Place, n| {
         let found = place.cluster().submit(long::delayed(n, &place.counts)).unwrap();
         found.result().unwrap() == (0..LONG).map(|at| n * at).collect::<Vec<u64>>()
@@ -639,7 +640,7 @@ fn files_orphaned_by_a_crash_are_not_results() {
 }
 
 #[allhands::test]
-fn result_being_read_survives_eviction() {
+fn result_being_read_survives_cache_eviction() {
     let place = Place::new();
     // For some four results.
     let cluster = Cluster::embedded().slots(2).cache(place.folder.join("cache"));
@@ -669,7 +670,7 @@ fn mendable(n: u64, map: HashMap<u64, u64>, array: Shared<[u64]>, counts: PathBu
 }
 
 #[allhands::test]
-fn named_run_repeats_only_failed_and_changed_calls() {
+fn resumed_run_repeats_only_failed_and_changed_calls() {
     let place = Place::new();
     // Each map has another order, and each cluster another handle on the array.
     let run = |second: u64| {
@@ -686,7 +687,7 @@ fn named_run_repeats_only_failed_and_changed_calls() {
 }
 
 #[allhands::test]
-fn equal_calls_of_a_named_run_are_separate_calls() {
+fn identical_calls_in_a_resumable_run_are_not_deduplicated() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).resume("draws");
     let draw = || parallel.map(vec![place.counts.clone(); 3], |counts| tally(&counts)).unwrap();
@@ -696,7 +697,7 @@ fn equal_calls_of_a_named_run_are_separate_calls() {
 }
 
 #[allhands::test]
-fn changed_context_reruns_the_calls_of_a_named_run() {
+fn resumed_run_repeats_its_calls_if_the_map_with_value_changed() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("context");
     let divide = |by: u64| parallel.map_with(by, [1, 0], |by, n: u64| by / n).unwrap_err();
@@ -706,7 +707,7 @@ fn changed_context_reruns_the_calls_of_a_named_run() {
 }
 
 #[allhands::test]
-fn named_files_are_part_of_the_calls_of_a_named_run() {
+fn resumed_run_repeats_its_calls_if_a_declared_input_file_changed() {
     let place = Place::new();
     let input = place.counts.with_extension("input");
     let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("files").files([&input]);

@@ -87,7 +87,7 @@ fn any_exit_from_main_leaves_nothing_behind() {
 }
 
 #[allhands::test]
-fn files_of_a_dead_process_are_removed() {
+fn temporary_files_of_a_dead_program_are_removed() {
     use std::os::unix::fs::PermissionsExt;
 
     if role().is_some() {
@@ -100,7 +100,7 @@ fn files_of_a_dead_process_are_removed() {
         return; // The process ends without ending its cluster.
     }
     let folder = tempfile::tempdir().unwrap();
-    again("ending::files_of_a_dead_process_are_removed", "works", folder.path());
+    again("ending::temporary_files_of_a_dead_program_are_removed", "works", folder.path());
     wait_until_empty(folder.path());
 }
 
@@ -170,8 +170,8 @@ fn call_after_shutdown_starts_a_new_cluster() {
 }
 
 #[allhands::test]
-fn long_temp_path_works_and_a_missing_one_is_named() {
-    let test = "ending::long_temp_path_works_and_a_missing_one_is_named";
+fn long_tmpdir_path_works_and_a_missing_tmpdir_is_reported() {
+    let test = "ending::long_tmpdir_path_works_and_a_missing_tmpdir_is_reported";
     match role().as_deref() {
         Some("works") => assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]),
         Some(_) => {
@@ -190,10 +190,14 @@ fn long_temp_path_works_and_a_missing_one_is_named() {
 }
 
 #[allhands::test]
-fn a_full_disk_ends_the_call_at_once_and_is_named() {
+fn full_disk_fails_the_run_at_once_and_the_error_says_so() {
     if role().is_none() {
         let folder = tempfile::tempdir().unwrap();
-        again("ending::a_full_disk_ends_the_call_at_once_and_is_named", "full", folder.path());
+        again(
+            "ending::full_disk_fails_the_run_at_once_and_the_error_says_so",
+            "full",
+            folder.path(),
+        );
         return;
     }
     let begun = Instant::now();
@@ -213,7 +217,7 @@ fn tile(n: u8, bytes: usize) -> String {
 }
 
 #[allhands::test]
-fn streamed_results_need_no_space_for_all_at_once() {
+fn streamed_results_may_total_more_than_the_free_disk_space() {
     if role().is_none() {
         // Some systems keep namespaces for root: nothing can be mounted there.
         if !Command::new("unshare").args(["--user", "--mount", "true"]).status().unwrap().success()
@@ -221,7 +225,11 @@ fn streamed_results_need_no_space_for_all_at_once() {
             return;
         }
         let folder = tempfile::tempdir().unwrap();
-        again("ending::streamed_results_need_no_space_for_all_at_once", "small", folder.path());
+        again(
+            "ending::streamed_results_may_total_more_than_the_free_disk_space",
+            "small",
+            folder.path(),
+        );
         return;
     }
     // The longer ones are files of their own, the others lie in the log.
@@ -305,8 +313,8 @@ fn double(n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn failure_is_not_reported_twice() {
-    let test = "ending::failure_is_not_reported_twice";
+fn exit_warning_omits_failures_that_the_program_has_already_seen() {
+    let test = "ending::exit_warning_omits_failures_that_the_program_has_already_seen";
     let Some(role) = role() else {
         let folder = tempfile::tempdir().unwrap();
         let warns = |role| again(test, role, folder.path()).contains("never awaited: 1");

@@ -80,7 +80,7 @@ fn equal_memoized_calls_run_once() {
 }
 
 #[allhands::test]
-fn tasks_share_equal_child_calls() {
+fn identical_memoized_calls_from_different_tasks_run_once() {
     let (_directory, file) = file();
     let calls: Vec<_> = (0..8).map(|who| asks::submit(&*file, who).unwrap()).collect();
     let own = once::submit(&*file, 3).unwrap();
@@ -89,7 +89,7 @@ fn tasks_share_equal_child_calls() {
 }
 
 #[allhands::test]
-fn a_call_that_failed_is_made_again() {
+fn memoized_call_that_failed_runs_again_on_the_next_submit() {
     let (_directory, file) = file();
     let first = fails_once::submit(&*file).unwrap();
     assert_eq!(first.result().unwrap(), Err("no".into()));
@@ -98,7 +98,7 @@ fn a_call_that_failed_is_made_again() {
 }
 
 #[allhands::test]
-fn equal_calls_share_a_returned_execution() {
+fn identical_memoized_calls_that_return_a_task_handle_run_once() {
     let (_directory, file) = file();
     let [first, second] = [(); 2].map(|()| leads::submit(&*file).unwrap());
     assert_eq!(second.result().unwrap().result().unwrap(), 701);
@@ -107,7 +107,7 @@ fn equal_calls_share_a_returned_execution() {
 }
 
 #[allhands::test]
-fn shared_call_ends_when_no_caller_wants_it() {
+fn memoized_task_is_cancelled_only_when_all_its_callers_cancel() {
     let (_directory, file) = file();
     let call = || count::delayed(&*file, 1).memo().delay(Duration::from_millis(300)).submit();
     let [first, second, third] = [(); 3].map(|()| call().unwrap());
@@ -121,7 +121,7 @@ fn shared_call_ends_when_no_caller_wants_it() {
 }
 
 #[allhands::test]
-fn only_the_last_deferred_call_runs() {
+fn only_the_last_of_several_calls_debounced_under_one_key_runs() {
     let (_directory, file) = file();
     let call = |n, pause| count::delayed(&*file, n).delay(pause).defer("index").submit().unwrap();
     let mut calls: Vec<_> = (1..5).map(|n| call(n, LONG)).collect();
@@ -138,7 +138,7 @@ fn only_the_last_deferred_call_runs() {
 }
 
 #[allhands::test]
-fn group_cancel_includes_nested_calls() {
+fn cancelling_a_named_group_also_cancels_members_submitted_by_tasks() {
     let (_directory, file) = file();
     let cluster = Cluster::from_env().unwrap();
     let parent = waits::submit(&*file).unwrap();
@@ -158,7 +158,7 @@ fn group_cancel_includes_nested_calls() {
 }
 
 #[allhands::test]
-fn invalid_options_are_reported() {
+fn invalid_use_of_the_memo_defer_or_group_option_is_reported() {
     let refused =
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {

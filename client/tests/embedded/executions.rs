@@ -42,7 +42,7 @@ fn sleeps(ms: u64) -> u64 {
 }
 
 #[allhands::test]
-fn task_takes_the_results_of_two_executions_as_arguments() {
+fn task_takes_the_results_of_two_other_tasks_as_arguments() {
     let (one, other) = (add::submit(1, 2).unwrap(), add::submit(3, 4).unwrap());
     let sum = add::submit(&one, &other).unwrap();
     assert_eq!(sum.result().unwrap(), 10);
@@ -52,7 +52,7 @@ fn task_takes_the_results_of_two_executions_as_arguments() {
 }
 
 #[allhands::test]
-fn chain_of_a_thousand_tasks_completes() {
+fn sequence_of_a_thousand_dependent_tasks_completes() {
     let mut last = add::submit(0, 0).unwrap();
     for _ in 0..1000 {
         last = add::submit(&last, 1).unwrap();
@@ -61,7 +61,7 @@ fn chain_of_a_thousand_tasks_completes() {
 }
 
 #[allhands::test]
-fn tree_and_fan_out_graphs_complete() {
+fn task_graphs_shaped_as_a_tree_or_a_fan_out_complete() {
     let mut level: Vec<Execution<u64>> = (0..256).map(|n| add::submit(n, 0).unwrap()).collect();
     let all = call(|all: Vec<u64>| all.iter().sum::<u64>(), (&level,)).submit().unwrap();
     while level.len() > 1 {
@@ -93,7 +93,7 @@ fn errors_propagate_to_dependants() {
 }
 
 #[allhands::test]
-fn large_values_are_fetched_only_on_request() {
+fn large_result_can_be_both_passed_to_tasks_and_read_by_the_program() {
     let values = numbers::submit(1 << 20).unwrap();
     let expected = ((1u64 << 20) - 1) as f64 / 2.0;
     assert_eq!(mean::submit(&values).unwrap().result().unwrap(), expected);
@@ -111,7 +111,7 @@ enum Shape {
 }
 
 #[allhands::test]
-fn values_that_need_field_names_keep_them() {
+fn values_that_need_a_self_describing_format_can_pass_between_tasks() {
     let shape = delayed(|side: f64| Shape::Square { side })(2.0).submit().unwrap();
     let area = call(|Shape::Square { side }: Shape| side * side, (&shape,)).submit().unwrap();
     assert_eq!(area.result().unwrap(), 4.0);
@@ -120,7 +120,7 @@ fn values_that_need_field_names_keep_them() {
 }
 
 #[allhands::test]
-fn handles_can_be_passed_and_resolved() {
+fn task_handle_still_yields_its_result_after_passing_through_other_tasks() {
     let end = add::submit(1, 2).unwrap();
     let outer = call(|to: Execution<u64>| to, (&end,)).submit().unwrap();
     assert_eq!(outer.result().unwrap().id(), end.id());
@@ -156,7 +156,7 @@ fn timed_wait_expires_and_the_task_can_be_cancelled() {
 }
 
 #[allhands::test]
-fn several_executions_are_awaited_together() {
+fn program_can_wait_for_several_tasks_at_once() {
     let all: Vec<_> = (0..20).map(|n| checked::submit(n).unwrap()).collect();
     let mut taken: Vec<usize> = as_completed(&all).map(|(place, _)| place).collect();
     taken.sort_unstable();
@@ -175,7 +175,7 @@ fn several_executions_are_awaited_together() {
 }
 
 #[allhands::test]
-fn dropped_execution_still_runs_and_callbacks_fire() {
+fn task_still_runs_and_fires_callbacks_after_its_handle_is_dropped() {
     let (sender, receiver) = channel();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("written");
@@ -194,7 +194,7 @@ fn dropped_execution_still_runs_and_callbacks_fire() {
 }
 
 #[allhands::test]
-fn parallel_accepts_executions_as_arguments() {
+fn parallel_accepts_task_handles_as_arguments() {
     let base = add::submit(1, 2).unwrap();
     let sums = Parallel::new().run((0..1000).map(|n| add::delayed(&base, n))).unwrap();
     assert_eq!(sums, (3..1003).collect::<Vec<u64>>());
@@ -205,14 +205,14 @@ fn parallel_accepts_executions_as_arguments() {
 }
 
 #[allhands::test]
-fn many_calls_are_pipelined() {
+fn thousands_of_calls_can_be_submitted_before_any_result_is_read() {
     let all: Vec<_> = (0..20_000).map(|n| add::submit(n, 1).unwrap()).collect();
     let sum: u64 = all.iter().map(|execution| execution.result().unwrap()).sum();
     assert_eq!(sum, (1..=20_000).sum::<u64>());
 }
 
 #[allhands::test]
-fn executions_can_be_awaited() {
+fn task_handles_can_be_awaited() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let one = add::submit(1, 2).unwrap();
@@ -234,7 +234,7 @@ fn grows(all: Vec<u8>) -> Vec<u8> {
 }
 
 #[allhands::test]
-fn chain_stops_at_the_first_failure() {
+fn sequence_of_dependent_tasks_stops_at_the_first_failure() {
     // Chains go to an executor as one once it is known that their tasks take no time.
     for n in 0..20 {
         assert_eq!(counts_to::submit(n, 100).unwrap().result().unwrap(), n + 1);

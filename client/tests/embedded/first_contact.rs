@@ -42,14 +42,14 @@ fn killed_first(_: u8) -> i32 {
 }
 
 #[allhands::test]
-fn out_of_memory_kills_a_task_before_its_program() {
+fn oom_killer_prefers_a_task_to_the_program_that_submitted_it() {
     let task = Parallel::new().run([delayed(killed_first)(0)]).unwrap()[0];
     assert!(task > killed_first(0) || task == 1000, "{task}");
 }
 
 /// The attribute of the other tests is enough.
 #[test]
-fn plain_test_can_use_the_cluster_if_another_has_the_allhands_attribute() {
+fn one_allhands_test_attribute_lets_all_tests_of_the_binary_run_tasks() {
     assert_eq!(Parallel::new().map(0..3u64, |n| n + 1).unwrap(), [1, 2, 3]);
 }
 
@@ -99,7 +99,7 @@ fn sleeps(_: u8) {
 }
 
 #[allhands::test]
-fn abandoned_request_leaves_no_call_behind() {
+fn dropping_a_cancel_on_drop_handle_cancels_the_task_and_frees_its_core() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let page = cluster.submit(delayed(sleeps)(0)).unwrap().cancel_on_drop();
     let execution = (*page).clone();
@@ -132,7 +132,7 @@ fn sum(disks: std::ops::Range<u64>) -> allhands::Result<f64> {
 }
 
 #[allhands::test]
-fn root_of_a_task_tree_names_the_failed_leaf() {
+fn error_of_a_task_tree_names_the_leaf_task_that_failed() {
     assert_eq!(sum(0..8).unwrap(), 28.0);
     let error = sum(8..12).unwrap_err().to_string();
     assert!(error.contains("load(disk = 9)") && error.contains("disk 9 is gone"), "{error}");
@@ -165,7 +165,7 @@ fn an_error_is_printed_with_its_causes() {
 }
 
 #[test]
-fn a_file_that_is_too_short_is_named_by_its_path() {
+fn error_gives_the_path_of_an_array_file_that_is_too_short() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, [0; 8]).unwrap();
     let error = Shared::<[u32]>::open_part(&file, 4, &[2]).unwrap_err().to_string();

@@ -312,7 +312,7 @@ fn check(cluster: &Cluster, nodes: &[Node], cancelled: &[usize], folder: &std::p
 }
 
 #[allhands::test]
-fn random_graphs_match_serial_evaluation() {
+fn random_task_graphs_give_the_same_results_as_serial_evaluation() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let folder = tempfile::tempdir().unwrap();
     let config = Config { cases: 60, failure_persistence: None, ..Config::default() };

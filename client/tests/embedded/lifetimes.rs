@@ -78,7 +78,7 @@ fn passes_on(seed: u64, levels: u32) -> Result<Shared<[u64]>, Failure> {
 }
 
 #[allhands::test]
-fn program_array_is_readable_by_calls_that_outlive_their_caller() {
+fn child_task_can_read_an_array_from_the_program_after_its_parent_ends() {
     let cluster = two_slots();
     let dir = tempfile::tempdir().unwrap();
     let put = |seed| cluster.put(&numbers(seed)).unwrap();
@@ -96,14 +96,14 @@ fn program_array_is_readable_by_calls_that_outlive_their_caller() {
 }
 
 #[allhands::test]
-fn array_stored_for_a_call_outlives_the_storing_task() {
+fn child_task_can_read_an_array_after_the_parent_that_created_it_ends() {
     let cluster = two_slots();
     let execution = cluster.submit(puts_and_has_summed::delayed(4)).unwrap();
     assert_eq!(execution.flatten().result().unwrap(), sum_of(4));
 }
 
 #[allhands::test]
-fn array_reaches_the_program_through_several_tasks() {
+fn array_can_be_returned_through_several_levels_of_nested_tasks() {
     let cluster = two_slots();
     for levels in 0..4 {
         let array = cluster.submit(passes_on::delayed(5, levels)).unwrap().result().unwrap();

@@ -30,7 +30,7 @@ fn next(told: &Receiver<Note>, task: TaskId) -> TaskMessage {
 }
 
 #[test]
-fn names_from_the_first_release_still_work() {
+fn type_names_from_the_first_release_still_compile() {
     let _: fn(Note) -> allhands::Said = |note| note.said;
     assert_eq!(allhands::Room::NONE, allhands::CacheLimits::NONE);
     assert_eq!(allhands::Which::All, allhands::CacheSelection::All);

@@ -105,7 +105,7 @@ fn leaves(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn parallel_calls_nest_on_one_slot() {
+fn nested_parallel_runs_complete_on_one_core() {
     assert_eq!(result(&one_slot(), leaves::delayed(6)), 729);
 }
 
@@ -120,7 +120,7 @@ fn many(calls: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn hundred_thousand_nested_calls_are_cheap() {
+fn task_can_make_a_hundred_thousand_nested_calls() {
     let calls = 100_000;
     let expected: u64 = (0..calls).map(|n| 2 * (square(n) % 3)).sum();
     assert_eq!(result(&one_slot(), many::delayed(calls)), expected);
@@ -145,7 +145,7 @@ fn stops_at_the_first(open: &Path) -> Result<String, Failure> {
 }
 
 #[allhands::test]
-fn the_first_failure_ends_the_call() {
+fn nested_parallel_run_stops_at_the_first_failure() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (folder, _) = file();
     let text = result(&cluster, stops_at_the_first::delayed(folder.path().join("never")));
@@ -216,7 +216,7 @@ fn repeated(n: usize, long: usize) -> String {
 }
 
 #[allhands::test]
-fn nested_call_options_are_honoured_or_rejected() {
+fn parallel_options_inside_a_task_are_never_silently_ignored() {
     assert_eq!(result(&one_slot(), options::delayed(1 << 20)), 6 << 20);
 }
 
@@ -235,7 +235,7 @@ fn is_run_again(calls: &Path, tries: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn rerun_task_reuses_its_finished_calls() {
+fn rerun_task_reuses_the_results_of_its_finished_child_tasks() {
     let (folder, calls) = file();
     let tries = folder.path().join("tries");
     assert_eq!(result(&one_slot(), is_run_again::delayed(&calls, &tries)), 199 * 100);
@@ -255,7 +255,7 @@ fn with_executions() -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn nested_calls_accept_executions() {
+fn nested_calls_accept_task_handles_as_arguments() {
     assert_eq!(result(&one_slot(), with_executions::delayed()), 200 * 9 + 199 * 100);
 }
 
@@ -272,7 +272,7 @@ fn takes_both(calls: &Path, tries: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn retried_task_repeats_its_failed_calls() {
+fn retried_task_reruns_its_failed_child_tasks() {
     let (folder, calls) = file();
     let tries = folder.path().join("tries");
     assert_eq!(result(&one_slot(), takes_both::delayed(&calls, &tries)), 8);

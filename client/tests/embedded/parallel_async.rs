@@ -9,7 +9,7 @@ fn square(n: u64) -> u64 {
 
 #[allhands::test]
 #[tokio::main(flavor = "current_thread")]
-async fn a_batch_is_a_future_and_a_stream() {
+async fn started_run_can_be_awaited_or_read_as_a_stream() {
     let squares = Parallel::new().start((0..1000).map(delayed(square))).unwrap().await.unwrap();
     assert_eq!(squares[999], 998_001);
     let mut batch = Parallel::new().start((0..1000).map(delayed(square))).unwrap();

@@ -78,7 +78,7 @@ fn panic_error_has_its_location_and_the_finished_results() {
 }
 
 #[allhands::test]
-fn try_run_stops_at_the_functions_own_error() {
+fn try_run_stops_when_a_task_returns_err() {
     assert_eq!(Parallel::new().try_run([2, 4].map(delayed(even))).unwrap(), [2, 4]);
     let error = Parallel::new().try_run([2, 3].map(delayed(even))).unwrap_err();
     let TryError::Failed { error, run } = error else { panic!("{error}") };
@@ -86,7 +86,7 @@ fn try_run_stops_at_the_functions_own_error() {
 }
 
 #[allhands::test]
-fn a_task_that_kills_its_executor_fails_alone_and_is_named() {
+fn only_the_task_that_kills_its_process_fails_and_the_error_names_it() {
     let outcomes = Parallel::new().run_collect((0..6).map(delayed(dies))).unwrap();
     for (index, outcome) in (0..).zip(outcomes) {
         match outcome {
@@ -142,7 +142,7 @@ fn endless_iterator_can_be_consumed_and_stopped() {
 }
 
 #[allhands::test]
-fn dropping_a_running_call_frees_its_slots_at_once() {
+fn dropping_an_unfinished_run_frees_its_cores_at_once() {
     let begun = Instant::now();
     drop(Parallel::new().start((0..50).map(|_| delayed(sleeps)(LONG_MS))).unwrap());
     assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]);
@@ -150,7 +150,7 @@ fn dropping_a_running_call_frees_its_slots_at_once() {
 }
 
 #[allhands::test]
-fn context_is_sent_once_and_environment_with_the_job() {
+fn tasks_receive_the_map_with_value_and_the_configured_environment_variables() {
     let table: Vec<u64> = (0..1000).map(square).collect();
     let found =
         Parallel::new().map_with(table.clone(), 0..1000usize, |table, at| table[at]).unwrap();
@@ -163,7 +163,7 @@ fn context_is_sent_once_and_environment_with_the_job() {
 }
 
 #[allhands::test]
-fn a_context_may_be_of_any_length_and_type() {
+fn map_with_value_may_be_of_any_size_and_type() {
     let prices = vec![1.5f64; 1_000_000];
     assert_eq!(Parallel::new().map_with(prices, 0..4usize, |p, at| p[at]).unwrap(), [1.5; 4]);
     let names: BTreeSet<String> = (0..200_000).map(|n| format!("name {n}")).collect();

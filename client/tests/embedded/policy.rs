@@ -74,7 +74,7 @@ fn asks(file: &Path) -> Option<u64> {
 
 #[allhands::test]
 #[expect(clippy::disallowed_methods, reason = "the call names a moment of that clock")]
-fn a_delayed_call_lets_others_go_first() {
+fn call_scheduled_for_later_does_not_block_other_calls() {
     let (_directory, file) = file();
     let long = Duration::from_secs(600);
     let late = count::delayed(&*file).delay(long).submit().unwrap();
@@ -94,7 +94,7 @@ fn a_delayed_call_lets_others_go_first() {
 }
 
 #[allhands::test]
-fn task_can_wait_for_a_delayed_child_call() {
+fn task_can_wait_for_a_child_task_scheduled_for_later() {
     fn parent(file: std::path::PathBuf) -> u64 {
         let late = count::delayed(&*file).delay(Duration::from_millis(50)).submit().unwrap();
         late.result().unwrap()
@@ -114,7 +114,7 @@ fn error_rejected_by_the_retry_predicate_is_not_retried() {
 }
 
 #[allhands::test]
-fn text_retry_predicate_also_applies_to_panics() {
+fn retry_predicate_on_the_error_message_also_applies_to_panics() {
     let (_directory, file) = file();
     let call = words::delayed(&*file).retry_when(|text: &str| text.starts_with("busy"));
     assert_eq!(call.submit().unwrap().result().unwrap(), Err("no".into()));
@@ -142,7 +142,7 @@ fn panicking_retry_predicate_means_no_retry() {
 }
 
 #[allhands::test]
-fn a_recurrent_task_runs_until_it_returns_some() {
+fn recurring_task_repeats_while_it_returns_none() {
     let (_directory, file) = file();
     let third: Execution<u64> = third::submit(&*file).unwrap();
     let sum = add::submit(&third, 1).unwrap();
@@ -152,7 +152,7 @@ fn a_recurrent_task_runs_until_it_returns_some() {
 }
 
 #[allhands::test]
-fn failed_round_ends_a_recurrent_task() {
+fn recurring_task_stops_repeating_after_a_failure() {
     let (_directory, file) = file();
     let call = || checked::delayed(&*file, 3).delay(NOW).recurrent();
     assert_eq!(call().submit().unwrap().result().unwrap(), Ok(3));
@@ -166,14 +166,14 @@ fn failed_round_ends_a_recurrent_task() {
 }
 
 #[allhands::test]
-fn each_round_of_a_recurrent_task_repeats_its_child_calls() {
+fn recurring_task_reruns_its_child_tasks_on_each_repetition() {
     let (_directory, file) = file();
     assert_eq!(asks::submit(&*file).unwrap().result().unwrap(), 3);
     assert_eq!(counted(&file), 3);
 }
 
 #[allhands::test]
-fn a_recurrent_task_can_be_cancelled_between_its_rounds() {
+fn recurring_task_can_be_cancelled_between_repetitions() {
     let (_directory, file) = file();
     let execution =
         checked::delayed(&*file, u64::MAX).delay(NOW).retries(99).recurrent().submit().unwrap();
@@ -186,7 +186,7 @@ fn a_recurrent_task_can_be_cancelled_between_its_rounds() {
 }
 
 #[allhands::test]
-fn policies_also_apply_to_parallel_calls() {
+fn per_task_options_also_apply_in_a_parallel_run() {
     for n_jobs in [1, -1] {
         let (_directory, file) = file();
         let parallel = Parallel::new().n_jobs(n_jobs);
@@ -230,7 +230,7 @@ fn until(what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[allhands::test]
-fn cancel_reaches_child_calls_unless_detached() {
+fn cancelling_a_task_cancels_its_children_unless_they_are_detached() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (folder, begun) = file();
     let open = folder.path().join("open");

@@ -79,7 +79,7 @@ fn task_returns_handles_to_arrays_it_stored_or_wrote() {
 }
 
 #[allhands::test]
-fn handles_can_appear_anywhere_in_a_result() {
+fn array_handles_can_appear_anywhere_in_a_result() {
     let cluster = embedded();
     everywhere(&cluster, |parallel| {
         let results: Vec<_> = parallel.run_iter((3..6).map(delayed(nested))).collect();
@@ -126,7 +126,7 @@ fn task_can_return_an_array_it_received() {
 }
 
 #[allhands::test]
-fn a_long_result_may_hold_handles_too() {
+fn large_result_may_contain_array_handles() {
     let both = |seed: u64| (numbers(seed), made(seed));
     let cluster = embedded();
     for (values, array) in Parallel::new().on(&cluster).map(0..3u64, both).unwrap() {
@@ -135,7 +135,7 @@ fn a_long_result_may_hold_handles_too() {
 }
 
 #[allhands::test]
-fn arrays_from_failed_calls_are_readable() {
+fn arrays_in_the_partial_results_of_a_failed_run_are_readable() {
     let cluster = embedded();
     let third_fails = |n: u64| match n {
         3 => panic!("the third"),
@@ -150,7 +150,7 @@ fn arrays_from_failed_calls_are_readable() {
 }
 
 #[allhands::test]
-fn writer_rejects_partial_rows_and_leaves_nothing() {
+fn array_writer_rejects_an_incomplete_last_row() {
     let cluster = embedded();
     let incomplete = |_: u64| {
         let mut writer = ArrayWriter::of_rows(&[4]).unwrap();
@@ -190,7 +190,7 @@ fn array_writer_accepts_bytes_like_a_file() {
 }
 
 #[allhands::test]
-fn excess_writers_are_rejected_without_affecting_others() {
+fn task_that_opens_too_many_array_writers_gets_a_recoverable_error() {
     let cluster = embedded();
     let many = |seed: u64| -> Result<(String, Shared<[u64]>), Failure> {
         let mut writers = Vec::new();
@@ -223,7 +223,7 @@ fn thread_outside_a_task_cannot_store_arrays() {
 }
 
 #[allhands::test]
-fn handle_outlives_its_call_and_read_data_outlives_the_cluster() {
+fn returned_array_is_readable_after_cluster_shutdown_only_if_already_loaded() {
     let cluster = embedded();
     let array = Parallel::new().on(&cluster).run([delayed(made)(1)]).unwrap().remove(0);
     // The batch is long forgotten.

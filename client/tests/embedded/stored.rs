@@ -20,9 +20,11 @@ fn written() -> u64 {
 }
 
 #[allhands::test]
-fn store_skips_in_place_files_and_writes_an_arc_array_once() {
+fn mapped_file_is_never_copied_and_an_arc_argument_is_written_to_disk_once() {
     if role().is_none() {
-        return alone("stored::store_skips_in_place_files_and_writes_an_arc_array_once");
+        return alone(
+            "stored::mapped_file_is_never_copied_and_an_arc_argument_is_written_to_disk_once",
+        );
     }
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let parallel = Parallel::new().on(&cluster);

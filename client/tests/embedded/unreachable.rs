@@ -73,7 +73,7 @@ fn missing_cluster_is_reported() {
 }
 
 #[allhands::test]
-fn cluster_of_another_authority_is_rejected() {
+fn cluster_with_another_certificate_authority_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (theirs, mine) = (directory.path().join("theirs"), directory.path().join("mine"));
     identity(&authority(3), Role::Coordinator, &theirs);
@@ -86,7 +86,7 @@ fn cluster_of_another_authority_is_rejected() {
 }
 
 #[allhands::test]
-fn identity_with_the_wrong_role_is_rejected() {
+fn certificate_with_the_wrong_role_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (theirs, mine) = (directory.path().join("theirs"), directory.path().join("mine"));
     let authority = authority(3);
@@ -99,7 +99,7 @@ fn identity_with_the_wrong_role_is_rejected() {
 }
 
 #[allhands::test]
-fn missing_identity_is_reported() {
+fn missing_credentials_are_reported() {
     let error = Cluster::connect("127.0.0.1:9", "/no/such/identity").unwrap_err();
     let text = format!("{error:?}");
     assert!(text.contains("/no/such/identity") && text.contains("allhands init"), "{text}");

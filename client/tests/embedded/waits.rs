@@ -74,13 +74,13 @@ fn calls_many(calls: u64) -> Result<(), Failure> {
 }
 
 #[allhands::test]
-fn task_makes_many_calls_while_one_stays_pending() {
+fn task_can_make_many_calls_while_an_earlier_one_stays_pending() {
     let called = one_slot().submit(calls_many::delayed(1_200)).unwrap();
     called.result_timeout(PATIENCE).unwrap().unwrap();
 }
 
 #[allhands::test]
-fn results_are_taken_one_by_one() {
+fn task_can_wait_for_the_results_of_its_children_one_at_a_time() {
     let taken = one_slot().submit(takes_one_by_one::delayed(150)).unwrap();
     taken.result_timeout(PATIENCE).unwrap().unwrap();
 }
@@ -132,7 +132,7 @@ async fn awaits_in_vain(
 }
 
 #[allhands::test]
-fn task_resumes_after_a_wait_timeout_while_others_run() {
+fn task_resumes_when_its_wait_times_out_even_if_all_cores_are_busy() {
     const TASKS: u64 = 5;
     let cluster = one_slot();
     let (folder, begun) = file();
@@ -176,7 +176,7 @@ fn gets(begun: &Path, open: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn task_resumes_on_its_result_while_others_run() {
+fn task_resumes_when_the_awaited_result_arrives_even_if_all_cores_are_busy() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let open = folder.path().join("open");
@@ -202,7 +202,7 @@ fn looks(ended: Vec<Execution<u64>>, waiting: &Path, begun: &Path) -> u64 {
 }
 
 #[allhands::test]
-fn polling_finished_executions_keeps_the_slot() {
+fn task_that_polls_finished_tasks_does_not_give_up_its_core() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let (waiting, open) = (folder.path().join("waiting"), folder.path().join("open"));
@@ -230,7 +230,7 @@ fn turns(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn polling_task_lets_the_polled_task_run() {
+fn task_that_polls_an_unfinished_task_lets_it_run_on_the_only_core() {
     assert_eq!(one_slot().submit(turns::delayed(4)).unwrap().ok().unwrap(), 16);
 }
 
@@ -255,7 +255,7 @@ fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn task_sees_finished_calls_without_waiting() {
+fn task_learns_that_its_children_finished_without_blocking_on_them() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (folder, heard) = file();
     let left = folder.path().join("left");
@@ -293,7 +293,7 @@ async fn for_many_at_once(calls: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn task_can_wait_for_very_many_executions() {
+fn task_can_wait_for_very_many_other_tasks() {
     let cluster = one_slot();
     let (first, second) = (for_many::delayed(300), for_many_at_once::delayed(300));
     let first = cluster.submit(first).unwrap();
@@ -319,7 +319,7 @@ fn wide(width: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
-fn deep_and_wide_nesting_works_on_one_slot() {
+fn deeply_and_widely_nested_tasks_complete_on_one_core() {
     let cluster = one_slot();
     assert_eq!(cluster.submit(deep::delayed(1_000)).unwrap().ok().unwrap(), 1_000);
     assert_eq!(cluster.submit(wide::delayed(300)).unwrap().ok().unwrap(), 300);
@@ -342,7 +342,7 @@ fn asks_elsewhere(never: Execution<u64>) -> Vec<String> {
 }
 
 #[allhands::test]
-fn waiting_off_the_task_thread_fails_for_each_execution() {
+fn waiting_for_tasks_from_a_thread_spawned_by_a_task_is_an_error() {
     let cluster = one_slot();
     let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
     let errors = cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap();
@@ -368,7 +368,7 @@ fn takes_flattened(number: u64) -> [Option<u64>; 3] {
 }
 
 #[allhands::test]
-fn a_task_waits_for_an_execution_that_was_returned_in_a_result() {
+fn task_can_wait_on_a_task_handle_that_another_task_returned() {
     let cluster = one_slot();
     let taken =
         |number| cluster.submit(takes_flattened::delayed(number)).unwrap().result().unwrap();

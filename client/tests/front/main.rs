@@ -111,7 +111,7 @@ fn functions_of_every_arity_can_be_delayed() {
 }
 
 #[test]
-fn a_delayed_function_is_a_plain_fn() {
+fn delayed_returns_a_plain_function_pointer() {
     let calls: Vec<Delayed<u64>> = (0..5).map(delayed(square)).collect();
     let results: Vec<u64> = calls.into_iter().map(run).collect();
     assert_eq!(results, [0, 1, 4, 9, 16]);
@@ -147,14 +147,14 @@ fn methods_taking_self_by_value_can_be_delayed() {
 }
 
 #[test]
-fn serializable_errors_are_supported() {
+fn task_may_return_a_serializable_error() {
     assert_eq!(run_status(&delayed(serde_error)(3)), (Ok(3), false));
     let (result, failed) = run_status(&delayed(serde_error)(-3));
     assert_eq!((result, failed), (Err("-3 is negative".to_owned()), true));
 }
 
 #[test]
-fn non_serializable_errors_are_supported() {
+fn task_may_return_a_non_serializable_error() {
     let (result, failed) = run_status(&delayed(io_error)("/does/not/exist".into()));
     assert!(failed && result.unwrap_err().message().starts_with("No such file"));
     let (result, _): (Result<i32, Failure>, _) = run_status(&delayed(boxed_error)("7".into()));
@@ -183,7 +183,7 @@ fn recursive_functions_are_supported() {
 }
 
 #[test]
-fn closure_wraps_functions_that_delayed_rejects() {
+fn function_that_delayed_rejects_works_when_wrapped_in_a_closure() {
     fn count(text: &str) -> usize {
         text.len()
     }
@@ -195,7 +195,7 @@ fn closure_wraps_functions_that_delayed_rejects() {
 }
 
 #[test]
-fn a_call_converts_its_arguments() {
+fn arguments_are_converted_to_the_parameter_types_of_the_function() {
     fn repeat(text: String, times: usize) -> String {
         text.repeat(times)
     }
@@ -318,7 +318,7 @@ use tasks::heavy;
 use tasks::mean as average;
 
 #[test]
-fn task_is_still_callable_as_a_function() {
+fn function_with_the_task_attribute_can_still_be_called_directly() {
     assert_eq!(heavy(5), 6);
     assert_eq!(average(&[1.0, 3.0]), 2.0);
 }
@@ -339,7 +339,7 @@ fn tasks_accept_values_convertible_to_their_parameters() {
 }
 
 #[test]
-fn task_with_reference_parameters_borrows_from_the_executor() {
+fn task_function_may_take_reference_parameters() {
     let point = Point { x: 1.5, y: 0.0 };
     let names = ["a".to_owned(), "b".to_owned()];
     assert_eq!(run(tasks::words::delayed("hi", "/tmp", point, &names)), "hi /tmp 1.5 a+b");
@@ -357,7 +357,7 @@ fn tasks_can_be_generic() {
 }
 
 #[test]
-fn tasks_support_every_signature_form() {
+fn task_attribute_accepts_every_form_of_function_signature() {
     let point = Point { x: 1.5, y: 0.0 };
     let call = tasks::patterns::delayed((1, 2), 0, point, vec![]);
     assert_eq!(run(call), "1 2 1.5 [9]");
@@ -392,7 +392,7 @@ fn types_of_literals_and_options_are_inferred() {
 }
 
 #[test]
-fn task_policy_applies_to_every_call_form() {
+fn task_attribute_options_apply_however_the_call_is_built() {
     for call in [heavy::delayed(1), delayed(heavy)(1), call(heavy, (1,))] {
         let parts = parts(&call);
         assert_eq!(parts.label, "heavy.name");
@@ -408,13 +408,13 @@ fn task_policy_applies_to_every_call_form() {
 }
 
 #[test]
-fn a_task_is_named_by_its_path() {
+fn task_name_defaults_to_the_path_of_its_function() {
     assert_eq!(parts(&average::delayed([1.0])).label, "front::tasks::mean");
     assert_eq!(parts(&tasks::total::delayed(vec![1u8])).label, "front::tasks::total");
 }
 
 #[test]
-fn forced_codec_applies_to_every_call_form() {
+fn chosen_serialization_format_applies_however_the_call_is_built() {
     assert_eq!(parts(&tasks::forced::delayed(1)).codec, Codec::Cbor);
     assert_eq!(parts(&delayed(tasks::forced)(1)).codec, Codec::Cbor);
     assert_eq!(parts(&heavy::delayed(1)).codec, Codec::Bincode);
@@ -422,7 +422,7 @@ fn forced_codec_applies_to_every_call_form() {
 }
 
 #[test]
-fn arguments_of_a_task_are_shown() {
+fn task_arguments_are_displayed_with_their_parameter_names() {
     #[derive(Serialize, Deserialize)]
     struct Silent(u8);
     #[task]
@@ -483,7 +483,7 @@ mod included {
 }
 
 #[test]
-fn different_task_sources_have_different_digests() {
+fn tasks_with_different_code_have_different_source_hashes() {
     let digest = |call: Delayed<u8>| {
         let label = parts(&call).label;
         TASKS.iter().find(|task| task.name == label).map(|task| task.digest).unwrap()

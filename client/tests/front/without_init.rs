@@ -9,7 +9,7 @@ fn one(n: u64) -> u64 {
 }
 
 #[test]
-fn without_init_nothing_is_started() {
+fn local_cluster_refuses_to_start_if_init_was_not_called() {
     // A plain test: neither `main` nor the test enters the executor.
     let error = Parallel::new().run([delayed(one)(1)]).unwrap_err().to_string();
     assert!(error.contains("allhands::init() was not called"), "{error}");
@@ -18,7 +18,7 @@ fn without_init_nothing_is_started() {
 }
 
 #[test]
-fn inline_execution_needs_no_cluster() {
+fn run_with_n_jobs_1_needs_no_cluster() {
     assert_eq!(Parallel::new().n_jobs(1).run((0..3).map(delayed(one))).unwrap(), [0, 1, 2]);
     let error = Parallel::new().n_jobs(0).run([delayed(one)(1)]).unwrap_err().to_string();
     assert!(error.contains("n_jobs(0)"), "{error}");

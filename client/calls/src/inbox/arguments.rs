@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_is_dropped_with_its_last_task() {
+    fn argument_buffer_is_freed_when_its_last_task_finishes() {
         let mut pending = three();
         pending.finish(TaskRange::new(5, 35));
         assert_eq!(pending.bytes(1), 10 + 30);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_arguments_count_as_pending_bytes_until_their_tasks_end() {
+    fn separately_stored_arguments_count_toward_backpressure_until_tasks_end() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
         pending.commit(2, 1);
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn wider_window_raises_only_the_limit_for_inline_arguments() {
+    fn raising_the_backpressure_limit_does_not_apply_to_separately_stored_arguments() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from(vec![0; 40]), 100);
         assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));
     }
 
     #[test]
-    fn committed_bytes_are_tracked_in_any_order() {
+    fn unacknowledged_byte_count_is_right_if_tasks_end_before_the_acknowledgement() {
         let mut pending = three();
         pending.commit(30, 1);
         assert_eq!(pending.uncommitted_bytes(), 30);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn task_arguments_are_found_by_index_in_their_segment() {
+    fn pending_arguments_can_be_looked_up_by_task_index() {
         let pending = three();
         assert_eq!(pending.of(29).unwrap().range, TaskRange::new(10, 30));
         assert!(pending.of(60).is_none());

@@ -26,7 +26,7 @@ fn returned_errors_count_toward_the_failure_limit_only_if_configured() {
 }
 
 #[test]
-fn failed_outcome_includes_the_task_arguments() {
+fn task_failure_includes_the_task_arguments() {
     let inbox = Inbox::new(RULES, Default::default());
     inbox.keep(0, 2, Bytes::from_static(b"first"), 0);
     inbox.keep(0, 2, Bytes::from_static(b"second"), 0);
@@ -39,7 +39,7 @@ fn failed_outcome_includes_the_task_arguments() {
 }
 
 #[test]
-fn call_ends_with_its_last_part_or_on_an_abnormal_end() {
+fn parallel_run_ends_when_all_its_batches_complete_or_one_is_aborted() {
     let complete = || End::Complete { rest: None };
     let inbox = Inbox::new(RULES, Default::default());
     inbox.mail().parts = 2;
@@ -56,7 +56,7 @@ fn call_ends_with_its_last_part_or_on_an_abnormal_end() {
 }
 
 #[test]
-fn waiter_is_woken_by_the_awaited_outcome() {
+fn waiting_caller_wakes_when_the_result_it_waits_for_arrives() {
     let inbox = Arc::new(Inbox::new(RULES, Default::default()));
     inbox.mail().parts = 1;
     let other = Arc::clone(&inbox);

@@ -31,7 +31,7 @@ fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Notify {
 }
 
 #[test]
-fn single_task_notifies_the_session_once() {
+fn submitting_a_single_task_wakes_the_sending_thread_only_once() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", true), Notify::Quiet);
     assert_eq!(outbox.seal(), Notify::Tell);
@@ -41,7 +41,7 @@ fn single_task_notifies_the_session_once() {
 }
 
 #[test]
-fn first_task_wakes_the_session_and_a_partial_segment_is_flushed_later() {
+fn first_task_wakes_the_sending_thread_and_later_tasks_wait_for_its_timer() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", false), Notify::Tell);
     assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
@@ -58,7 +58,7 @@ fn first_task_wakes_the_session_and_a_partial_segment_is_flushed_later() {
 }
 
 #[test]
-fn chunk_needs_are_sent_with_their_segment() {
+fn data_locality_hints_are_sent_with_the_arguments_they_describe() {
     let parts = |blob| {
         let offloaded = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
         ChunkNeeds::of(&[], [offloaded])
@@ -84,7 +84,7 @@ fn chunk_needs_are_sent_with_their_segment() {
 }
 
 #[test]
-fn full_segment_notifies_the_session() {
+fn full_argument_buffer_wakes_the_sending_thread() {
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
     outbox.take();
@@ -96,7 +96,7 @@ fn full_segment_notifies_the_session() {
 }
 
 #[test]
-fn segment_has_one_codec_and_fits_a_log_entry() {
+fn new_argument_buffer_starts_when_the_encoding_changes_or_size_is_exceeded() {
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
     _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"b"[..]), &[]), false);
@@ -124,7 +124,7 @@ fn no_function_can_be_added_once_the_batch_is_submitted() {
 }
 
 #[test]
-fn functions_that_exceed_the_batch_spec_need_another_batch() {
+fn batch_refuses_more_functions_once_its_description_would_be_too_large() {
     let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function {
@@ -148,7 +148,7 @@ fn a_stopped_batch_takes_no_tasks() {
 }
 
 #[test]
-fn outbox_lists_the_arrays_that_a_range_uses() {
+fn arrays_used_by_queued_tasks_can_be_looked_up_by_task_indices() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), b"abc").unwrap();
     // Two handles on one file are two maps of one array.

@@ -38,7 +38,7 @@ fn lost_result_fails_only_its_task() {
 }
 
 #[test]
-fn missing_result_is_not_a_value() {
+fn reading_a_large_result_that_was_not_downloaded_is_an_error() {
     let outcomes = Outcomes::received(segment(), Vec::new()).unwrap();
     let Some((STORED, reference)) = outcomes.value(1) else { panic!("{outcomes:?}") };
     assert!(matches!(outcomes.stored(reference), Err(StoredError::Gone)));

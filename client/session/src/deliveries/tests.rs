@@ -55,7 +55,7 @@ fn shown(deliveries: Vec<(BatchId, Delivery<u8>)>) -> Vec<Shown> {
 const COMPLETE: End = End::Complete { rest: None };
 
 #[test]
-fn outcomes_of_a_batch_stay_in_order_and_its_end_is_last() {
+fn results_are_delivered_in_order_even_if_downloads_finish_out_of_order() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     add(&mut queue, A, 1, &[]);
@@ -73,7 +73,7 @@ fn outcomes_of_a_batch_stay_in_order_and_its_end_is_last() {
 }
 
 #[test]
-fn one_batch_does_not_wait_for_another() {
+fn pending_download_of_one_batch_does_not_delay_results_of_another() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     assert!(queue.is_waiting(&A) && !queue.is_waiting(&B));
@@ -83,7 +83,7 @@ fn one_batch_does_not_wait_for_another() {
 }
 
 #[test]
-fn result_shared_by_many_outcomes_is_fetched_once() {
+fn identical_result_of_several_tasks_is_downloaded_once() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1, 1]);
     add(&mut queue, A, 1, &[1, 2]);
@@ -146,7 +146,7 @@ fn oversized_result_is_fetched_alone() {
 }
 
 #[test]
-fn forgotten_batch_drops_its_fetches_and_frees_its_budget() {
+fn abandoning_a_batch_cancels_the_downloads_that_only_it_needs() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     add(&mut queue, A, 1, &[2]);
@@ -163,7 +163,7 @@ fn forgotten_batch_drops_its_fetches_and_frees_its_budget() {
 }
 
 #[test]
-fn batch_end_is_delivered_unchanged() {
+fn final_status_of_a_batch_is_preserved_while_its_results_download() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     let failed = allhands_common::failure::Failed {

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_files_are_removed_unless_their_program_still_runs() {
+    fn oldest_job_history_files_are_removed_unless_their_program_still_runs() {
         let directory = tempfile::tempdir().unwrap();
         let _running = create(directory.path()).unwrap();
         let numbers = (0..=PROGRAMS_MAX).map(|_| {

@@ -39,7 +39,7 @@ fn read(holdings: &Holdings, blob: BlobId) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn stored_blob_is_offered_until_the_last_guard_drops() {
+fn program_serves_stored_data_until_its_last_handle_is_dropped() {
     let (holdings, session) = holdings();
     let bytes = vec![3; MIB + 5];
     let one = holdings.put_bytes(&bytes).unwrap();
@@ -63,7 +63,7 @@ fn stored_blob_is_offered_until_the_last_guard_drops() {
 }
 
 #[test]
-fn blobs_that_calls_need_outlive_their_handles() {
+fn data_that_tasks_still_need_is_served_after_its_handles_are_dropped() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array");
@@ -84,7 +84,7 @@ fn blobs_that_calls_need_outlive_their_handles() {
 
 /// A put that has begun finds its bytes there already, and then the last guard of those is dropped.
 #[test]
-fn blob_is_not_removed_during_a_put() {
+fn data_survives_if_its_last_handle_is_dropped_while_it_is_stored_again() {
     let (holdings, session) = holdings();
     let bytes = vec![4; 2 * MIB];
     let mut guard = Some(holdings.put_bytes(&bytes).unwrap());
@@ -97,7 +97,7 @@ fn blob_is_not_removed_during_a_put() {
 
 /// Somebody may put a stream that never ends.
 #[test]
-fn unused_blobs_are_removed_during_other_puts() {
+fn unused_data_is_removed_even_while_other_data_is_being_stored() {
     let (holdings, _session) = holdings();
     let mut other = Some(holdings.put_bytes(&[5; MIB]).unwrap());
     let blob = other.as_ref().unwrap().blob();
@@ -126,7 +126,7 @@ impl<F: FnMut()> io::Read for DropsAtEnd<'_, F> {
 }
 
 #[test]
-fn file_is_served_in_place() {
+fn shared_file_is_served_without_being_copied() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array");
@@ -149,7 +149,7 @@ fn file_is_served_in_place() {
 }
 
 #[test]
-fn changed_file_is_withheld_and_reported_to_the_cluster() {
+fn shared_file_that_changed_is_reported_and_no_longer_served() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array");
@@ -174,7 +174,7 @@ fn changed_file_is_withheld_and_reported_to_the_cluster() {
 }
 
 #[test]
-fn one_of_two_identical_files_may_change() {
+fn data_is_served_from_an_identical_file_if_the_first_file_changes() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let guards = ["one", "two"].map(|name| {
@@ -188,7 +188,7 @@ fn one_of_two_identical_files_may_change() {
 }
 
 #[test]
-fn directory_is_removed_with_the_last_clone() {
+fn temporary_data_directory_is_removed_when_its_last_handle_is_dropped() {
     let (holdings, _session) = holdings();
     let offered = holdings.put_bytes(&[5; 100]).unwrap();
     let folder = holdings.0._folder.path().to_owned();
@@ -224,7 +224,7 @@ fn full(error: ReserveError) -> StoreFull {
 }
 
 #[test]
-fn number_of_offered_blobs_is_limited() {
+fn storing_data_fails_once_the_program_serves_too_many_blobs() {
     let (holdings, _session) = holdings();
     let many = (0..SESSION_OFFERS_MAX).map(|number| {
         let mut id = [0; 32];
@@ -266,7 +266,7 @@ fn dropped_result_frees_its_space() {
 
 /// A task may return just what it was given.
 #[test]
-fn result_that_is_also_offered_stays_until_both_are_dropped() {
+fn data_that_is_both_an_input_and_a_result_stays_until_both_are_dropped() {
     let (holdings, _session) = holdings();
     let bytes = vec![7; MIB];
     for result_first in [true, false] {

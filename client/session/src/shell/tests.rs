@@ -77,7 +77,7 @@ fn connect_keeps_waiting_when_only_some_coordinators_refuse() {
 }
 
 #[test]
-fn established_link_clears_an_earlier_refusal() {
+fn successful_connection_clears_an_earlier_connection_error() {
     let patience = Duration::from_millis(200);
     let begun = std::time::Instant::now();
     let (out, _heard) = unbounded_channel();
@@ -93,7 +93,7 @@ fn established_link_clears_an_earlier_refusal() {
 }
 
 #[test]
-fn coordinator_failure_reason_is_remembered() {
+fn coordinator_failure_reason_survives_later_connection_errors() {
     let LinkEvent::Down { peer, why } = down(0, true) else { unreachable!() };
     let why = NoLink { last_words: Some("the disk is full".into()), ..why };
     // Refused by all in the end, nobody waits any more.
@@ -104,7 +104,7 @@ fn coordinator_failure_reason_is_remembered() {
 }
 
 #[test]
-fn idle_session_uses_little_cpu() {
+fn idle_client_uses_little_cpu() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (beginning, _events) = beginning(1);
     let waits = run(Arc::default(), beginning);
@@ -122,7 +122,7 @@ fn idle_session_uses_little_cpu() {
 
 /// An iterator of a `Parallel` may submit a call and pass on its execution, while the loop is between two looks.
 #[test]
-fn task_flushed_on_a_tick_is_sent_after_its_dependency() {
+fn task_sent_by_the_flush_timer_never_overtakes_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
     let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };

@@ -104,7 +104,7 @@ fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
 }
 
 #[test]
-fn calls_to_a_far_cluster_are_collected_for_an_eighth_of_the_round_trip() {
+fn calls_to_a_distant_cluster_are_buffered_for_an_eighth_of_the_round_trip() {
     let session = session();
     session.round_trip_us.store(80_000, std::sync::atomic::Ordering::Relaxed);
     let first = submit(&session, "one", &[]).unwrap();
@@ -138,7 +138,7 @@ fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
 }
 
 #[test]
-fn single_calls_share_a_batch_that_leaves_no_state_once_closed() {
+fn one_task_runs_are_batched_together_and_the_closed_batch_leaks_no_state() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);
@@ -163,7 +163,7 @@ fn single_calls_share_a_batch_that_leaves_no_state_once_closed() {
 }
 
 #[test]
-fn idle_batch_is_sealed_and_released_with_its_last_execution() {
+fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     let session = session();
     let promise = submit(&session, "one", &[]).unwrap();
     let batch = promise.of().task.batch;
@@ -188,7 +188,7 @@ fn idle_batch_is_sealed_and_released_with_its_last_execution() {
 }
 
 #[test]
-fn outcome_resolves_the_promise_that_all_its_handles_share() {
+fn all_handles_of_a_task_receive_its_result() {
     let session = session();
     let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let batch = promises[0].of().task.batch;
@@ -206,7 +206,7 @@ fn outcome_resolves_the_promise_that_all_its_handles_share() {
 }
 
 #[test]
-fn cache_hit_is_awaited_until_the_cluster_confirms_it() {
+fn program_can_wait_until_the_cluster_has_acknowledged_local_cache_hits() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));
@@ -222,7 +222,7 @@ fn cache_hit_is_awaited_until_the_cluster_confirms_it() {
 }
 
 #[test]
-fn submit_blocks_when_too_much_is_uncommitted() {
+fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
     let session = session();
     let long = vec![0; 1 << 20];
     let theirs = Arc::clone(&session);
@@ -254,7 +254,7 @@ fn submit_blocks_when_too_much_is_uncommitted() {
 }
 
 #[test]
-fn new_session_ends_all_calls_of_the_old_one() {
+fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     let session = session();
     let execution = submit(&session, "one", &[]).unwrap();
     session.take_submits(Instant(0));
@@ -280,7 +280,7 @@ fn new_session_ends_all_calls_of_the_old_one() {
 }
 
 #[test]
-fn calls_per_batch_and_open_batches_are_limited() {
+fn batch_size_and_number_of_open_batches_are_both_limited() {
     let session = session();
     let mut batches = Vec::new();
     for _ in 0..20_000 {

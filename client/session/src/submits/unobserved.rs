@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_unobserved_failure_is_reported_and_the_rest_counted() {
+    fn first_failure_that_nobody_awaited_is_reported_and_the_rest_counted() {
         let failed = |cause| {
             let mut bytes = Vec::new();
             let failed = Failed { cause, worker: None, attempt: None, tries: 1 };

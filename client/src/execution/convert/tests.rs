@@ -51,7 +51,7 @@ fn given<T: Arg>(argument: impl IntoArg<T>) -> Delayed<T> {
 }
 
 #[test]
-fn plain_value_is_passed_unchanged() {
+fn dependent_task_receives_the_value_of_its_dependency_unchanged() {
     let (filling, needs) = filling_of(&given::<String>(&unknown::<String>(task(3))));
     assert_eq!((filling.plain, &filling.of[..]), (true, &[task(3)][..]));
     assert_eq!(needs, [(task(3), Need::Returned, 0)]);
@@ -61,7 +61,7 @@ fn plain_value_is_passed_unchanged() {
 }
 
 #[test]
-fn result_is_passed_as_its_ok_value_or_whole() {
+fn dependent_task_receives_the_ok_value_or_the_result_as_its_type_requires() {
     type Loaded = Result<u64, String>;
     let execution = unknown::<Loaded>(task(1));
     let (value, needs) = filling_of(&given::<u64>(&execution));
@@ -75,7 +75,7 @@ fn result_is_passed_as_its_ok_value_or_whole() {
 }
 
 #[test]
-fn nested_executions_are_passed_as_their_final_value() {
+fn dependency_that_returns_a_task_handle_supplies_the_value_of_that_task() {
     let (filling, needs) = filling_of(&given::<u8>(&unknown::<Execution<u8>>(task(1))));
     assert_eq!((filling.plain, needs), (true, vec![(task(1), Need::Returned, 0)]));
     let fallible = &unknown::<Result<Execution<u8>, String>>(task(1));
@@ -90,7 +90,7 @@ fn nested_executions_are_passed_as_their_final_value() {
 }
 
 #[test]
-fn several_executions_become_one_argument() {
+fn list_of_task_handles_is_passed_as_a_list_of_their_values() {
     let all: Vec<_> = (0..3).map(|index| unknown::<u16>(task(index))).collect();
     let (many, needs) = filling_of(&given::<Vec<u16>>(&all));
     assert_eq!((many.plain, &many.of[..]), (false, &[task(0), task(1), task(2)][..]));
@@ -106,7 +106,7 @@ fn several_executions_become_one_argument() {
 }
 
 #[test]
-fn several_results_are_passed_as_their_ok_values() {
+fn list_of_fallible_task_handles_can_be_passed_as_their_ok_values() {
     type Loaded = Result<u16, String>;
     let all: Vec<_> = (0..2).map(|index| unknown::<Loaded>(task(index))).collect();
     let (many, needs) = filling_of(&given::<Vec<u16>>(&all));
@@ -123,7 +123,7 @@ fn several_results_are_passed_as_their_ok_values() {
 }
 
 #[test]
-fn a_vec_is_lent_as_a_slice() {
+fn vec_returned_by_a_dependency_can_be_passed_to_a_slice_parameter() {
     let (lent, _) = filling_of(&given::<Slice<u16>>(&unknown::<Vec<u16>>(task(1))));
     assert!(lent.plain);
     assert_eq!(made::<Slice<u16>, _>(&lent, &[vec![5u16]]), vec![Slice::from(vec![5u16]); 4]);
@@ -134,7 +134,7 @@ fn a_vec_is_lent_as_a_slice() {
 }
 
 #[test]
-fn handle_arguments_are_dependencies_even_when_nested() {
+fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
     let needs = |call: &[named::NamedExecution]| -> Vec<(TaskId, Need)> {
@@ -150,7 +150,7 @@ fn handle_arguments_are_dependencies_even_when_nested() {
 }
 
 #[test]
-fn handle_of_a_nested_execution_follows_the_inner_one() {
+fn nested_task_handle_is_flattened_when_passed_to_a_handle_parameter() {
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
@@ -165,14 +165,14 @@ fn handle_of_a_nested_execution_follows_the_inner_one() {
 }
 
 #[test]
-fn value_that_needs_field_names_switches_the_call_codec() {
+fn call_uses_cbor_if_a_dependency_returns_a_type_that_bincode_cannot_decode() {
     let call = given::<serde_json::Value>(&unknown::<serde_json::Value>(task(1)));
     assert_eq!(call.call.codec(), Codec::Cbor);
     assert_eq!(filling_of(&call).1.len(), 1, "what was written in vain is not named twice");
 }
 
 #[test]
-fn damaged_outcomes_are_refused() {
+fn corrupt_result_of_a_dependency_is_reported_as_a_bad_argument() {
     let filling = filling_of(&given::<u64>(&unknown::<Result<u64, u8>>(task(1)))).0;
     let call = Entry::resolve(filling.made_by).unwrap().call();
     let err = string(Codec::Bincode, &Err::<u64, u8>(1));

@@ -52,7 +52,7 @@ impl Serialize for Stubborn {
 fn stubborn(_: u8, _: Stubborn) {}
 
 #[test]
-fn numbers_are_encoded_inline_with_bincode() {
+fn numeric_arguments_are_encoded_with_bincode() {
     let call = delayed(add)(2, 3);
     assert_eq!(call.call.codec(), Codec::Bincode);
     assert_eq!(call.call.arguments.ends(), [8, 16]);
@@ -60,7 +60,7 @@ fn numbers_are_encoded_inline_with_bincode() {
 }
 
 #[test]
-fn call_that_bincode_rejects_switches_its_function_to_cbor() {
+fn function_switches_to_cbor_once_bincode_rejects_its_arguments() {
     let first = delayed(keep)(Opt { id: 1, note: Some(1) });
     assert_eq!((first.call.codec(), run(&first)), (Codec::Bincode, 1));
     let second = delayed(keep)(Opt { id: 2, note: None });
@@ -93,7 +93,7 @@ fn argument_encoding_error_is_deferred_until_run() {
 }
 
 #[test]
-fn a_result_that_bincode_would_corrupt_is_refused_in_the_executor() {
+fn result_that_bincode_would_corrupt_is_an_error_on_the_worker() {
     fn opt(id: u8) -> Opt {
         Opt { id, note: None }
     }
@@ -120,7 +120,7 @@ fn arguments_are_displayed_for_functions_without_the_task_attribute() {
 }
 
 #[test]
-fn call_options_override_task_options() {
+fn options_set_on_a_call_override_those_of_the_task_attribute() {
     let plain = delayed(add)(1, 2);
     assert_eq!(plain.call.patch(), None);
     let call = plain
@@ -147,7 +147,7 @@ fn call_options_override_task_options() {
 }
 
 #[test]
-fn durations_are_at_least_one_millisecond() {
+fn zero_timeout_is_rounded_up_to_one_millisecond() {
     let mut policy = Policy::default();
     delayed(add)(1, 2).timeout(Duration::ZERO).call.apply_policy(&mut policy);
     assert_eq!(policy.timeout_ms, Some(1));
@@ -166,7 +166,7 @@ fn delayed_call_is_not_evaluated_until_it_runs() {
 }
 
 #[test]
-fn wait_option_makes_the_call_depend_on_its_execution_arguments() {
+fn wait_option_delays_a_call_until_the_tasks_passed_as_handles_have_ended() {
     use allhands_common::id::{BatchId, TaskId};
 
     let [a, b] = [1, 2].map(|index| {

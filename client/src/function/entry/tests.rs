@@ -21,7 +21,7 @@ where
 }
 
 #[test]
-fn function_name_resolves_to_its_entry() {
+fn function_id_resolves_back_to_the_same_function() {
     let closure = entry(|n: u64| n * 3);
     for there in [entry(twin_a), entry(twin_b), closure] {
         let name = there.name().unwrap();
@@ -31,7 +31,7 @@ fn function_name_resolves_to_its_entry() {
 }
 
 #[test]
-fn functions_with_equal_code_have_distinct_names() {
+fn functions_with_identical_code_have_distinct_ids() {
     let (a, b) = (entry(twin_a), entry(twin_b));
     assert_ne!(a.name().unwrap(), b.name().unwrap());
     assert!(a.type_name().ends_with("twin_a") && b.type_name().ends_with("twin_b"));
@@ -40,7 +40,7 @@ fn functions_with_equal_code_have_distinct_names() {
 }
 
 #[test]
-fn an_entry_outside_the_executable_has_no_name() {
+fn function_outside_the_executable_cannot_be_given_an_id() {
     let twin = entry(twin_a);
     let &Entry { call, check, result_needs_names, result_shape, .. } = twin;
     let &Entry { type_name, result_type_name, .. } = twin;
@@ -63,7 +63,7 @@ fn an_entry_outside_the_executable_has_no_name() {
 }
 
 #[test]
-fn forged_names_are_refused() {
+fn forged_function_ids_are_refused() {
     let honest = entry(twin_a).name().unwrap();
     let forge = |offset| FunctionName { module: 0, offset };
     let code = (entry(twin_a).call as usize - ElfImage::this().unwrap().header) as u64;
@@ -85,7 +85,7 @@ fn forged_names_are_refused() {
 }
 
 #[test]
-fn magic_number_alone_is_not_a_valid_entry() {
+fn function_lookup_rejects_data_that_only_has_the_right_magic_number() {
     // A whole record's worth of bytes in the data of the program that begins with the magic.
     #[repr(align(16))]
     struct Forged([u8; size_of::<Entry>()]);
@@ -104,7 +104,7 @@ fn magic_number_alone_is_not_a_valid_entry() {
 
 proptest! {
     #[test]
-    fn arbitrary_offset_never_crashes(offset in 0u64..(64 << 20)) {
+    fn function_lookup_at_an_arbitrary_offset_never_crashes(offset in 0u64..(64 << 20)) {
         let found = Entry::resolve(FunctionName { module: 0, offset });
         if let Ok(entry) = found {
             prop_assert_eq!(entry.name().unwrap().offset, offset);
@@ -113,7 +113,7 @@ proptest! {
 }
 
 #[test]
-fn entry_decodes_arguments_runs_and_encodes_the_result() {
+fn function_wrapper_takes_encoded_arguments_and_returns_an_encoded_result() {
     let entry = entry(twin_a);
     let mut out = vec![0xee];
     let status = entry.call()(Codec::Bincode, &[&41u64.to_le_bytes()], &mut out);

@@ -16,7 +16,7 @@ fn inline() -> Parallel {
 }
 
 #[test]
-fn results_are_in_order() {
+fn sequential_run_returns_results_in_input_order() {
     assert_eq!(inline().run((0..5).map(delayed(square))).unwrap(), [0, 1, 4, 9, 16]);
     assert!(inline().run(Vec::<Delayed<u64>>::new()).unwrap().is_empty());
     assert_eq!(
@@ -49,7 +49,7 @@ fn invalid_options_fail_the_call() {
 }
 
 #[test]
-fn first_panic_ends_the_call_and_gives_its_location() {
+fn first_panic_ends_the_run_and_the_error_gives_its_location() {
     let error = inline().run((0..9).map(delayed(fails_at_three))).unwrap_err();
     let task = error.task().unwrap();
     assert_eq!((task.index(), task.tries()), (3, 1));
@@ -63,7 +63,7 @@ fn first_panic_ends_the_call_and_gives_its_location() {
 }
 
 #[test]
-fn collecting_errors_runs_all_tasks() {
+fn run_collect_continues_after_a_task_fails() {
     let outcomes = inline().run_collect((2..5).map(delayed(fails_at_three))).unwrap();
     let values: Vec<Option<u64>> = outcomes.into_iter().map(Result::ok).collect();
     assert_eq!(values, [Some(2), None, Some(4)]);
@@ -77,7 +77,7 @@ fn collecting_errors_runs_all_tasks() {
 }
 
 #[test]
-fn err_is_a_normal_result_except_in_try_run() {
+fn returned_err_fails_try_run_but_is_an_ordinary_result_elsewhere() {
     let all = inline().run((0..3).map(delayed(even))).unwrap();
     assert_eq!(all, [Ok(0), Err(Odd(1)), Ok(2)]);
     assert_eq!(inline().try_run([2, 4].into_iter().map(delayed(even))).unwrap(), [2, 4]);
@@ -94,7 +94,7 @@ fn err_is_a_normal_result_except_in_try_run() {
 }
 
 #[test]
-fn retries_apply_and_tries_are_counted() {
+fn failed_task_is_retried_and_its_error_gives_the_number_of_tries() {
     static TRIES: AtomicU32 = AtomicU32::new(0);
     fn third_time(_: ()) -> u32 {
         let tries = TRIES.fetch_add(1, Ordering::Relaxed);
@@ -112,7 +112,7 @@ fn retries_apply_and_tries_are_counted() {
 }
 
 #[test]
-fn a_deadline_ends_the_call() {
+fn sequential_run_fails_when_its_deadline_passes() {
     let error = inline().deadline(Duration::from_millis(12)).map(0..100u64, slowly).unwrap_err();
     assert!(matches!(error.task().unwrap().cause(), Some(Cause::DeadlinePassed { limit_ms: 12 })));
 }
@@ -140,7 +140,7 @@ fn iterators_are_lazy_and_may_be_endless() {
 }
 
 #[test]
-fn a_started_batch_is_a_future_and_a_stream() {
+fn started_sequential_run_can_be_awaited_or_read_as_a_stream() {
     let start = || inline().start((0..4).map(delayed(square))).unwrap();
     assert!(start().is_finished());
     assert_eq!(start().wait().unwrap(), [0, 1, 4, 9]);
@@ -161,7 +161,7 @@ fn a_started_batch_is_a_future_and_a_stream() {
 }
 
 #[test]
-fn unserializable_argument_is_named() {
+fn error_names_the_unserializable_argument() {
     #[derive(serde::Deserialize)]
     struct Never;
     impl serde::Serialize for Never {

@@ -23,7 +23,7 @@ fn cube(n: u64) -> u64 {
 }
 
 #[test]
-fn results_are_ordered_even_if_outcomes_are_not() {
+fn results_are_in_input_order_even_if_they_arrive_out_of_order() {
     for backwards in [false, true] {
         let cluster = cluster(Manner { backwards, ..Manner::default() });
         let parallel = Parallel::new().on(&cluster);
@@ -47,7 +47,7 @@ fn results_are_ordered_even_if_outcomes_are_not() {
 }
 
 #[test]
-fn results_are_streamed_without_a_thread() {
+fn results_can_be_streamed_on_a_single_threaded_async_runtime() {
     let parallel = Parallel::new().on(&cluster(Manner { backwards: true, ..Manner::default() }));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -74,7 +74,7 @@ fn write_even<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Er
 }
 
 #[test]
-fn send_error_is_the_last_result() {
+fn result_iterator_ends_with_an_error_at_an_unserializable_argument() {
     let parallel = Parallel::new().on(&cluster(Manner::default()));
     let calls =
         (0..200u64).map(|n| delayed(|even: Even| even.0)(Even(2 * n + u64::from(n == 100))));
@@ -85,7 +85,7 @@ fn send_error_is_the_last_result() {
 }
 
 #[test]
-fn one_call_mixes_functions_and_policies() {
+fn one_parallel_run_can_mix_functions_and_retry_settings() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let calls = || {
@@ -110,7 +110,7 @@ fn one_call_mixes_functions_and_policies() {
 }
 
 #[test]
-fn call_options_apply_only_to_that_call() {
+fn timeout_of_one_call_does_not_apply_to_others_in_the_same_run() {
     let (cluster, told) = watched(Manner::default());
     let timeout = Duration::from_millis(10);
     let plain = |n| delayed(square)(n);
@@ -124,7 +124,7 @@ fn call_options_apply_only_to_that_call() {
 }
 
 #[test]
-fn single_task_calls_share_a_batch() {
+fn separate_one_task_runs_are_batched_together() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let started: Vec<_> =
@@ -153,7 +153,7 @@ fn single_task_calls_share_a_batch() {
 }
 
 #[test]
-fn single_task_with_deadline_or_threads_gets_its_own_batch() {
+fn one_task_run_with_a_deadline_or_in_thread_mode_is_not_batched_with_others() {
     let (cluster, told) = watched(Manner::default());
     let parallel = || Parallel::new().on(&cluster);
     let begun = Instant::now();
@@ -175,7 +175,7 @@ fn single_task_with_deadline_or_threads_gets_its_own_batch() {
 }
 
 #[test]
-fn single_task_calls_share_segments_that_fit_a_log_entry() {
+fn batching_one_task_runs_never_exceeds_the_message_size_limit() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
@@ -190,7 +190,7 @@ fn single_task_calls_share_segments_that_fit_a_log_entry() {
 }
 
 #[test]
-fn one_task_batch_of_a_larger_call_is_not_merged_with_single_calls() {
+fn n_jobs_is_preserved_when_every_task_of_a_run_has_a_different_timeout() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
@@ -216,7 +216,7 @@ fn fixed_batch_size_overrides_the_read_ahead_limit() {
 
 /// Nobody fills the range of the few calls that have a policy of their own.
 #[test]
-fn a_fixed_batch_size_does_not_hold_up_calls_of_several_policies() {
+fn fixed_batch_size_does_not_stall_a_run_whose_tasks_have_different_options() {
     let cluster = cluster(Manner { whole: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster).batch_size(10);
     let calls = || {
@@ -240,7 +240,7 @@ fn a_fixed_batch_size_does_not_hold_up_calls_of_several_policies() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "nothing tells when the cluster has heard")]
-fn dropping_a_single_task_call_cancels_only_that_task() {
+fn dropping_a_one_task_run_does_not_cancel_others_batched_with_it() {
     let (cluster, told) = watched(Manner { stuck: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let calls = [1, 2, 3].map(|n| parallel.start([delayed(square)(n)]).unwrap());
@@ -259,7 +259,7 @@ fn dropping_a_single_task_call_cancels_only_that_task() {
 }
 
 #[test]
-fn call_continues_in_a_new_batch_when_one_is_full() {
+fn run_with_too_many_tasks_for_one_batch_is_split_into_several() {
     let (cluster, told) = watched(Manner { chunk: 1000, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let most = u64::from(PART_TASKS_MAX);
@@ -272,7 +272,7 @@ fn call_continues_in_a_new_batch_when_one_is_full() {
 }
 
 #[test]
-fn failure_ends_the_call_and_carries_the_finished_results() {
+fn error_of_a_failed_run_includes_the_results_finished_so_far() {
     let cluster = cluster(Manner { chunk: 1, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let error = parallel.run((0..50_000).map(delayed(fails_at_three))).unwrap_err();
@@ -291,7 +291,7 @@ fn failure_ends_the_call_and_carries_the_finished_results() {
 }
 
 #[test]
-fn the_context_travels_with_the_batch() {
+fn map_with_passes_its_shared_value_to_every_task() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let table: Vec<u64> = (0..100).map(square).collect();
@@ -347,7 +347,7 @@ fn blocking_iterator_does_not_delay_earlier_items() {
 }
 
 #[test]
-fn batch_can_be_awaited_streamed_and_cancelled() {
+fn started_run_can_be_awaited_or_streamed_or_cancelled() {
     let cluster = cluster(Manner { delay: Duration::from_millis(1), ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let batches: Vec<_> =
@@ -369,7 +369,7 @@ fn batch_can_be_awaited_streamed_and_cancelled() {
 }
 
 #[test]
-fn every_kind_of_call_reports_progress() {
+fn every_way_of_running_parallel_reports_progress() {
     let cluster = cluster(Manner { delay: Duration::from_millis(5), ..Manner::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for n_jobs in [1, -1] {
@@ -406,7 +406,7 @@ fn every_kind_of_call_reports_progress() {
 }
 
 #[test]
-fn async_call_yields_while_its_window_is_full() {
+fn run_async_yields_to_other_futures_at_the_pre_dispatch_limit() {
     let cluster = cluster(Manner { delay: Duration::from_millis(1), ..Manner::default() });
     let pulled = Cell::new(0);
     let calls = (0..100).inspect(|_| pulled.set(pulled.get() + 1)).map(delayed(square));
@@ -454,7 +454,7 @@ fn oversized_call_is_reported_with_its_size() {
 }
 
 #[test]
-fn embedded_cluster_shutdown_ends_its_calls_at_once() {
+fn local_cluster_shutdown_ends_pending_calls_at_once() {
     let cluster = cluster(Manner { ends: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let begun = Instant::now();
@@ -472,7 +472,7 @@ fn embedded_cluster_shutdown_ends_its_calls_at_once() {
 }
 
 #[test]
-fn several_threads_share_one_cluster() {
+fn several_threads_can_use_one_cluster_at_once() {
     let cluster = cluster(Manner::default());
     std::thread::scope(|scope| {
         for thread in 0..4u64 {
@@ -489,7 +489,7 @@ fn several_threads_share_one_cluster() {
 }
 
 #[test]
-fn batch_end_is_never_delivered_before_its_last_outcomes() {
+fn run_is_not_reported_complete_before_its_last_results_are_delivered() {
     let cluster = cluster(Manner { chunk: 3, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     for n in 0..400u64 {
@@ -503,7 +503,7 @@ fn batch_end_is_never_delivered_before_its_last_outcomes() {
 }
 
 #[test]
-fn an_execution_of_another_cluster_is_refused() {
+fn task_handle_from_another_cluster_is_refused() {
     let cluster = cluster(Manner::default());
     let task = crate::TaskId { batch: crate::BatchId([7; 16]), index: 0 };
     let foreign = crate::execution::tests::unknown::<u64>(task);

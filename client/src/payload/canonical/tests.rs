@@ -45,7 +45,7 @@ enum Shape {
 struct Marker;
 
 #[test]
-fn encoding_matches_golden_bytes() {
+fn cache_key_encoding_matches_golden_bytes() {
     assert_eq!(of(&7u8), [0x03, 7]);
     assert_eq!(of(&0x0102_0304u32), [0x05, 4, 3, 2, 1]);
     assert_eq!(of(&-2i64), [0x0b, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
@@ -72,7 +72,7 @@ fn encoding_matches_golden_bytes() {
 }
 
 #[test]
-fn number_sequence_hashes_as_the_blob_of_its_bytes() {
+fn cache_key_of_a_numeric_vector_uses_the_hash_of_its_raw_bytes() {
     let array = |name: &str, bytes: &[u8]| {
         let length = (bytes.len() as u64).to_le_bytes();
         let mut all = b"\x1carray\xff\x10".to_vec();
@@ -121,7 +121,7 @@ fn wrong_size_hint_does_not_change_the_hash() {
 
 /// joblib's `test_trivial_hash`: different values of a list differ.
 #[test]
-fn equal_numbers_of_different_types_differ() {
+fn equal_numbers_of_different_types_hash_differently() {
     let all = [
         of(&1u8),
         of(&1u16),
@@ -196,7 +196,7 @@ fn map_and_set_order_does_not_affect_the_hash() {
 }
 
 #[test]
-fn only_hash_maps_and_sets_count_as_unordered() {
+fn cache_key_ignores_element_order_only_for_hash_maps_and_hash_sets() {
     assert!(has_no_order("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
     assert!(has_no_order("&hashbrown::set::HashSet<u8>") && has_no_order("HashSet"));
     assert!(!has_no_order("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));
@@ -226,7 +226,7 @@ fn skipped_field_does_not_affect_the_hash() {
 }
 
 #[test]
-fn long_values_have_a_short_canonical_form() {
+fn cache_key_encoding_of_a_large_value_stays_small() {
     let text = "a".repeat(TEXT_BYTES_MAX);
     assert_eq!(of(&text).len(), 9 + text.len());
     let longer = text + "a";

@@ -77,7 +77,7 @@ fn remote_array_transfers_only_the_parts_that_are_read() {
 }
 
 #[test]
-fn only_arrays_without_a_handle_are_evicted() {
+fn full_worker_evicts_an_array_only_after_all_its_handles_are_dropped() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker_with("one", Vec::new(), 30 << 20);
     let client = cluster.client();
@@ -98,7 +98,7 @@ fn only_arrays_without_a_handle_are_evicted() {
 }
 
 #[test]
-fn array_survives_holder_loss_and_is_replicated_again() {
+fn array_is_replicated_again_after_a_worker_with_a_copy_is_lost() {
     let cluster = TestCluster::start(1);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
     let client = cluster.client();
@@ -135,7 +135,7 @@ fn stored_array_gets_the_requested_replica_count() {
 }
 
 #[test]
-fn array_is_still_kept_after_a_leader_change() {
+fn array_is_still_replicated_after_a_leader_change() {
     let mut cluster = TestCluster::start(3);
     let one = cluster.worker("one");
     let client = cluster.client();
@@ -150,7 +150,7 @@ fn array_is_still_kept_after_a_leader_change() {
 }
 
 #[test]
-fn draining_worker_hands_over_its_only_copies() {
+fn stopping_worker_first_hands_over_arrays_that_no_other_worker_has() {
     let cluster = TestCluster::start(1);
     let mut one = cluster.worker("one");
     let client = cluster.client();
@@ -166,7 +166,7 @@ fn draining_worker_hands_over_its_only_copies() {
 }
 
 #[test]
-fn draining_worker_without_a_successor_leaves_at_once() {
+fn stopping_worker_exits_at_once_if_no_other_worker_can_take_its_arrays() {
     let cluster = TestCluster::start(1);
     let mut one = cluster.worker("one");
     let client = cluster.client();
@@ -206,7 +206,7 @@ fn lost_array_is_named_in_the_error() {
 }
 
 #[test]
-fn a_handle_without_its_session_is_an_error() {
+fn loading_a_remote_array_fails_after_the_client_disconnects() {
     let cluster = TestCluster::start(1);
     let one = cluster.worker("one");
     let client = cluster.client();
