@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_chunk_count_matches_its_length() {
+    fn manifest_is_rejected_if_its_chunk_count_does_not_fit_the_blob_length() {
         assert!(Manifest::new(0, Vec::new()).is_ok());
         let one = || alloc::vec![ChunkId::of(b"")];
         assert!(Manifest::new(1, one()).is_ok());

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn attempt_ids_are_ordered_by_term_first() {
+    fn task_attempt_ids_are_ordered_by_raft_term_first() {
         let old = AttemptId { term: Term(1), number: u64::MAX };
         let new = AttemptId { term: Term(2), number: 0 };
         assert!(old < new);

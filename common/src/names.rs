@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn maximum_number_of_references_fits_a_segment() {
+    fn longest_list_of_arrays_referenced_by_a_result_fits_the_size_limit() {
         let mut string = Vec::new();
         codec::encode(&names(NAMES_MAX), &mut string).unwrap();
         assert!(string.len() + (1 << 20) < SEGMENT_BYTES_MAX, "{}", string.len());
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn value_is_read_without_its_references() {
+    fn result_and_its_list_of_referenced_arrays_can_be_read_separately() {
         let mut string = Vec::new();
         codec::encode(&names(2), &mut string).unwrap();
         let mut builder = SegmentBuilder::new(1);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_lists_referenced_blobs_and_its_own_if_stored() {
+    fn blobs_needed_by_a_result_are_its_arrays_and_the_blob_that_stores_it() {
         let blob = |n| BlobRef { id: BlobId([n; 32]), bytes: n.into() };
         let string = |contents: Vec<Content>| {
             let contents = contents.into_iter().map(|content| (content, true)).collect();

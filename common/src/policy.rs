@@ -220,7 +220,7 @@ mod tests {
     use crate::id::BatchId;
 
     #[test]
-    fn negative_n_jobs_counts_back_and_is_at_least_one() {
+    fn negative_n_jobs_counts_back_from_all_cores_and_gives_at_least_one() {
         let cap = |n_jobs| Policy { n_jobs, ..Policy::default() }.cap(4);
         assert_eq!([cap(-1), cap(-2), cap(-4), cap(-9), cap(3), cap(9)], [4, 3, 1, 1, 3, 9]);
     }

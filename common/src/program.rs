@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn incompatibility_error_names_both_sides() {
+    fn platform_mismatch_error_names_both_glibc_versions_or_the_architecture() {
         let worker = linux("x86_64", Some((2, 31)));
         assert_eq!(linux("x86_64", Some((2, 31))).obstacle(&worker), None);
         assert_eq!(linux("x86_64", None).obstacle(&worker), None);

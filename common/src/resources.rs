@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_missing_resource_is_named() {
+    fn resource_check_returns_the_first_resource_that_a_worker_lacks() {
         let whole = Resources::cpus(4).with("gpu", 1);
         assert!(Resources::cpus(4).with("gpu", 1).fits(&whole));
         assert_eq!(Resources::cpus(1).with("gpu", 2).missing(&whole), Some(("gpu", 2, 1)));

@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_lengths_are_encoded_once() {
+    fn length_is_encoded_only_once_for_values_of_equal_length() {
         let mut builder = SegmentBuilder::new(0);
         for n in 0u64..1000 {
             builder.push_with(DONE, |out| out.extend_from_slice(&n.to_le_bytes()));
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn a_builder_can_be_used_again() {
+    fn segment_builder_starts_empty_again_after_finish() {
         let mut builder = SegmentBuilder::new(0);
         builder.push(0, [&b"one"[..]].into_iter());
         builder.finish();
@@ -613,7 +613,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_never_panic(
+        fn parsing_a_damaged_segment_never_panics(
             tasks in prop::collection::vec(
                 (0u16..2, prop::collection::vec(prop::collection::vec(any::<u8>(), 0..4), 1..3)),
                 1..8,

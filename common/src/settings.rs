@@ -130,7 +130,7 @@ mod tests {
     use super::CacheStep::{self, Find, Release, Reserve, Store, Upload};
 
     #[test]
-    fn cache_step_round_trips() {
+    fn cache_operation_round_trips_as_text() {
         for step in [Find, Reserve, Release, Store { task_us: 7 }, Upload { task_us: u32::MAX }] {
             assert_eq!(CacheStep::parse(&step.value()), Some(step));
         }

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn admission_counts_only_current_members() {
+    fn rejoining_coordinator_does_not_wait_for_removed_members() {
         let two_was_removed = [old(7, Some(90)), None, old(7, None)];
         assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), Step::Copy { term: 7, to: 90 });
         assert_eq!(
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn new_coordinator_must_be_added_and_then_needs_only_the_leader() {
+    fn new_coordinator_waits_to_be_added_and_then_copies_the_log_from_the_leader() {
         let one_is_lost = [old(7, Some(90)), None];
         assert_eq!(step_of_3(&one_is_lost, "1* 2*"), Step::AwaitOperator);
         assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), Step::Copy { term: 7, to: 90 });

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_used_directory_is_accepted() {
+    fn coordinator_accepts_only_the_data_directory_it_used_last() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
         used(&first, &identity, false).unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_that_was_opened_but_never_used_is_not_recorded() {
+    fn merely_opening_a_data_directory_does_not_record_it_as_last_used() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
         Directory::open(&second, &identity, true).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_of_the_first_release_is_recorded_as_last_used() {
+    fn data_directory_from_the_first_release_is_accepted_and_recorded_as_last_used() {
         let (_root, [first, second, identity]) = directories();
         fs::create_dir_all(first.join("raft/log")).unwrap();
         used(&first, &identity, false).unwrap();

@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_hands_over_before_its_removal() {
+    fn leader_transfers_leadership_before_its_removal() {
         assert_eq!(step(0, 1, "1 2 3", &[1, 2, 3]), Ok(Step::HandOver));
         assert_eq!(step(2, 1, "1, 2", &[1, 2]), vote(&[1, 2]), "there is nobody yet");
         assert_eq!(step(2, 1, "1 2", &[1, 2]), Ok(Step::HandOver));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_was_interrupted_is_finished_first() {
+    fn interrupted_membership_change_is_finished_before_the_next() {
         assert_eq!(step(5, 0, "1 2 3 | 1 3 4", &[1, 3, 4]), vote(&[1, 3, 4]));
         assert_eq!(step(5, 0, "1 2 3, 4", &[1, 2, 3]), Err(Refusal::OneAtATime(4)));
         assert_eq!(step(0, 4, "1 2 3, 4", &[1, 2, 3]), Ok(Step::RemoveLearner(4)));

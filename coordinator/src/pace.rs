@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_newcomers_are_limited() {
+    fn number_of_connections_waiting_for_a_handshake_is_limited() {
         let pace = Pace::new(Instant::now());
         let mut turns: Vec<Turn> = (0..1000).filter_map(|_| pace.turn(Instant::now())).collect();
         assert_eq!(turns.len(), NEWCOMERS_MAX);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stalled_coordinator_refuses_old_dials_and_does_not_catch_up() {
+    async fn coordinator_refuses_stale_handshakes_after_a_stall_and_still_paces_new_ones() {
         let now = Instant::now();
         let pace = Pace::new(now - WAIT_MAX);
         assert!(!pace.turn(now - WAIT_MAX).unwrap().wait().await);

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_is_single_use_and_expires() {
+    fn login_secret_is_single_use_and_expires() {
         let secrets = Secrets::default();
         let ann = || Asker::Owner("ann".into());
         let issue = |hours| secrets.issue(ann(), Duration::from_hours(hours)).unwrap();

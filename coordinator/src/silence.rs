@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn late_answer_does_not_count_as_silence() {
+    fn peer_that_answers_late_is_not_logged_as_unreachable() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         for second in 0..100 {
             for ms in [0, 100, 900] {
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_tracked_per_message_stream() {
+    fn failing_appends_to_a_peer_are_logged_even_if_its_heartbeats_succeed() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let mut reports = Vec::new();
         for ms in (0..3000).step_by(100) {

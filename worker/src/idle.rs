@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_worker_holding_data_stays_and_can_take_new_tasks() {
+    fn idle_worker_with_the_only_copy_of_data_stays_and_can_take_new_tasks() {
         let looks = [
             (10, Tie::Data),
             (900, Tie::Data),

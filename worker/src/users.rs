@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_identity_gets_a_unique_and_stable_user_id() {
+    fn each_client_identity_gets_a_unique_and_stable_unix_user_id() {
         let folder = tempfile::tempdir().unwrap();
         let open =
             || Users::of_identities(7..=9, folder.path().join("users"), |id| id == 8).unwrap();

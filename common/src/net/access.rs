@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_serve_only_chunks_and_direct_links() {
+    fn non_coordinators_accept_links_only_for_data_transfer() {
         for acceptor in [Role::Worker, Role::Client, Role::Admin] {
             for (opener, purpose) in
                 Role::ALL.into_iter().flat_map(|role| Purpose::ALL.map(|purpose| (role, purpose)))
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn each_frame_kind_has_one_purpose() {
+    fn no_two_link_types_share_a_frame_kind() {
         let mut kinds: Vec<_> = Purpose::ALL
             .into_iter()
             .flat_map(|purpose| <[Kind; 2]>::from(purpose.kinds()))

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_messages_of_a_finished_loop_are_received() {
+    async fn message_sent_just_before_a_channel_handler_exits_is_received() {
         let (near, mut far) = Channel::<&str, ()>::pair();
         let down = near.serve(|event| {
             let Event::Up { out, .. } = event else { panic!("{event:?}") };

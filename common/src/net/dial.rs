@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_coordinators_name_ends_in_its_id() {
+    fn coordinator_id_is_parsed_from_the_end_of_its_name() {
         assert_eq!(coordinator_of("coordinator-12"), Some(CoordinatorId(12)));
         assert_eq!(coordinator_of("3"), Some(CoordinatorId(3)));
         assert_eq!(coordinator_of("main"), None);

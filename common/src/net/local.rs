@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "as it is")]
-    fn panic_is_propagated() {
+    fn panic_in_a_future_reaches_the_caller_of_run() {
         _ = run(async { panic!("as it is") });
     }
 }

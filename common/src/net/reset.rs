@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reset_key_is_stable_across_restarts() {
+    fn quic_stateless_reset_key_is_stable_across_restarts() {
         let (before, after) = (token_key(&[1; 32]), token_key(&[1; 32]));
         let mut signature = [0; 32];
         before.sign(b"connection", &mut signature);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn all_initial_coordinators_can_be_replaced() {
+    fn list_of_known_coordinators_follows_the_replacement_of_all_initial_ones() {
         let mut roster = Roster::new(&places(&["a:1", "b:1"]));
         assert_eq!(roster.met(0, CoordinatorId(1)), None);
         assert_eq!(roster.met(1, CoordinatorId(2)), None);

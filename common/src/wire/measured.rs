@@ -57,7 +57,7 @@ mod tests {
     use crate::id::Term;
 
     #[test]
-    fn measurements_of_a_later_release_are_skipped() {
+    fn unknown_worker_metrics_from_a_later_release_are_skipped() {
         let starting = Measurement::Starting(vec![AttemptId { term: Term(3), number: 7 }]);
         // Three entries, each after its length. The first and the last have the tags 200 and 201.
         let sent = [3, 2, 200, 9, 4, 0, 1, 3, 7, 1, 201];

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn untrusted_chunk_needs_are_bounded() {
+    fn list_of_chunks_that_tasks_need_is_invalid_if_malformed_or_too_long() {
         let part = |blob, start, end| BlobPart { blob, chunks: ChunkRange::new(start, end) };
         assert!(needs([part(0, 3, 4)].into(), 1).is_valid());
         assert!(needs([].into(), 1).is_valid());

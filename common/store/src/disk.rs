@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_buffers_are_written_consecutively() {
+    fn vectored_write_puts_the_second_buffer_right_after_the_first() {
         let file = tempfile::tempfile().unwrap();
         for pieces in [[&b"abc"[..], b"defg"], [b"hi", b""], [b"", b""]] {
             file.write_both_at(pieces, 3).unwrap();

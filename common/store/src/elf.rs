@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn other_file_formats_are_recognized() {
+    fn scripts_and_32_bit_or_truncated_elf_files_give_distinct_errors() {
         assert_eq!(glibc_needed(b"#!/bin/sh\n"), Err(ElfError::NotElf));
         assert_eq!(glibc_needed(b"\x7fELF\x01\x01\x01"), Err(ElfError::Unsupported));
         assert!(matches!(glibc_needed(&own()[..100]), Err(ElfError::Damaged(_))));

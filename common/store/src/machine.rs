@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn tightest_cgroup_decides_what_is_free_and_caches_count_as_free() {
+    fn free_memory_follows_the_tightest_cgroup_and_includes_the_page_cache() {
         let text = |file: &Path| {
             String::from(match file.to_str().unwrap() {
                 "/proc/meminfo" => "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 0 kB\n",

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_open_files_are_explained() {
+    fn error_for_too_many_open_files_mentions_ulimit() {
         let error = io::Error::from(Errno::MFILE);
         assert!(explain(&error).contains("ulimit -Hn"));
         assert!(!explain(&io::Error::from(Errno::NOENT)).contains("ulimit"));

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn close_reads_as_empty_and_oversized_messages_fail() {
+    fn socket_rejects_oversized_messages_and_reads_empty_once_closed() {
         let (one, other) = pair().unwrap();
         send(&one, &[7; 65], &[]).unwrap();
         assert!(receive(&other, 64).is_err());

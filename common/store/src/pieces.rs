@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_stream_is_an_error() {
+    fn stream_without_its_end_marker_is_an_error() {
         let whole = written(&[&[7; PIECE_BYTES + 9]], true);
         for end in [0, 3, 4, 100, PIECE_BYTES + 4, PIECE_BYTES + 6, whole.len() - 1] {
             let error = read(&whole[..end]).unwrap_err();

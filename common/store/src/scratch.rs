@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn unlocked_directory_is_swept_despite_pid_reuse() {
+    fn abandoned_temporary_directory_is_removed_even_if_its_pid_is_reused() {
         let parent = tempfile::tempdir().unwrap();
         // The number of a process that lives, but that did not make the directory.
         let left = parent.path().join(format!("{PREFIX}{}-4000000", std::process::id()));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn sweep_spares_directories_of_other_machines() {
+    fn cleanup_spares_temporary_directories_of_other_machines() {
         let parent = tempfile::tempdir().unwrap();
         let own = Directory::locked(parent.path()).unwrap();
         let theirs = parent.path().join(format!("{PREFIX}7-0-00000000"));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sockets_need_a_short_path() {
+    fn long_temporary_directory_falls_back_to_tmp_only_for_sockets() {
         let long = PathBuf::from(format!("/{}", "scratch/".repeat(8)));
         assert_eq!(
             (short(long.clone()), short("/var/tmp".into())),
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn other_users_can_traverse_only_when_allowed() {
+    fn other_users_can_enter_a_temporary_directory_only_when_allowed() {
         let parent = tempfile::tempdir().unwrap();
         let directory = Directory::locked(parent.path()).unwrap();
         assert_eq!(mode(directory.path()), 0o700);

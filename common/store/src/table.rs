@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn same_pid_in_another_container_is_detected() {
+    fn open_error_explains_a_pid_clash_with_another_container() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         if let Some(closing) = heed::env_closing_event(dir.path().canonicalize().unwrap()) {

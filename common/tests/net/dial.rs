@@ -47,7 +47,7 @@ fn deaf(ip: impl Into<std::net::IpAddr>) -> std::net::UdpSocket {
 }
 
 #[tokio::test]
-async fn persistent_link_works_both_ways_until_its_receiver_drops() {
+async fn reconnecting_link_sends_and_receives_until_its_handler_stops() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "coordinator-7"));
     let dialler = dialler(&authority, server.address);
@@ -106,7 +106,7 @@ async fn dial_error_prefers_a_refusal_over_a_timeout() {
 }
 
 #[tokio::test]
-async fn queued_messages_are_sent_after_the_receiver_drops() {
+async fn queued_messages_are_still_sent_after_the_link_handler_stops() {
     let (near, far, _alive) = soon(both_ends()).await;
     let (mut sender, mut receiver) = far.split();
     let out: Mutex<Option<UnboundedSender<Up>>> = Mutex::default();

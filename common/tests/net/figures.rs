@@ -19,7 +19,7 @@ async fn connected() -> (Link<Up, Down>, impl Sized) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement"]
-async fn throughput_of_bulk_and_small_frames() {
+async fn benchmark_throughput_of_large_and_small_frames() {
     let bulk = Bytes::from(vec![7; 4 << 20]);
     for frames in [2, 8, 64] {
         let (link, _alive) = connected().await;

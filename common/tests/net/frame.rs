@@ -56,7 +56,7 @@ fn lengths_beyond_the_caps_are_refused_from_the_header_alone() {
 }
 
 #[test]
-fn the_version_is_checked_before_the_kind() {
+fn frame_with_an_old_version_and_an_unknown_kind_gives_the_version_error() {
     let mut bytes = GOLDEN[0].3;
     let (theirs, ours) = (OLDEST_VERSION - 1, PROTOCOL_VERSION);
     bytes[4..6].copy_from_slice(&theirs.to_le_bytes());
@@ -73,7 +73,7 @@ fn the_version_is_checked_before_the_kind() {
 }
 
 #[test]
-fn a_frame_of_another_link_is_refused() {
+fn frame_of_an_unexpected_kind_is_refused() {
     let header = Header::new(Kind::WorkerToCoordinator, 0, 0).unwrap();
     assert_eq!(
         header.expect(Kind::ClientToCoordinator),
@@ -86,7 +86,7 @@ fn a_frame_of_another_link_is_refused() {
 
 proptest! {
     #[test]
-    fn random_bytes_never_panic(bytes: [u8; HEADER_BYTES]) {
+    fn decoding_random_bytes_as_a_header_never_panics(bytes: [u8; HEADER_BYTES]) {
         let _ = Header::decode(&bytes);
     }
 

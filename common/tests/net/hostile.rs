@@ -122,7 +122,7 @@ async fn raw_hello(
 }
 
 #[tokio::test]
-async fn a_close_is_noticed_with_its_reason() {
+async fn peer_learns_why_its_connection_was_closed() {
     let ca = authority(1);
     let server = bind(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
@@ -147,7 +147,7 @@ async fn a_close_is_noticed_with_its_reason() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_shuts_down_ends_links_in_order() {
+async fn peer_sees_an_endpoint_shutdown_as_a_graceful_close() {
     let ca = authority(1);
     let server = bind(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
@@ -265,7 +265,7 @@ impl Mortal {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_peer_is_noticed() {
+async fn connection_to_a_killed_peer_times_out() {
     let ca = authority(1);
     let server = Mortal::start(identity(&ca, Role::Coordinator, "c1"), LOOPBACK).unwrap();
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));

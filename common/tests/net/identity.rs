@@ -29,7 +29,7 @@ fn init(seed: u8) -> tempfile::TempDir {
 }
 
 #[test]
-fn the_layout_is_as_documented_and_secrets_are_private() {
+fn identity_files_have_the_documented_names_and_only_the_owner_can_read_keys() {
     let dir = init(1);
     // What is no secret may be read by all whom the umask lets read any file.
     let any = dir.path().join("any");
@@ -52,7 +52,7 @@ fn the_layout_is_as_documented_and_secrets_are_private() {
 }
 
 #[test]
-fn a_folder_can_be_moved_to_another_machine_on_its_own() {
+fn identity_folder_loads_without_the_rest_of_the_cluster_directory() {
     let (dir, machine) = (init(1), tempfile::tempdir().unwrap());
     let moved = machine.path().join("identity");
     fs::rename(dir.path().join("w-1"), &moved).unwrap();
@@ -64,7 +64,7 @@ fn a_folder_can_be_moved_to_another_machine_on_its_own() {
 }
 
 #[test]
-fn a_loaded_authority_issues_identities_of_the_same_cluster() {
+fn reloaded_certificate_authority_issues_identities_of_the_same_cluster() {
     let dir = init(1);
     let ca = Authority::load(dir.path()).unwrap();
     assert_eq!(ca.cluster(), ClusterId([1; 16]));
@@ -88,7 +88,7 @@ fn identity_files_are_never_overwritten() {
 }
 
 #[test]
-fn invalid_names_are_rejected() {
+fn invalid_identity_names_are_rejected() {
     let ca = authority(1);
     for name in ["", "Alice", "a/b", "..", "-a", "a b", "ä", &"x".repeat(64)] {
         let error = ca.issue(Role::Client, name, year(), name.into()).unwrap_err();
@@ -98,7 +98,7 @@ fn invalid_names_are_rejected() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn error_names_the_missing_identity_file() {
     for name in ["cert.pem", "key.pem", "ca.pem", "reset.key"] {
         let dir = init(1);
         fs::remove_file(dir.path().join("w-1").join(name)).unwrap();
@@ -112,7 +112,7 @@ fn a_missing_file_is_named() {
 }
 
 #[test]
-fn damaged_files_are_named() {
+fn error_names_the_damaged_identity_file() {
     for (name, content, expected) in [
         ("cert.pem", "", "cert.pem holds no certificate"),
         (
@@ -132,7 +132,7 @@ fn damaged_files_are_named() {
 }
 
 #[test]
-fn the_files_of_two_clusters_do_not_mix() {
+fn identity_with_the_key_or_ca_of_another_cluster_is_rejected() {
     let (ours, theirs) =
         (files(&authority(1), Role::Worker, "w"), files(&authority(2), Role::Worker, "w"));
     let now = SystemTime::now();
@@ -149,7 +149,7 @@ fn the_files_of_two_clusters_do_not_mix() {
 }
 
 #[test]
-fn dates_are_checked_when_loading() {
+fn expired_or_not_yet_valid_certificate_is_rejected_on_load() {
     let files = files(&authority(1), Role::Worker, "w");
     let now = SystemTime::now();
     let day = Duration::from_secs(24 * 60 * 60);
@@ -162,7 +162,7 @@ fn dates_are_checked_when_loading() {
 }
 
 #[test]
-fn an_identity_cannot_sign_for_others() {
+fn certificate_signed_by_a_worker_is_rejected() {
     let ca = authority(1);
     let impostor = files(&ca, Role::Worker, "w");
     let dir = tempfile::tempdir().unwrap();

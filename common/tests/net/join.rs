@@ -91,7 +91,7 @@ async fn joining_machine_gets_a_trusted_identity() {
 }
 
 #[tokio::test]
-async fn issuer_cannot_certify_coordinators_or_admins() {
+async fn join_token_cannot_obtain_a_coordinator_or_admin_certificate() {
     let ca = authority(1);
     let door = open_door(&ca);
     for role in [Role::Coordinator, Role::Admin] {
@@ -115,7 +115,7 @@ async fn join_sends_nothing_to_a_coordinator_of_another_cluster() {
 }
 
 #[tokio::test]
-async fn connection_without_a_certificate_is_not_a_peer() {
+async fn connection_without_a_certificate_can_only_ask_to_join() {
     let ca = authority(1);
     let mut door = open_door(&ca);
     let address = door.places[0].addresses().await.unwrap()[0];

@@ -27,7 +27,7 @@ fn pattern(bytes: usize) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_echoes_every_size() {
+async fn messages_from_empty_to_maximum_size_round_trip_over_a_link() {
     let (mut link, _alive) = soon(echoing()).await;
     for bytes in [0, 1, 4 << 10, (4 << 10) + 1, 100_000, 4 << 20, BULK_BYTES_MAX] {
         soon(assert_echoes(&mut link, "size", pattern(bytes))).await;
@@ -37,7 +37,7 @@ async fn a_link_echoes_every_size() {
 
 /// Feeds many frames, some with bulk, finishes, and expects all of them in order and then the end.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_keeps_order_to_the_end() {
+async fn link_delivers_all_frames_in_order_before_end_of_stream() {
     let (link, _alive) = soon(echoing()).await;
     let (mut sender, mut receiver) = link.split();
     let feeding = async move {
@@ -61,7 +61,7 @@ async fn a_link_keeps_order_to_the_end() {
 
 /// Drops a `recv` again and again in the middle of a frame.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_receives_whole_frames_when_interrupted() {
+async fn cancelling_a_receive_in_the_middle_of_a_frame_loses_no_data() {
     let (link, _alive) = soon(echoing()).await;
     let (mut sender, mut receiver) = link.split();
     let sending = async move {
@@ -87,7 +87,7 @@ async fn a_link_receives_whole_frames_when_interrupted() {
 
 /// What is too large is refused before anything is sent, and the link goes on.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_refuses_to_send_too_much() {
+async fn link_refuses_to_send_an_oversized_message_and_stays_usable() {
     let (mut link, _alive) = soon(echoing()).await;
     let max = Kind::ClientToCoordinator.head_bytes_max();
     let error = soon(link.send(Up("x".repeat(max as usize)), Bytes::new())).await.unwrap_err();

@@ -82,7 +82,7 @@ async fn server_with_the_wrong_name_is_rejected() {
 }
 
 #[tokio::test]
-async fn expired_client_certificate_fails_at_the_first_link() {
+async fn expired_client_certificate_is_reported_when_the_first_stream_is_opened() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(expired(&ca, Role::Client, "alice"));
@@ -135,7 +135,7 @@ async fn unknown_application_protocol_is_rejected() {
 }
 
 #[tokio::test]
-async fn worker_is_denied_a_client_link_but_stays_connected() {
+async fn worker_that_acts_as_a_client_is_refused_but_stays_connected() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
@@ -166,7 +166,7 @@ async fn worker_is_denied_a_client_link_but_stays_connected() {
 }
 
 #[tokio::test]
-async fn an_admin_may_open_a_client_link() {
+async fn admin_may_connect_as_a_client() {
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Admin, "root"));
@@ -197,7 +197,7 @@ fn header_of_former_version(kind: Kind) -> [u8; HEADER_BYTES] {
 }
 
 #[tokio::test]
-async fn opener_version_mismatch_names_both_versions() {
+async fn error_for_an_outdated_client_names_both_protocol_versions() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let client = RawClient::with_certificate(&files(&ca, Role::Client, "alice"));
@@ -218,7 +218,7 @@ async fn opener_version_mismatch_names_both_versions() {
 }
 
 #[tokio::test]
-async fn acceptor_version_mismatch_names_both_versions() {
+async fn error_for_an_outdated_server_names_both_protocol_versions() {
     let ca = authority(1);
     let server = raw::serve(&files(&ca, Role::Coordinator, "c1"));
     let address = server.local_addr().unwrap();

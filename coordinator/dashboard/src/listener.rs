@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_peer_is_disconnected_in_every_phase() {
+    async fn client_that_stalls_at_any_stage_of_an_http_request_is_disconnected() {
         let address = start(Limits { request: SOON, ..NO_LIMITS }).await;
         for text in [
             "",

@@ -69,7 +69,7 @@ def test_non_loopback_address_needs_tls_and_a_login(tmp_path, page):
         assert link.startswith("https") and page.goto(link).status == 401
 
 
-def test_the_link_of_a_user_shows_only_their_jobs(cluster):
+def test_login_link_of_a_user_shows_only_their_jobs(cluster):
     job = cluster.run("singles", 1)
     subprocess.run([BUILD / "allhands", "init", cluster.dir, "--add", "client:ann"], check=True)
     for name, rights in [("ann", [404, 403]), ("client", [200, 403]), ("admin", [200, 200])]:
@@ -80,7 +80,7 @@ def test_the_link_of_a_user_shows_only_their_jobs(cluster):
         assert [status(cluster, f"GET {path}", Cookie=cookie) for path in [f"/jobs/{job}", "/workers"]] == rights
 
 
-def test_browsers_are_shown_the_certificate_that_is_given(tmp_path):
+def test_dashboard_serves_the_configured_tls_certificate(tmp_path):
     with Cluster(tmp_path, coordinators=1) as cluster:
         cert, key = cluster.dir / "admin/cert.pem", cluster.dir / "admin/key.pem"
         serve_on_all_addresses(cluster, "--http-cert", cert, "--http-key", key)

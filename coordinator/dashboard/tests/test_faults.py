@@ -30,7 +30,7 @@ def test_open_pages_survive_the_loss_of_the_leader(tmp_path, page):
         expect(page.locator("[data-state=silent]")).to_have_count(1)
 
 
-def test_a_lost_worker_is_named(cluster, page):
+def test_job_page_names_a_lost_worker(cluster, page):
     page.goto(f"{cluster.url()}/jobs/{cluster.start('even', 600)}")
     expect(page.locator(".timeline")).to_contain_text("worker-2")
     cluster.kill("worker-2")

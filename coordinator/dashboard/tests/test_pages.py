@@ -56,7 +56,7 @@ def test_pages_show_a_running_job_until_it_is_cancelled(cluster, page):
     assert cluster.over(job)["cancelled"] == 1
 
 
-def test_one_task_is_explained_and_cancelled(cluster, page):
+def test_task_page_explains_the_state_of_a_task_and_can_cancel_it(cluster, page):
     job = cluster.start("troubled", 600)
     page.goto(cluster.ask("dashboard")["links"]["1"])
     page.goto(f"{cluster.url()}/jobs/{job}/timeline?by=calls")
@@ -104,7 +104,7 @@ def test_pages_show_what_tasks_are_waiting_for(cluster, page):
         expect(page.locator(".legend")).to_contain_text(text)
 
 
-def test_tabs_share_one_event_stream_and_hand_it_over(cluster, page):
+def test_browser_tabs_share_one_event_stream_and_reopen_it_when_its_tab_closes(cluster, page):
     streams = []
     page.context.on("request", lambda request: request.url.endswith("/changes") and streams.append(request))
     with page.expect_request("**/changes"):

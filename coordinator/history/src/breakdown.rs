@@ -340,12 +340,12 @@ mod tests {
     }
 
     #[test]
-    fn breakdown_identifies_a_slow_program_start() {
+    fn time_breakdown_identifies_a_slow_program_start() {
         assert_eq!(percent_of(&late(), &[]), [(Cause::Starting, 80), (Cause::Work, 20)]);
     }
 
     #[test]
-    fn breakdown_identifies_slots_used_by_another_job() {
+    fn time_breakdown_identifies_cores_used_by_another_job() {
         let (mut run, mut other) = (late(), run(details(vec![ran(0, 1, 0..9), ran(1, 2, 0..9)])));
         (run.summary.started_ms, other.summary.name) = (2000, "sweep".into());
         let neighbours = [Neighbour::of(&other, &run)];
@@ -356,14 +356,14 @@ mod tests {
     }
 
     #[test]
-    fn other_job_is_not_blamed_for_unneeded_slots() {
+    fn time_breakdown_does_not_blame_another_job_for_cores_this_job_did_not_need() {
         let run = run(details(vec![ran(0, 1, 0..10)]));
         let neighbours = [Neighbour::unread(&run.summary, &run)];
         assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::Tail, 50)]);
     }
 
     #[test]
-    fn breakdown_identifies_very_short_tasks() {
+    fn time_breakdown_identifies_very_short_tasks() {
         let mut spans: Vec<_> = (0..10).map(|n| ran(n, 1, n.into()..n.into())).collect();
         spans.iter_mut().for_each(|span| {
             span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50))
@@ -372,13 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn breakdown_identifies_a_straggler() {
+    fn time_breakdown_identifies_a_straggler() {
         let found = percent(vec![ran(0, 1, 0..2), ran(1, 2, 0..9)], vec![]);
         assert_eq!(found, [(Cause::Work, 55), (Cause::Tail, 35), (Cause::Program, 10)]);
     }
 
     #[test]
-    fn breakdown_identifies_waits_between_tasks() {
+    fn time_breakdown_identifies_waits_for_dependencies() {
         let (first, mut next) = (ran(0, 1, 0..9), ran(1, 2, 9..10));
         next.stretch.edges.push(Dependency {
             index: 1,
@@ -390,13 +390,13 @@ mod tests {
     }
 
     #[test]
-    fn breakdown_identifies_a_memory_shortage() {
+    fn time_breakdown_identifies_a_memory_shortage() {
         let queued = Span { queued_for: QueuedFor::Memory, ..ran(1, 1, 8..10) };
         assert_eq!(percent(vec![ran(0, 1, 0..8), queued], vec![])[1], (Cause::Memory, 40));
     }
 
     #[test]
-    fn breakdown_identifies_a_lost_worker() {
+    fn time_breakdown_identifies_a_lost_worker() {
         let mut lost = ran(1, 2, 0..3);
         lost.stretch.end = Some(End::GivenUp);
         let loss = (at(3), Event::WorkerLost { worker: WorkerId(2) });
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn breakdown_identifies_a_worker_without_the_data() {
+    fn time_breakdown_identifies_waits_for_data_transfer() {
         let late = ran(1, 2, 0..10);
         let (attempt, what) = (late.stretch.attempt.unwrap().0, Observation::Fetch { us: at(8).0 });
         let fetch = (at(8), Event::Observed { attempt, what });

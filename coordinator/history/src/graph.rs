@@ -56,7 +56,7 @@ mod tests {
     use crate::sample::{details, ran, run};
 
     #[test]
-    fn a_retry_adds_no_edge() {
+    fn retry_adds_no_edge_to_the_task_graph() {
         let (caller, mut range, mut retry) = (ran(9, 1, 0..4), ran(0, 2, 1..2), ran(5, 2, 2..3));
         let on = caller.stretch.first();
         range.stretch.range.end = 8;

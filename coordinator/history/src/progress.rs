@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn time_estimate_needs_a_total_and_a_connected_program() {
+    fn time_left_is_estimated_only_with_a_known_task_count_and_a_connected_program() {
         assert_eq!(left_us(&job(Some(5000), None), 1000), Some(49_000_000));
         assert_eq!(left_us(&job(None, None), 1000), None);
         assert_eq!(left_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);

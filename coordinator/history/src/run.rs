@@ -313,7 +313,7 @@ mod tests {
     use crate::sample::{at, details, ran, run};
 
     #[test]
-    fn task_is_found_both_in_its_original_range_and_in_its_retry() {
+    fn history_of_a_retried_task_has_both_attempts() {
         let mut range = ran(0, 1, 0..2);
         (range.stretch.range.end, range.stretch.failed) = (100, 2);
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_accounts_for_each_leaders_own_clock() {
+    fn timeline_aligns_the_clocks_of_successive_leaders() {
         let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(

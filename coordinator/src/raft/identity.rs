@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_owner_never_changes() {
+    fn data_directory_is_refused_if_locked_or_owned_by_another_node_or_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = ClusterId([1; 16]);
         let claim = Claim::take(dir.path(), cluster, 1).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_directory_is_refused() {
+    fn data_directory_with_unrelated_files_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
         let claim = Claim::take(dir.path(), ClusterId([1; 16]), 1);

@@ -442,13 +442,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commit_index_is_sent_with_the_next_append_or_alone() {
+    async fn commit_index_is_sent_alone_only_if_no_append_follows() {
         let requests = vec![append(0, 1, 0), append(1, 0, 1), append(1, 2, 1), append(3, 0, 3)];
         assert_eq!(heard(TrafficClass::Append, requests).await, [(1, 0), (2, 1), (0, 3)]);
     }
 
     #[tokio::test]
-    async fn a_heartbeat_and_a_first_probe_never_wait() {
+    async fn heartbeat_and_first_empty_append_to_a_follower_are_sent_without_delay() {
         let requests = || vec![append(1, 0, 1), append(1, 1, 1)];
         assert_eq!(heard(TrafficClass::Heartbeat, requests()).await, [(0, 1), (1, 1)]);
         assert_eq!(heard(TrafficClass::Append, requests()).await, [(0, 1), (1, 1)]);

@@ -48,7 +48,7 @@ async fn partitioned_leader_is_replaced_and_confirms_no_proposals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_restart_of_all_nodes_everything_is_applied_again() {
+async fn log_is_replayed_to_the_same_state_after_all_nodes_restart() {
     let mut cluster = Cluster::start(3).await;
     let mut last = 0;
     for number in 0..50 {
@@ -120,7 +120,7 @@ async fn a_restart_brings_back_no_segment_that_was_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_that_answers_slowly_catches_up() {
+async fn new_node_that_answers_slowly_catches_up() {
     let mut cluster = Cluster::start(1).await;
     let mut last = 0;
     // More than one append holds.
@@ -314,7 +314,7 @@ async fn leadership_is_handed_over_when_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_node_catches_up_votes_and_takes_over() {
+async fn added_nodes_catch_up_and_carry_on_after_the_first_node_stops() {
     let mut cluster = Cluster::start(1).await;
     cluster.write("one").await;
     cluster.start_node(2).await;

@@ -62,7 +62,7 @@ async fn everything_acknowledged_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn reads_are_bounded_by_bytes_but_give_at_least_one() {
+async fn log_read_respects_the_byte_limit_but_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = LogStore::open(dir.path(), Durability::Process).unwrap();
     append(&mut log, (0..20).map(|index| entry(index, 1 << 20))).await;

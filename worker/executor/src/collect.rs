@@ -408,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_queued_behind_other_ranges_is_not_run_time() {
+    fn time_queued_behind_other_tasks_does_not_count_as_run_time() {
         let now = Instant::now();
         let mut load =
             LoadOutcomes::new(0, TaskRange::new(0, 1), Clock::Since(now - Duration::from_secs(1)));
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_outcomes_merge_with_their_references() {
+    fn merging_results_of_adjacent_tasks_preserves_their_array_references() {
         let part = |start: u32, strings: &[&'static [u8]]| {
             let mut builder = SegmentBuilder::new(1);
             builder.push(0, strings.iter().copied());

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn non_utf8_directory_is_transferred() {
+    fn non_utf8_working_directory_round_trips_as_hex() {
         let name = OsStr::from_bytes(b"/old/caf\xe9");
         assert_eq!(of_hex(&hex(name)).as_deref(), Some(name));
     }

@@ -291,7 +291,7 @@ mod tests {
     use crate::blobs::StorePlace;
 
     #[test]
-    fn claims_that_no_leader_renews_expire() {
+    fn worker_unpins_blobs_that_a_new_leader_does_not_ask_for() {
         let dir = tempfile::tempdir().unwrap();
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let blobs = Blobs::embedded(StorePlace { dir: path, cluster, quota_bytes: 64 << 20 });
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn job_blobs_survive_a_worker_restart_until_a_leader_decides() {
+    async fn job_blobs_stay_pinned_after_a_worker_restart_until_a_leader_releases_them() {
         let dir = tempfile::tempdir().unwrap();
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let start = || {

@@ -27,7 +27,7 @@ fn store_is_created_on_first_use() {
 }
 
 #[test]
-fn partial_blob_lends_only_the_requested_range() {
+fn task_can_map_only_the_requested_bytes_of_a_partly_downloaded_blob() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let bytes: Vec<u8> = (0..3u32 << 20).map(|at| (at >> 12) as u8).collect();
@@ -46,7 +46,7 @@ fn partial_blob_lends_only_the_requested_range() {
 }
 
 #[test]
-fn blob_without_a_holder_is_reported_lost() {
+fn blob_that_no_machine_has_is_reported_lost() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let id = allhands_common::blob::Manifest::of(b"elsewhere").unwrap().id();
@@ -56,7 +56,7 @@ fn blob_without_a_holder_is_reported_lost() {
 }
 
 #[test]
-fn file_is_lent_only_while_registered_and_unchanged() {
+fn task_can_map_a_user_file_only_while_it_is_registered_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let path = dir.path().join("array");
@@ -77,7 +77,7 @@ fn file_is_lent_only_while_registered_and_unchanged() {
 }
 
 #[test]
-fn file_requested_by_blob_id_is_lent_in_place() {
+fn user_file_requested_by_its_hash_is_mapped_without_a_copy() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let path = dir.path().join("array");

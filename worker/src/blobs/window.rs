@@ -37,7 +37,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn mapped_window_covers_the_range_and_stops_at_the_end_of_the_blob() {
+    fn mapped_window_covers_the_requested_bytes_and_stops_at_the_end_of_the_blob() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_or_out_of_bounds_range_is_not_widened() {
+    fn empty_or_out_of_bounds_byte_range_is_not_widened_for_mapping() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(3..3, 9), 3..3);
         assert_eq!(around(3..10, 9), 3..10);
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn mapped_window_is_a_small_fraction_of_the_store() {
+    fn mapped_window_size_is_a_small_fraction_of_the_store_quota() {
         assert_eq!(bytes_in(1 << 40), GIB);
         assert_eq!(bytes_in(10 * GIB), GIB / 8);
         assert_eq!(bytes_in(0), 1 << 20, "not less than a chunk");

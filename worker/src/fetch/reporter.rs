@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_reported() {
+    fn worker_reports_only_changes_in_its_stored_blobs() {
         let reporter = BlobReporter::default();
         let messages = reporter.compare(vec![info(1, 1, 1), info(2, 2, 2), info(3, 0, 3)]);
         assert_eq!(messages, [have(&[(id(1), false), (id(2), true)], &[])], "3 has nothing yet");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn pinned_blobs_are_reported_first() {
+    fn registering_worker_lists_its_pinned_blobs_first() {
         let reporter = BlobReporter::default();
         let kept = BlobInfo { owners: vec![Owner::Lease(0)], ..info(1, 2, 1) };
         reporter.compare(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_blobs_are_always_reported() {
+    fn worker_reports_a_blob_on_request_even_if_nothing_changed() {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1)]);
         reporter.report_now(id(1));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_during_registration_are_reported_afterwards() {
+    fn blobs_added_or_removed_while_a_worker_registers_are_reported_afterwards() {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]);
         reporter.register();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_are_split_into_bounded_messages() {
+    fn long_list_of_stored_blobs_is_split_into_bounded_messages() {
         let reporter = BlobReporter::default();
         let many: Vec<BlobInfo> = (0..WORKER_BLOBS_MAX + 100)
             .map(|number| {

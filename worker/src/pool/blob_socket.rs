@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn array_writer_does_not_occupy_the_blocking_pool() {
+    fn storing_a_streamed_array_does_not_occupy_the_tokio_blocking_pool() {
         let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let (mut pipe, writer) = io::pipe().unwrap();

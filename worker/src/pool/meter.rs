@@ -220,14 +220,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_name_with_brackets_does_not_shift_the_fields() {
+    fn proc_stat_is_parsed_correctly_when_the_process_name_has_parentheses() {
         let stat = Stat::parse("7 (a) b) S 5 6 6 0 -1 0 1 2 3 4 100 50 30 20 20 0 1").unwrap();
         let cpu_us = 200 * 1_000_000 / clock_ticks_per_second();
         assert_eq!(stat, Stat { parent: 5, group: 6, cpu_us });
     }
 
     #[test]
-    fn memory_of_a_child_counts_for_its_executor() {
+    fn memory_of_a_task_process_includes_its_child_processes() {
         let script = "(x=$(head -c 8000000 /dev/zero | tr '\\0' x); echo; read -r _); true";
         let mut command = Command::new("sh");
         command.args(["-c", script]).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn output_beyond_the_budget_is_counted() {
+    fn output_beyond_the_rate_limit_is_dropped_and_counted() {
         let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
         assert!(budget.takes(LOG_BYTES_PER_SECOND_MAX));
         assert!(!budget.takes(1));

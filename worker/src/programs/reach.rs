@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unreachable_kind_of_holder_is_avoided_for_a_while() {
+    fn program_download_avoids_workers_or_relays_for_a_while_if_one_is_unreachable() {
         let holder =
             |role| Some(Holder { node: Node { role, name: String::new() }, addresses: Vec::new() });
         let holders = Holders { worker: holder(Role::Worker), relay: holder(Role::Coordinator) };

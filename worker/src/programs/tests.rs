@@ -103,7 +103,7 @@ async fn partial_download_resumes_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_damaged_piece_is_asked_for_once_more_and_then_refused() {
+async fn damaged_part_of_a_program_is_requested_once_more_before_the_download_fails() {
     for damaged in [Piece::Manifest, Piece::Chunk(0)] {
         for times in [1, 2] {
             let directory = tempfile::tempdir().unwrap();
@@ -146,13 +146,13 @@ async fn oversized_or_wrong_platform_programs_are_refused() {
 }
 
 #[tokio::test]
-async fn own_executable_is_always_available() {
+async fn worker_running_inside_the_program_needs_no_program_download() {
     let mut programs = Programs::open(None, here(), None).unwrap();
     assert!(matches!(programs.fetch(program(b"x")), Step::Ready(_)));
 }
 
 #[tokio::test]
-async fn pending_request_is_resent_to_a_new_leader_that_may_refuse_it() {
+async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_program() {
     let directory = tempfile::tempdir().unwrap();
     let (mut programs, wanted) = (store(directory.path()), program(b"abc"));
     programs.fetch(wanted.clone());

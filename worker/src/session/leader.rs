@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_link_is_detected_and_replaced() {
+    fn worker_notices_a_lost_leader_connection_and_registers_again_on_reconnect() {
         let mut tracker = LeaderTracker::default();
         tracker.up(Peer(0), Some(id(1)));
         tracker.up(Peer(1), Some(id(2)));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn in_process_link_always_leads_to_the_leader() {
+    fn in_process_coordinator_is_always_treated_as_the_leader() {
         let mut tracker = LeaderTracker::default();
         tracker.up(Peer(0), None);
         assert_eq!(tracker.leader(Term(1), id(1)), Some(LeaderChange::Connected(Term(1))));

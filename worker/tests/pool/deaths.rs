@@ -70,8 +70,8 @@ async fn is_replaced(rig: &mut Rig, dead: ExecutorId) {
 }
 
 #[test]
-fn exit_is_reported_with_its_code_and_stderr() {
-    death_by("deaths::exit_is_reported_with_its_code_and_stderr", "exit", |cause| {
+fn exit_in_a_task_is_reported_with_code_and_stderr() {
+    death_by("deaths::exit_in_a_task_is_reported_with_code_and_stderr", "exit", |cause| {
         let Cause::ExecutorDied { signal: None, exit: Some(3), stderr_tail, deaths: 1 } = cause
         else {
             panic!("{cause}")
@@ -81,15 +81,15 @@ fn exit_is_reported_with_its_code_and_stderr() {
 }
 
 #[test]
-fn abort_is_reported() {
-    death_by("deaths::abort_is_reported", "abort", |cause| {
+fn abort_in_a_task_is_reported_as_sigabrt() {
+    death_by("deaths::abort_in_a_task_is_reported_as_sigabrt", "abort", |cause| {
         assert!(matches!(cause, Cause::ExecutorDied { signal: Some(6), .. }), "{cause}");
     });
 }
 
 #[test]
-fn segfault_is_reported() {
-    death_by("deaths::segfault_is_reported", "fault", |cause| {
+fn segfault_in_a_task_is_reported_as_sigsegv() {
+    death_by("deaths::segfault_in_a_task_is_reported_as_sigsegv", "fault", |cause| {
         assert!(matches!(cause, Cause::ExecutorDied { signal: Some(11), .. }), "{cause}");
     });
 }
@@ -121,8 +121,8 @@ fn a_task_that_loops_is_stopped_by_its_timeout() {
 }
 
 #[test]
-fn a_cancelled_executor_is_killed_with_that_cause() {
-    with_pool("deaths::a_cancelled_executor_is_killed_with_that_cause", async |rig| {
+fn task_process_killed_by_the_worker_is_reported_as_cancelled() {
+    with_pool("deaths::task_process_killed_by_the_worker_is_reported_as_cancelled", async |rig| {
         let executor = rig.executor(1).await;
         rig.load(executor, 1, &deadly("loop"));
         rig.event().await;

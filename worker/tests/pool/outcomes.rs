@@ -51,8 +51,8 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 #[test]
-fn values_come_back_in_order() {
-    with_pool("outcomes::values_come_back_in_order", async |rig| {
+fn each_result_has_the_index_of_its_task() {
+    with_pool("outcomes::each_result_has_the_index_of_its_task", async |rig| {
         let executor = rig.executor(1).await;
         let calls = calls((0..1000).map(delayed(square)));
         rig.load(executor, 1, &calls);
@@ -65,40 +65,43 @@ fn values_come_back_in_order() {
 }
 
 #[test]
-fn range_in_several_segments_and_the_next_range_both_run() {
-    with_pool("outcomes::range_in_several_segments_and_the_next_range_both_run", async |rig| {
-        let executor = rig.executor(1).await;
-        let (first, second) =
-            (calls((0..10).map(delayed(square))), calls((10..30).map(delayed(square))));
-        rig.pool.load(
-            executor,
-            Load {
-                attempt: attempt(1),
-                shared: Arc::clone(&first.shared),
-                range: TaskRange::new(100, 130),
-                segments: vec![first.segment, second.segment],
-                chained: false,
-                given: Vec::new(),
-                earlier: Vec::new(),
-                ends: Vec::new(),
-            },
-        );
-        let next = calls((0..5).map(delayed(half)));
-        rig.load(executor, 2, &next);
-        let outcomes = rig.finish(1).await;
-        assert_eq!(outcomes.len(), 30);
-        assert!(
-            outcomes
-                .iter()
-                .all(|(index, (_, string))| { number(string) == u64::from(index - 100).pow(2) })
-        );
-        assert_eq!(rig.finish(2).await.len(), 5);
-    });
+fn tasks_with_arguments_in_several_buffers_run_and_so_do_later_tasks() {
+    with_pool(
+        "outcomes::tasks_with_arguments_in_several_buffers_run_and_so_do_later_tasks",
+        async |rig| {
+            let executor = rig.executor(1).await;
+            let (first, second) =
+                (calls((0..10).map(delayed(square))), calls((10..30).map(delayed(square))));
+            rig.pool.load(
+                executor,
+                Load {
+                    attempt: attempt(1),
+                    shared: Arc::clone(&first.shared),
+                    range: TaskRange::new(100, 130),
+                    segments: vec![first.segment, second.segment],
+                    chained: false,
+                    given: Vec::new(),
+                    earlier: Vec::new(),
+                    ends: Vec::new(),
+                },
+            );
+            let next = calls((0..5).map(delayed(half)));
+            rig.load(executor, 2, &next);
+            let outcomes = rig.finish(1).await;
+            assert_eq!(outcomes.len(), 30);
+            assert!(
+                outcomes.iter().all(|(index, (_, string))| {
+                    number(string) == u64::from(index - 100).pow(2)
+                })
+            );
+            assert_eq!(rig.finish(2).await.len(), 5);
+        },
+    );
 }
 
 #[test]
-fn an_err_is_a_failed_outcome_that_holds_the_result() {
-    with_pool("outcomes::an_err_is_a_failed_outcome_that_holds_the_result", async |rig| {
+fn task_that_returns_err_fails_with_that_error_value() {
+    with_pool("outcomes::task_that_returns_err_fails_with_that_error_value", async |rig| {
         let executor = rig.executor(1).await;
         rig.load(executor, 1, &calls((4..6).map(delayed(half))));
         let outcomes = rig.finish(1).await;
@@ -126,8 +129,8 @@ fn panic_is_caught_with_location_and_backtrace() {
 }
 
 #[test]
-fn unknown_function_and_bad_argument_have_distinct_causes() {
-    with_pool("outcomes::unknown_function_and_bad_argument_have_distinct_causes", async |rig| {
+fn unknown_function_and_bad_argument_give_distinct_errors() {
+    with_pool("outcomes::unknown_function_and_bad_argument_give_distinct_errors", async |rig| {
         let executor = rig.executor(1).await;
         let mut unknown = calls((0..2).map(delayed(square)));
         let shared = Arc::make_mut(&mut unknown.shared);
@@ -146,26 +149,23 @@ fn unknown_function_and_bad_argument_have_distinct_causes() {
 }
 
 #[test]
-fn executors_see_job_variables_and_their_share_of_the_machine() {
-    with_pool(
-        "outcomes::executors_see_job_variables_and_their_share_of_the_machine",
-        async |rig| {
-            let executor = rig.executor(1).await;
-            let names = ["ALLHANDS_TEST_VARIABLE", "RAYON_NUM_THREADS"].map(str::to_owned);
-            rig.load(executor, 1, &calls(names.map(delayed(variable))));
-            let outcomes = rig.finish(1).await;
-            assert!(outcomes[&0].1.ends_with(b"here"));
-            // What is set for this whole program holds for them as well.
-            let threads = std::env::var("RAYON_NUM_THREADS").unwrap_or_else(|_| "1".into());
-            assert!(outcomes[&1].1.ends_with(threads.as_bytes()));
-        },
-    );
+fn tasks_see_job_environment_variables_and_a_thread_limit() {
+    with_pool("outcomes::tasks_see_job_environment_variables_and_a_thread_limit", async |rig| {
+        let executor = rig.executor(1).await;
+        let names = ["ALLHANDS_TEST_VARIABLE", "RAYON_NUM_THREADS"].map(str::to_owned);
+        rig.load(executor, 1, &calls(names.map(delayed(variable))));
+        let outcomes = rig.finish(1).await;
+        assert!(outcomes[&0].1.ends_with(b"here"));
+        // What is set for this whole program holds for them as well.
+        let threads = std::env::var("RAYON_NUM_THREADS").unwrap_or_else(|_| "1".into());
+        assert!(outcomes[&1].1.ends_with(threads.as_bytes()));
+    });
 }
 
 /// The second task runs until this test has the first one's outcome.
 #[test]
-fn an_outcome_does_not_wait_for_a_long_task_behind_it() {
-    with_pool("outcomes::an_outcome_does_not_wait_for_a_long_task_behind_it", async |rig| {
+fn result_is_sent_without_waiting_for_a_slow_next_task() {
+    with_pool("outcomes::result_is_sent_without_waiting_for_a_slow_next_task", async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let gate = directory.path().join("gate");
         early_outcome(rig, &gate, Policy::default()).await;
@@ -173,8 +173,8 @@ fn an_outcome_does_not_wait_for_a_long_task_behind_it() {
 }
 
 #[test]
-fn non_idempotent_outcome_is_reported_at_once() {
-    with_pool("outcomes::non_idempotent_outcome_is_reported_at_once", async |rig| {
+fn result_of_a_non_idempotent_task_is_sent_at_once() {
+    with_pool("outcomes::result_of_a_non_idempotent_task_is_sent_at_once", async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let policy = Policy { idempotent: false, ..Policy::default() };
         early_outcome(rig, &directory.path().join("gate"), policy).await;
@@ -214,8 +214,8 @@ fn cancelling_a_finished_task_is_harmless() {
 }
 
 #[test]
-fn stopped_executor_exits_without_blaming_a_task() {
-    with_pool("outcomes::stopped_executor_exits_without_blaming_a_task", async |rig| {
+fn stopping_an_idle_task_process_fails_no_task() {
+    with_pool("outcomes::stopping_an_idle_task_process_fails_no_task", async |rig| {
         let executor = rig.executor(1).await;
         rig.load(executor, 1, &calls((0..3).map(delayed(square))));
         rig.finish(1).await;

@@ -60,8 +60,8 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
 }
 
 #[test]
-fn unstarted_range_is_taken_back_whole() {
-    with_pool("retract::unstarted_range_is_taken_back_whole", async |rig| {
+fn worker_can_withdraw_all_tasks_that_have_not_started() {
+    with_pool("retract::worker_can_withdraw_all_tasks_that_have_not_started", async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let gate = directory.path().join("gate");
         let executor = rig.executor(1).await;

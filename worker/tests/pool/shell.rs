@@ -119,8 +119,8 @@ async fn outcomes(link: &mut Leader, tasks: u32) -> Outcomes {
 }
 
 #[test]
-fn worker_holds_outcomes_until_they_are_committed() {
-    const NAME: &str = "shell::worker_holds_outcomes_until_they_are_committed";
+fn worker_resends_results_to_new_leaders_until_they_are_committed() {
+    const NAME: &str = "shell::worker_resends_results_to_new_leaders_until_they_are_committed";
     with_worker(NAME, pending(), async |mut link, _| {
         assert!(register(&mut link, 1).await.is_empty());
         let calls = calls((0..1000).map(delayed(triple)));
@@ -143,8 +143,8 @@ fn worker_holds_outcomes_until_they_are_committed() {
 }
 
 #[test]
-fn stopping_worker_reports_pending_outcomes_first() {
-    const NAME: &str = "shell::stopping_worker_reports_pending_outcomes_first";
+fn worker_shuts_down_after_its_pending_results_are_committed() {
+    const NAME: &str = "shell::worker_shuts_down_after_its_pending_results_are_committed";
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let shutdown = async {
         _ = stopped.await;

@@ -43,8 +43,8 @@ fn stuck(n: u32) -> u32 {
 }
 
 #[test]
-fn tasks_of_one_range_run_concurrently_and_all_return() {
-    with_pool("threads::tasks_of_one_range_run_concurrently_and_all_return", async |rig| {
+fn tasks_assigned_together_run_concurrently_and_all_return() {
+    with_pool("threads::tasks_assigned_together_run_concurrently_and_all_return", async |rig| {
         let executor = rig.executor_of(1, LANES).await;
         rig.load(executor, 1, &calls((0..4 * u32::from(LANES)).map(delayed(meet))));
         let outcomes = rig.finish(1).await;
@@ -54,8 +54,8 @@ fn tasks_of_one_range_run_concurrently_and_all_return() {
 }
 
 #[test]
-fn many_short_tasks_in_many_ranges_each_return_once() {
-    with_pool("threads::many_short_tasks_in_many_ranges_each_return_once", async |rig| {
+fn short_tasks_on_several_threads_each_return_exactly_once() {
+    with_pool("threads::short_tasks_on_several_threads_each_return_exactly_once", async |rig| {
         let executor = rig.executor_of(1, LANES).await;
         let calls = calls((0..2000).map(delayed(same)));
         // Two at a time; the later one may end first.
@@ -97,8 +97,8 @@ fn all_tasks_running_at_process_death_are_reported() {
 }
 
 #[test]
-fn only_the_overdue_task_is_named_by_a_timeout() {
-    with_pool("threads::only_the_overdue_task_is_named_by_a_timeout", async |rig| {
+fn timeout_is_attributed_only_to_the_overdue_task() {
+    with_pool("threads::timeout_is_attributed_only_to_the_overdue_task", async |rig| {
         let executor = rig.executor_of(1, 2).await;
         let policy = Policy { timeout_ms: Some(50), ..Policy::default() };
         rig.load(executor, 1, &calls_with([1].map(delayed(stuck)), policy));

@@ -110,7 +110,7 @@ mod tests {
     const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
     #[tokio::test]
-    async fn a_single_socket_accepts_and_dials() {
+    async fn endpoint_with_one_socket_uses_it_to_accept_and_to_connect() {
         let sockets = bind(ANY_PORT, 1).unwrap();
         assert_eq!(sockets.all().count(), 1);
         let own = sockets.accepting[0].local_addr().unwrap();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sockets_share_one_exclusive_port() {
+    async fn sockets_of_an_endpoint_share_a_port_that_no_other_endpoint_can_bind() {
         let sockets = bind(ANY_PORT, 4).unwrap();
         let own = sockets.accepting[0].local_addr().unwrap();
         assert_eq!(sockets.accepting.len(), 4);

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn reordered_addresses_keep_their_positions() {
+    fn rediscovered_addresses_keep_their_index_whatever_order_they_are_listed_in() {
         let mut addresses = names("a:1 b:1 c:1");
         reassign(&mut addresses, &names("c:1 d:1 a:1"));
         assert_eq!(addresses, names("a:1 d:1 c:1"));

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_is_verified_by_hash_then_by_checksum() {
+    fn chunk_is_hashed_on_first_verification_and_only_checksummed_afterwards() {
         let (checksums, bytes) = (Checksums::unknown(2), vec![7; 5000]);
         let mut spoilt = bytes.clone();
         spoilt[4321] ^= 1;

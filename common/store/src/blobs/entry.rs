@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_its_golden_bytes() {
+    fn blob_metadata_matches_golden_bytes() {
         let bytes = encode(&manifest(2), 0x0102, true);
         assert_eq!(bytes[..8], *b"AHENTRY1");
         assert_eq!(bytes[8..32], *b"\xfb\xff\x1f\0\0\0\0\0\x02\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_round_trips() {
+    fn blob_metadata_round_trips() {
         for (chunks, claimed) in [(1, true), (8, true), (9, false), (17, true)] {
             let manifest = manifest(chunks);
             let bytes = encode(&manifest, 9, claimed);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn significant_bit_flips_are_detected() {
+    fn blob_metadata_with_a_damaged_magic_length_or_chunk_hash_is_rejected() {
         let manifest = manifest(3);
         let bytes = encode(&manifest, 0, false);
         let proven = (0..16).chain(32..32 + 3 * 32);

@@ -12,7 +12,7 @@ fn twice() -> (Cell, Cell) {
 }
 
 #[test]
-fn layout_matches_golden_bytes() {
+fn shared_memory_layout_matches_golden_bytes() {
     assert_eq!(
         (size_of::<Layout>(), size_of::<Slot>(), size_of::<Lane>()),
         (64 + 32 * 64 + (256 + 16) * 64, 64, 64)
@@ -28,7 +28,7 @@ fn layout_matches_golden_bytes() {
 }
 
 #[test]
-fn tasks_are_taken_in_order_up_to_the_limit() {
+fn executor_takes_tasks_in_order_and_no_more_than_the_worker_assigned() {
     let (worker, executor) = twice();
     assert_eq!(executor.take(1, 0, false), None, "nothing is armed");
     worker.arm(1, 3);
@@ -37,7 +37,7 @@ fn tasks_are_taken_in_order_up_to_the_limit() {
 }
 
 #[test]
-fn two_task_ranges_in_shared_memory_are_independent() {
+fn withdrawing_tasks_of_one_assignment_does_not_affect_another() {
     let (worker, executor) = twice();
     worker.arm(1, 1);
     worker.arm(2, 2);
@@ -47,7 +47,7 @@ fn two_task_ranges_in_shared_memory_are_independent() {
 }
 
 #[test]
-fn task_can_be_retracted_only_before_it_is_taken() {
+fn worker_can_withdraw_a_task_only_before_the_executor_starts_it() {
     let (worker, executor) = twice();
     worker.arm(1, 10);
     executor.take(1, 0, false);
@@ -59,7 +59,7 @@ fn task_can_be_retracted_only_before_it_is_taken() {
 }
 
 #[test]
-fn thread_slot_reports_its_task_and_optional_start_time() {
+fn worker_sees_the_task_each_thread_runs_and_its_start_time_if_timed() {
     let (worker, executor) = twice();
     worker.arm(5, 9);
     executor.take(5, 0, false);
@@ -75,7 +75,7 @@ fn thread_slot_reports_its_task_and_optional_start_time() {
 
 /// A lane that goes from one task to the next is never seen with the time of another: that would be overdue.
 #[test]
-fn start_time_never_belongs_to_another_task() {
+fn concurrent_reader_never_sees_a_task_with_the_start_time_of_another() {
     const TASKS: u32 = 1_000_000;
     let (worker, executor) = twice();
     worker.arm(1, TASKS);
@@ -98,7 +98,7 @@ fn start_time_never_belongs_to_another_task() {
 }
 
 #[test]
-fn each_task_is_run_or_retracted_once_under_contention() {
+fn each_task_is_either_run_or_withdrawn_exactly_once_under_contention() {
     const TASKS: u32 = 200_000;
     let (worker, executor) = twice();
     let seen: Vec<AtomicU32> = (0..TASKS).map(|_| AtomicU32::new(0)).collect();
@@ -125,7 +125,7 @@ fn each_task_is_run_or_retracted_once_under_contention() {
 }
 
 #[test]
-fn foreign_file_is_rejected() {
+fn unrelated_file_is_rejected_as_memory_shared_with_the_worker() {
     let plain = rustix::fs::memfd_create(c"other", MemfdFlags::CLOEXEC).unwrap();
     rustix::fs::ftruncate(&plain, CELL_BYTES as u64).unwrap();
     assert!(matches!(Cell::open(plain), Err(CellError::NotACell(_))));

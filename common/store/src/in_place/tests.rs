@@ -21,7 +21,7 @@ fn file(content: &[u8]) -> (TempDir, PathBuf) {
 }
 
 #[test]
-fn file_is_mapped_in_place() {
+fn user_file_can_be_mapped_and_hashed_without_a_copy() {
     let content: Vec<u8> = (0..3 * CHUNK_BYTES + 7).map(|at| (at / 1000) as u8).collect();
     let (_dir, path) = file(&content);
     let file = FileInPlace::open(&path).unwrap();
@@ -41,7 +41,7 @@ fn file_is_mapped_in_place() {
 }
 
 #[test]
-fn file_change_is_detected() {
+fn change_to_the_length_or_mtime_of_an_open_file_is_detected() {
     type Change = fn(&Path);
     let changes: [(&str, Change); 3] = [
         ("longer", |path| {

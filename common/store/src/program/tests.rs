@@ -55,7 +55,7 @@ fn valid_chunks_are_reused_after_a_crash() {
 }
 
 #[test]
-fn mismatched_manifest_or_data_is_rejected() {
+fn program_download_rejects_a_wrong_manifest_or_chunk() {
     let directory = tempfile::tempdir().unwrap();
     let (bytes, other) = (build(2), build(1));
     let (manifest, others) = (Manifest::of(&bytes).unwrap(), Manifest::of(&other).unwrap());
@@ -92,7 +92,7 @@ fn chunk_is_readable_as_soon_as_it_arrives() {
 }
 
 #[test]
-fn an_empty_file_is_a_program_too() {
+fn empty_program_file_is_transferred_without_any_chunk() {
     let directory = tempfile::tempdir().unwrap();
     assert_eq!(fetch(directory.path(), b"").unwrap(), []);
 }

@@ -78,7 +78,7 @@ fn new_packs(before: &Scan, after: &Scan) -> usize {
 }
 
 #[test]
-fn a_tree_has_the_files_and_links_and_is_read_only() {
+fn copied_directory_tree_has_all_files_and_symlinks_and_is_read_only() {
     let rig = Rig::new(1 << 30);
     let long: Vec<u8> = (0..3u32 << 19).map(|number| (number % 251) as u8).collect();
     rig.write("data/long", &long);
@@ -96,7 +96,7 @@ fn a_tree_has_the_files_and_links_and_is_read_only() {
 }
 
 #[test]
-fn credentials_travel_only_when_they_are_named() {
+fn credential_files_are_sent_to_workers_only_if_listed_explicitly() {
     let rig = Rig::new(1 << 30);
     for secret in [".env", ".env.local", ".git/config", "deep/credentials.json", "../.aws/config"] {
         rig.write(&format!("project/{secret}"), "secret");
@@ -160,7 +160,7 @@ fn files_of_an_editable_package_may_grow_shrink_or_vanish_after_the_scan() {
 }
 
 #[test]
-fn a_tree_survives_a_restart_unless_a_task_has_changed_it() {
+fn copied_directory_tree_survives_a_restart_unless_a_task_has_changed_it() {
     let mut rig = Rig::new(1 << 30);
     rig.write("table", "1");
     let scan = rig.scan(&["table"], Kind::Own);
@@ -174,7 +174,7 @@ fn a_tree_survives_a_restart_unless_a_task_has_changed_it() {
 }
 
 #[test]
-fn only_unused_trees_are_evicted_for_room() {
+fn only_unused_directory_trees_are_evicted_to_free_space() {
     let rig = Rig::new(5 << 20);
     let [used, unused, new] = ["used", "unused", "new"].map(|name| {
         rig.write(name, vec![0; 2 << 20]);
@@ -187,7 +187,7 @@ fn only_unused_trees_are_evicted_for_room() {
 }
 
 #[test]
-fn a_listing_cannot_write_outside_of_its_tree() {
+fn malicious_file_listing_cannot_write_outside_the_target_directory() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "1");
     let mut scan = rig.scan(&["table"], Kind::Own);
@@ -200,7 +200,7 @@ fn a_listing_cannot_write_outside_of_its_tree() {
 }
 
 #[test]
-fn a_damaged_pack_is_an_error() {
+fn unpacking_a_truncated_archive_is_an_error() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "0123456789".repeat(20));
     let scan = rig.scan(&["table"], Kind::Own);
@@ -213,7 +213,7 @@ fn a_damaged_pack_is_an_error() {
 }
 
 #[test]
-fn a_stamp_does_not_match_other_files_at_the_same_path() {
+fn shared_file_system_check_is_not_fooled_by_another_file_at_the_same_path() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "1");
     let stamp = stamp::of(TreeId::default(), &rig.select(&["table"], Kind::Own));

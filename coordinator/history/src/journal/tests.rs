@@ -75,7 +75,7 @@ fn expired_jobs_are_not_restored_by_log_replay() {
 }
 
 #[test]
-fn smaller_journal_keeps_the_newest_jobs_and_copies_them_once() {
+fn history_replica_with_less_space_copies_only_the_newest_jobs_and_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let (mut large, mut small) = (open(dir.path(), 1, 16_000), open(dir.path(), 2, 2000));
     for job in 0..1000 {
@@ -92,7 +92,7 @@ fn smaller_journal_keeps_the_newest_jobs_and_copies_them_once() {
 }
 
 #[test]
-fn long_job_is_truncated_without_evicting_others() {
+fn history_of_a_huge_job_is_truncated_without_evicting_other_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = open(dir.path(), 1, 100_000);
     journal.add_summary(&summary(7, NOW_MS)).unwrap();
@@ -118,7 +118,7 @@ fn journal_format_is_stable() {
 }
 
 #[test]
-fn summary_gets_the_latest_report_in_any_arrival_order() {
+fn job_summary_shows_the_latest_exit_status_in_any_arrival_order() {
     use allhands_common::wire::report::Exit;
 
     let dir = tempfile::tempdir().unwrap();

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_entry_is_not_a_result() {
+    fn corrupt_cache_entry_fails_to_decode() {
         let key = CacheKey([7; 32]);
         let bytes = encode(&key, &HEAD, OUTCOME);
         for bit in 24 * 8..bytes.len() * 8 {

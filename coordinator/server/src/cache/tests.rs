@@ -120,7 +120,7 @@ fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
 }
 
 #[test]
-fn published_result_is_found_at_once_and_after_a_restart() {
+fn cached_result_is_found_at_once_and_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2, 5], 9, 100);
@@ -137,7 +137,7 @@ fn published_result_is_found_at_once_and_after_a_restart() {
 }
 
 #[test]
-fn result_expires_by_call_limit_or_when_the_clock_goes_back() {
+fn lookup_with_a_max_age_misses_results_too_old_or_dated_far_in_the_future() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 50_000);
@@ -171,7 +171,7 @@ fn large_lookup_is_answered_in_parts() {
 }
 
 #[test]
-fn missing_arguments_do_not_shift_other_results() {
+fn lookup_that_skips_finished_tasks_matches_results_to_the_right_tasks() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2], 1, 0);
@@ -237,7 +237,7 @@ fn needed(cache: &mut Cache) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn workers_keep_long_results_while_they_are_cached() {
+fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), 800 << 20));
     let publish = |cache: &mut Cache, key: u32, blob: u8, at_ms: u64| {
@@ -385,7 +385,7 @@ fn lookup_never_returns_a_result_that_is_being_replaced() {
 }
 
 #[test]
-fn unstorable_new_result_removes_the_old_one() {
+fn old_cached_result_is_removed_if_its_replacement_cannot_be_stored() {
     let (_, too_long) = long(1, 790 << 20);
     for lost in ["by the disk", "by the disk, which goes on refusing", "too long", "too much"] {
         let dir = tempfile::tempdir().unwrap();
@@ -417,7 +417,7 @@ fn unstorable_new_result_removes_the_old_one() {
 }
 
 #[test]
-fn failed_disk_removal_is_reported() {
+fn clearing_the_cache_reports_a_disk_failure() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
@@ -468,7 +468,7 @@ fn lookups_do_not_block_during_removal() {
 }
 
 #[test]
-fn namespace_totals_include_all_functions() {
+fn cache_totals_include_functions_omitted_from_the_listing() {
     const FUNCTIONS: u64 = FUNCTIONS_SHOWN_MAX as u64 + 50;
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
@@ -508,7 +508,7 @@ fn namespace_totals_include_all_functions() {
 }
 
 #[test]
-fn fault_fails_only_its_own_request() {
+fn panic_in_one_cache_request_does_not_affect_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
@@ -535,7 +535,7 @@ fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
 }
 
 #[test]
-fn results_of_other_coordinators_are_copied_in_pages() {
+fn coordinator_copies_the_cache_of_another_page_by_page() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let open = |place: usize| Cache::new(config(dirs[place].path(), u64::MAX));
     let (mut one, mut other) = (open(0), open(1));
@@ -579,7 +579,7 @@ fn results_of_other_coordinators_are_copied_in_pages() {
 }
 
 #[test]
-fn invalid_table_is_moved_aside() {
+fn corrupt_cache_database_is_moved_aside_and_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("cache");
     std::fs::create_dir_all(place.join("results")).unwrap();
@@ -597,7 +597,7 @@ fn invalid_table_is_moved_aside() {
 const WRITTEN_BY_OTHERS: &str = "ALLHANDS_TEST_CACHE";
 
 #[test]
-fn processes_share_a_directory() {
+fn results_cached_by_other_processes_in_the_same_directory_are_found() {
     let named = std::env::var_os(WRITTEN_BY_OTHERS);
     if let Some(dir) = named {
         let mut cache = Cache::new(config(Path::new(&dir), u64::MAX));
@@ -609,7 +609,10 @@ fn processes_share_a_directory() {
     let children: Vec<_> = (0..3)
         .map(|_| {
             let mut other = Command::new(std::env::current_exe().unwrap());
-            other.args(["--exact", "cache::tests::processes_share_a_directory"]);
+            other.args([
+                "--exact",
+                "cache::tests::results_cached_by_other_processes_in_the_same_directory_are_found",
+            ]);
             other
                 .env(WRITTEN_BY_OTHERS, dir.path())
                 .stdout(std::process::Stdio::null())

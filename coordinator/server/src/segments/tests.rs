@@ -84,7 +84,7 @@ fn appended_segments_survive_a_restart() {
 }
 
 #[test]
-fn segment_id_keeps_its_bytes() {
+fn append_refuses_oversized_data_and_different_data_under_an_existing_id() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, [1]);
@@ -148,7 +148,7 @@ fn a_flipped_bit_in_any_header_loses_that_segment_only() {
 }
 
 #[test]
-fn damaged_file_header_fails_and_an_unwritten_one_is_ignored() {
+fn damaged_file_header_is_an_error_but_an_unfinished_one_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     stored(&dir, 0..4);
     damage(&dir, 20);
@@ -164,7 +164,7 @@ fn damaged_file_header_fails_and_an_unwritten_one_is_ignored() {
 }
 
 #[test]
-fn file_is_deleted_with_its_last_segment() {
+fn file_is_deleted_once_all_its_segments_are_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);
@@ -202,7 +202,7 @@ fn compacted_file_is_unlinked_only_after_a_sync() {
 }
 
 #[test]
-fn half_compacted_file_also_waits_for_the_sync() {
+fn file_emptied_during_compaction_is_unlinked_only_after_a_sync() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);
@@ -217,7 +217,7 @@ fn half_compacted_file_also_waits_for_the_sync() {
 }
 
 #[test]
-fn hard_link_preserves_discarded_segments() {
+fn discarded_segments_stay_readable_through_a_hard_link_to_their_file() {
     let dir = tempfile::tempdir().unwrap();
     let copy = tempfile::tempdir().unwrap();
     let segments = small(&dir);
@@ -235,7 +235,7 @@ fn hard_link_preserves_discarded_segments() {
 }
 
 #[test]
-fn ram_stays_within_the_budget_and_has_no_short_segments() {
+fn memory_cache_stays_within_its_budget_and_skips_small_segments() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let segments =
@@ -328,7 +328,7 @@ impl DiskFile for FailingFile {
 }
 
 #[test]
-fn disk_failure_is_permanent_and_loses_no_synced_data() {
+fn store_refuses_writes_after_a_disk_failure_and_loses_no_synced_data() {
     for fails_at in 0..35 {
         let dir = tempfile::tempdir().unwrap();
         let left = Arc::new(AtomicI64::new(fails_at));
@@ -359,7 +359,7 @@ fn disk_failure_is_permanent_and_loses_no_synced_data() {
 }
 
 #[test]
-fn temporary_store_writes_long_segments_only_beyond_its_budget() {
+fn temporary_store_spills_large_segments_to_disk_only_beyond_its_memory_budget() {
     let dir = TempDir::new().unwrap();
     let segments = Segments::temporary(dir.path(), 500_000, FILE_BYTES).unwrap();
     let long = |id: u8| Bytes::from(vec![id; 100_000]);

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_round_trips_with_its_bulk_data() {
+    fn log_entry_round_trips_with_its_payload() {
         let commands = vec![append(5), Command::Seal { batch: BatchId([1; 16]), tasks: 1 }];
         let entry = Entry { at: ClusterTime(9), commands };
         let bytes = encode(entry.clone()).unwrap();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn non_urgent_proposals_are_batched() {
+    fn non_urgent_commands_wait_to_share_a_log_entry() {
         let mut proposals = Proposals::default();
         let acknowledge = Command::Acknowledge(vec![(BatchId([1; 16]), 1)]);
         proposals.push(Instant(0), acknowledge, false).unwrap();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_stay_within_their_bounds() {
+    fn log_entries_stay_within_the_limits_on_bytes_and_commands() {
         let mut proposals = Proposals::default();
         for _ in 0..3 {
             proposals.push(Instant(0), append(2 << 20), true).unwrap();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_size_includes_text_and_oversized_commands_are_refused() {
+    fn environment_variables_count_towards_the_size_limit_of_a_log_entry() {
         let open = |context: usize, env: usize| Command::OpenBatch {
             session: SessionId([1; 16]),
             batch: BatchId([1; 16]),

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_range_is_bounded_by_bytes_but_never_empty() {
+    fn batch_of_log_entries_respects_the_byte_limit_but_has_at_least_one_entry() {
         let sizes = of(5, &[10, 10, 10, 100]);
         assert_eq!(sizes.run(5, 9, 20), 7);
         assert_eq!(sizes.run(8, 9, 20), 9);

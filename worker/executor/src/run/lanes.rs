@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrently_resuming_tasks_get_distinct_lanes() {
+    fn tasks_that_resume_concurrently_get_distinct_run_permits() {
         let (lanes, _) = taken();
         let all: Vec<_> = (0..LANES_BEYOND)
             .map(|_| {
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn resuming_task_gets_an_extra_lane_when_all_are_taken() {
+    fn task_resuming_after_a_wait_may_exceed_the_concurrency_limit() {
         let (lanes, lane) = taken();
         let beyond: Vec<u32> = (0..LANES_BEYOND).map(|_| lanes.resume()).collect();
         assert!(lanes.must_yield() && !beyond.contains(&lane));

@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removing_a_waiter_keeps_the_other_waiters() {
+    fn result_still_reaches_one_waiting_task_after_another_stops_waiting() {
         let (waiters, told) = (Waiters::default(), Arc::new(AtomicUsize::new(0)));
         let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: true };
         let ask = |by| {

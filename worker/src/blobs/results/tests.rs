@@ -48,7 +48,7 @@ fn is_there(blobs: &Blobs, id: &BlobId) -> bool {
 }
 
 #[test]
-fn results_are_kept_only_until_their_batch_is_forgotten() {
+fn worker_deletes_stored_results_when_their_batch_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
@@ -70,7 +70,7 @@ fn results_are_kept_only_until_their_batch_is_forgotten() {
 }
 
 #[test]
-fn fetched_result_is_removed_before_its_batch() {
+fn result_is_deleted_once_fetched_without_waiting_for_the_rest_of_its_batch() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let [a, b, c] = [b"a", b"b", b"c"].map(|text| sealed(text));
@@ -88,7 +88,7 @@ fn fetched_result_is_removed_before_its_batch() {
 }
 
 #[test]
-fn claimed_result_lives_until_the_claim_is_dropped() {
+fn result_outlives_its_batch_while_a_handle_on_it_exists() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
@@ -115,7 +115,7 @@ fn identical_results_are_retained_separately_for_each_task() {
 }
 
 #[test]
-fn a_read_only_file_becomes_the_blob_without_a_copy() {
+fn read_only_result_file_is_stored_without_a_copy() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let store = blobs.store().unwrap();
@@ -142,7 +142,7 @@ fn writable_file_is_rejected_as_a_result() {
 }
 
 #[test]
-fn a_streamed_array_is_kept_only_once_it_is_finished() {
+fn streamed_array_is_stored_only_if_its_stream_is_complete() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let bytes: Vec<u8> = (0..5_000_000u32).map(|at| (at / 7) as u8).collect();
@@ -173,7 +173,7 @@ fn a_streamed_array_is_kept_only_once_it_is_finished() {
 }
 
 #[test]
-fn a_streamed_array_without_room_is_refused_at_once() {
+fn streamed_array_is_refused_as_soon_as_the_store_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let (reader, writer) = std::io::pipe().unwrap();
@@ -204,7 +204,7 @@ fn outcome(long: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
 }
 
 #[test]
-fn arrays_not_in_the_outcome_are_removed_on_commit() {
+fn arrays_that_a_task_stored_but_did_not_return_are_deleted_on_commit() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let put = |of, text: &[u8]| blobs.keep(of, sealed(text), text.len() as u64).unwrap();
@@ -221,7 +221,7 @@ fn arrays_not_in_the_outcome_are_removed_on_commit() {
 }
 
 #[test]
-fn arrays_in_an_outcome_are_kept_whichever_task_stored_them() {
+fn array_that_a_task_returns_stays_stored_even_if_a_subtask_created_it() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let called = Producer { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_set_detects_completion() {
+    fn blob_counts_as_complete_only_while_every_chunk_is_present() {
         let mut chunks = ChunkStates::new(vec![
             ChunkState::Claimed,
             ChunkState::Unallocated,

@@ -33,7 +33,7 @@ fn an_empty_blob_is_complete_at_once() {
 }
 
 #[test]
-fn wrong_bytes_are_rejected_without_a_trace() {
+fn chunk_with_wrong_bytes_is_rejected_and_stays_missing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (right, wrong) = (content(1, CHUNK + 9), content(2, CHUNK));
@@ -73,7 +73,7 @@ fn missing_chunks_cannot_be_read() {
 }
 
 #[test]
-fn exported_files_are_read_only() {
+fn file_descriptor_handed_out_for_a_blob_is_read_only() {
     use std::os::fd::AsFd as _;
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, CHUNK);
@@ -116,7 +116,7 @@ fn store_can_be_opened_by_only_one_process() {
 }
 
 #[test]
-fn a_store_belongs_to_a_cluster_and_a_version() {
+fn store_of_another_cluster_or_format_cannot_be_opened() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path());
     let other = Store::open(dir.path(), ClusterId([8; 16]), AMPLE);
@@ -128,7 +128,7 @@ fn a_store_belongs_to_a_cluster_and_a_version() {
 }
 
 #[test]
-fn only_job_pins_survive_a_restart() {
+fn blob_stays_pinned_after_a_restart_only_if_a_job_pinned_it() {
     let dir = tempfile::tempdir().unwrap();
     let owners = [Owner::Job(JobId(1)), Owner::Job(JobId(2)), Owner::Cache, Owner::Lease(1)];
     {
@@ -152,7 +152,7 @@ fn only_job_pins_survive_a_restart() {
 }
 
 #[test]
-fn owner_releases_all_its_pins_at_once() {
+fn releasing_all_blob_pins_of_one_job_leaves_those_of_another() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (one, two) = (Owner::Job(JobId(1)), Owner::Job(JobId(2)));
@@ -198,7 +198,7 @@ fn remove_deletes_only_unpinned_blobs() {
 }
 
 #[test]
-fn cleanup_removes_orphans_and_keeps_foreign_files() {
+fn opening_a_store_removes_its_orphaned_files_but_not_unrelated_ones() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, CHUNK + 1);
     let lost = id(b"lost");

@@ -45,7 +45,7 @@ fn a_flipped_bit_is_noticed_when_the_chunk_is_read() {
 }
 
 #[test]
-fn mapped_data_is_never_overwritten() {
+fn repairing_a_blob_does_not_change_existing_memory_maps() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 2 * CHUNK);
@@ -108,7 +108,7 @@ fn put_repairs_a_damaged_blob() {
 }
 
 #[test]
-fn a_flipped_bit_in_an_entry_loses_no_other_blob_and_serves_no_wrong_byte() {
+fn bit_flip_in_blob_metadata_loses_no_other_blob_and_serves_no_wrong_byte() {
     let content = content(1, 3000);
     let other = b"another blob";
     let (id, other_id) = (id(&content), id(other));
@@ -157,7 +157,7 @@ impl Spy for Sealed {
 }
 
 #[test]
-fn sealed_file_with_lost_chunk_records_is_recreated() {
+fn read_only_blob_file_is_replaced_if_a_crash_left_chunks_marked_missing() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 5);
     let id = stored(&open(dir.path()), &content).id();
@@ -180,7 +180,7 @@ fn sealed_file_with_lost_chunk_records_is_recreated() {
 }
 
 #[test]
-fn stale_verification_is_repeated_before_mapping() {
+fn chunk_verified_long_ago_is_verified_again_before_mapping() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 2 * CHUNK);

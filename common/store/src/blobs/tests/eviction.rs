@@ -61,7 +61,7 @@ fn eviction_order_survives_a_restart() {
 }
 
 #[test]
-fn full_store_fails_rather_than_evict_pinned_or_held_blobs() {
+fn full_store_fails_rather_than_evict_pinned_or_open_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let store = small(dir.path(), 3);
     stored(&store, &content(0, SIZE));
@@ -124,7 +124,7 @@ fn blobs_pinned_only_by_the_cache_are_evicted_last() {
 }
 
 #[test]
-fn pins_over_the_quota_survive_a_restart() {
+fn pinned_blobs_survive_a_restart_even_if_they_exceed_the_quota() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = small(dir.path(), 2);
@@ -139,7 +139,7 @@ fn pins_over_the_quota_survive_a_restart() {
 }
 
 #[test]
-fn bytes_are_counted_in_whole_blocks_with_their_entry() {
+fn disk_usage_is_counted_in_whole_blocks_and_includes_metadata() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.put_bytes(b"a").unwrap();
@@ -183,7 +183,7 @@ fn partial_blob_uses_only_the_space_of_its_chunks() {
 }
 
 #[test]
-fn partial_blob_evicts_other_blobs_but_not_itself() {
+fn growing_blob_evicts_other_blobs_but_not_its_own_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 4 * CHUNK as u64).unwrap();
     stored(&store, &content(2, 2 * CHUNK));

@@ -6,7 +6,7 @@ use super::support::*;
 use crate::blobs::*;
 
 #[test]
-fn saved_blob_is_restored_without_a_copy() {
+fn blob_saved_to_a_file_is_imported_by_another_store_without_a_copy() {
     let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (saved, lent) = (cache.path().join("saved"), cache.path().join("lent"));
     let content = content(1, 2 * CHUNK + 5);
@@ -37,7 +37,7 @@ fn saved_blob_is_restored_without_a_copy() {
 }
 
 #[test]
-fn put_replaces_a_corrupt_adopted_file() {
+fn storing_a_blob_again_replaces_its_corrupt_imported_file() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 5);
     for (number, put) in [
@@ -66,7 +66,7 @@ fn put_replaces_a_corrupt_adopted_file() {
 }
 
 #[test]
-fn truncated_file_is_not_adopted() {
+fn truncated_file_is_not_imported_as_a_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("store"));
     let (content, path) = (content(1, CHUNK), dir.path().join("cut"));

@@ -177,7 +177,7 @@ fn reopened(dir: &Path, contents: &Contents) {
 }
 
 #[test]
-fn retry_succeeds_after_any_single_failed_step() {
+fn retry_succeeds_after_any_single_failed_disk_operation() {
     let contents = Contents::new();
     for fault in [Fault::Eio, Fault::Full, Fault::Short] {
         let mut at = 0;
@@ -213,7 +213,7 @@ fn retry_succeeds_after_any_single_failed_step() {
 }
 
 #[test]
-fn restart_recovers_from_a_permanent_disk_failure() {
+fn store_reopens_intact_once_a_failing_disk_works_again() {
     let contents = Contents::new();
     let mut at = 0;
     loop {
@@ -273,7 +273,7 @@ fn full_disk_is_detected_at_allocation() {
 
 /// What is gone takes its space as long as somebody has it mapped: who keeps maps is told, and the next blob waits.
 #[test]
-fn allocation_waits_for_mapped_files_to_free_disk_space() {
+fn write_to_a_full_disk_waits_for_deleted_files_to_be_unmapped() {
     #[derive(Debug)]
     struct Crowded(Arc<AtomicBool>);
     impl Spy for Crowded {
@@ -331,7 +331,7 @@ fn data_that_failed_to_sync_is_discarded() {
 }
 
 #[test]
-fn failed_write_aborts_a_stream_of_any_length() {
+fn failed_disk_write_aborts_storing_an_endless_stream() {
     #[derive(Debug)]
     struct OneWrite;
     impl Spy for OneWrite {
@@ -390,7 +390,7 @@ fn data_is_kept_when_sync_runs_out_of_descriptors() {
 
 /// Some file systems need space to free some, and may stop halfway: what is left are zeros.
 #[test]
-fn partly_freed_chunk_counts_as_missing() {
+fn chunk_counts_as_missing_if_freeing_its_disk_space_fails_halfway() {
     #[derive(Debug)]
     struct Halfway;
     impl Spy for Halfway {

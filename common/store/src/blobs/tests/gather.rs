@@ -50,7 +50,7 @@ fn verified_chunk_of_the_wrong_length_is_rejected() {
 }
 
 #[test]
-fn chunks_of_other_blobs_are_copied() {
+fn chunks_already_stored_in_another_blob_are_copied_locally() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let old = content(1, 6 * CHUNK + 7);
@@ -70,7 +70,7 @@ fn chunks_of_other_blobs_are_copied() {
 }
 
 #[test]
-fn removed_or_damaged_chunks_are_not_copied() {
+fn removed_or_damaged_chunks_are_not_reused_for_another_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let old = content(1, 3 * CHUNK);
@@ -90,7 +90,7 @@ fn removed_or_damaged_chunks_are_not_copied() {
 }
 
 #[test]
-fn chunks_found_at_startup_are_verified_before_copying() {
+fn chunks_found_at_startup_are_verified_before_reuse() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 4 * CHUNK);
     let store = open(dir.path());
@@ -108,7 +108,7 @@ fn chunks_found_at_startup_are_verified_before_copying() {
 
 /// Manifests may come from anybody, and name a chunk where it does not fit.
 #[test]
-fn chunk_is_not_copied_to_a_position_of_another_length() {
+fn local_chunk_is_not_reused_where_a_manifest_implies_another_length() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let old = content(1, CHUNK + 5);

@@ -57,7 +57,7 @@ fn fetch(blob: &Blob, content: &[u8], chunks: Range<u32>) -> Map {
 }
 
 #[test]
-fn full_store_asks_holders_to_release_their_maps() {
+fn full_store_asks_its_users_to_unmap_blobs_and_waits_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
@@ -84,7 +84,7 @@ fn full_store_asks_holders_to_release_their_maps() {
 }
 
 #[test]
-fn allocation_waits_for_short_lived_handles() {
+fn write_to_a_full_store_waits_for_blob_handles_that_will_soon_be_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
@@ -95,7 +95,7 @@ fn allocation_waits_for_short_lived_handles() {
 }
 
 #[test]
-fn sequentially_used_slices_need_space_for_only_one() {
+fn blob_larger_than_the_store_can_be_read_slice_by_slice() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 3 * CHUNK_U64 + 4096).unwrap();
     let long = content(1, 12 * CHUNK);
@@ -120,7 +120,7 @@ fn sequentially_used_slices_need_space_for_only_one() {
 }
 
 #[test]
-fn abandoned_space_request_is_released() {
+fn space_reserved_for_an_abandoned_download_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 4 * CHUNK_U64).unwrap();
     let long = content(1, 12 * CHUNK);
@@ -132,7 +132,7 @@ fn abandoned_space_request_is_released() {
 
 /// A complete blob that nobody has a handle on makes room but for what is mapped of it.
 #[test]
-fn eviction_keeps_the_mapped_chunks_of_a_sealed_blob() {
+fn eviction_spares_the_mapped_chunks_of_a_complete_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(6 * CHUNK)).unwrap();
     let (one, two) = (content(1, 6 * CHUNK), content(2, 4 * CHUNK));
@@ -146,7 +146,7 @@ fn eviction_keeps_the_mapped_chunks_of_a_sealed_blob() {
 
 /// Two arrays, each longer than the store. What all threads use together fits, so none of them is refused.
 #[test]
-fn threads_use_slices_of_arrays_larger_than_the_store() {
+fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
     // Each uses three chunks at most, and as many beside a map that it keeps until it is asked for it.
@@ -219,7 +219,7 @@ proptest! {
 
     /// As long as all that is used at one time fits, there is room at once, and what is used stays.
     #[test]
-    fn working_set_that_fits_is_allocated_at_once_and_kept(steps in prop::collection::vec(step(), 1..40)) {
+    fn chunks_in_use_that_fit_the_quota_get_space_at_once_and_are_not_evicted(steps in prop::collection::vec(step(), 1..40)) {
         const ROOM: usize = 7;
         let dir = tempfile::tempdir().unwrap();
         let quota = ROOM as u64 * CHUNK_U64 + 2 * 4096;

@@ -16,7 +16,7 @@ fn inode(dir: &Path, id: &BlobId) -> u64 {
 }
 
 #[test]
-fn lent_blob_is_one_file_that_outlives_the_lender() {
+fn blob_hard_linked_into_a_second_store_survives_removal_from_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -37,7 +37,7 @@ fn lent_blob_is_one_file_that_outlives_the_lender() {
 }
 
 #[test]
-fn the_handle_of_an_adopted_file_prevents_eviction() {
+fn blob_made_from_a_file_is_not_evicted_while_a_handle_is_open() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (content(1, SIZE), content(2, SIZE));
     let store = Store::open(&dir.path().join("store"), CLUSTER, taken(SIZE) + taken(5)).unwrap();
@@ -51,7 +51,7 @@ fn the_handle_of_an_adopted_file_prevents_eviction() {
 
 /// Not even where this user may write to any file.
 #[test]
-fn store_that_forgets_a_chunk_leaves_the_shared_file_intact() {
+fn store_with_lost_chunk_metadata_does_not_alter_a_file_another_store_shares() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -70,7 +70,7 @@ fn store_that_forgets_a_chunk_leaves_the_shared_file_intact() {
 }
 
 #[test]
-fn neither_store_evicts_chunks_from_a_shared_file() {
+fn file_shared_by_two_stores_is_never_evicted_in_part() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let (long, other) = (content(1, SIZE), content(2, SIZE));
@@ -106,7 +106,7 @@ fn neither_store_evicts_chunks_from_a_shared_file() {
 }
 
 #[test]
-fn corrupt_shared_file_is_detected_and_repaired_separately() {
+fn store_repairs_a_corrupt_hard_linked_blob_in_a_copy_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -122,7 +122,7 @@ fn corrupt_shared_file_is_detected_and_repaired_separately() {
 }
 
 #[test]
-fn only_whole_blobs_are_lent_and_oversized_ones_are_partly_copied() {
+fn stores_share_only_complete_blobs_and_copy_parts_of_those_that_do_not_fit() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let mut content = content(1, SIZE);

@@ -535,14 +535,14 @@ fn streamed_put_may_evict_an_earlier_copy_of_the_same_blob() {
 }
 
 #[test]
-fn empty_reservation_is_dropped_when_space_runs_out() {
+fn reserved_blob_without_any_data_is_dropped_when_space_runs_out() {
     let pinned = Operation::Pin(3, Owner::Job(JobId(1)));
     let again = [Operation::Reopen, Operation::Put(3), pinned, Operation::Reserve(5)];
     check(2, &[&[Operation::Reserve(5)][..], &again].concat());
 }
 
 #[test]
-fn corrupt_chunks_are_detected_together() {
+fn one_verification_finds_all_corrupt_chunks_of_a_blob() {
     let spoilt = [Operation::Spoil(5, 0), Operation::Spoil(5, 1)];
     for look in [Operation::Durable(5), Operation::Map(5, 0, 2 * CHUNK as u64)] {
         check(4, &[&[Operation::Put(5), Operation::Reopen], &spoilt[..], &[look]].concat());

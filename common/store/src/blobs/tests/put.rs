@@ -22,7 +22,7 @@ impl Read for Odd<'_> {
 }
 
 #[test]
-fn stream_of_any_length_yields_the_blob_of_its_bytes() {
+fn streaming_bytes_of_any_length_gives_the_same_blob_as_storing_them_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     for bytes in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 9 * CHUNK + 12_345] {
@@ -56,7 +56,7 @@ fn put_completes_a_partial_blob() {
 }
 
 #[test]
-fn a_source_that_fails_leaves_nothing() {
+fn failing_input_stream_leaves_nothing_in_the_store() {
     struct Broken(usize);
     impl Read for Broken {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

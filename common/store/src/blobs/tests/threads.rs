@@ -7,7 +7,7 @@ use super::support::*;
 use crate::blobs::*;
 
 #[test]
-fn threads_write_and_map_one_blob() {
+fn threads_that_fill_the_same_blob_write_each_chunk_only_once() {
     const THREADS: u32 = 6;
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

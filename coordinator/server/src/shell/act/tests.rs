@@ -58,7 +58,7 @@ fn too_long() -> Action {
 }
 
 #[test]
-fn oversized_append_is_refused_after_acknowledging_the_batch() {
+fn tasks_too_large_for_the_log_are_refused_after_earlier_ones_are_acknowledged() {
     let mut rig = rig();
     let entry = Entry { at: ClusterTime(1), commands: opened() };
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
@@ -74,7 +74,7 @@ fn oversized_append_is_refused_after_acknowledging_the_batch() {
 }
 
 #[test]
-fn oversized_append_stops_a_batch_that_is_being_opened() {
+fn tasks_too_large_for_the_log_cancel_their_uncommitted_batch() {
     let mut rig = rig();
     opened().into_iter().for_each(|command| rig.shell.act(Action::Propose(command)));
     rig.shell.act(too_long());

@@ -164,7 +164,7 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn program_is_accepted_from_its_uploader_and_served_once_stored() {
+async fn program_is_uploaded_by_one_client_and_served_only_after_it_is_on_disk() {
     let mut rig = rig();
     rig.shell.want_program(FIRST, program(BYTES));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
@@ -198,7 +198,7 @@ async fn rebuilt_program_uploads_only_changed_chunks() {
 }
 
 #[tokio::test]
-async fn reconnected_uploader_is_asked_again() {
+async fn program_upload_is_requested_again_when_the_client_reconnects() {
     for is_looked_at in [false, true] {
         let mut rig = rig();
         rig.shell.want_program(FIRST, program(BYTES));
@@ -220,7 +220,7 @@ async fn reconnected_uploader_is_asked_again() {
 }
 
 #[tokio::test]
-async fn existing_program_is_served_only_if_its_hash_matches() {
+async fn program_found_on_disk_is_served_only_if_its_hash_matches() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(programs(dir.path())).unwrap();
     let torn = id_of(b"another program");
@@ -338,7 +338,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
 }
 
 #[tokio::test]
-async fn program_download_is_redirected_to_an_earlier_worker_if_supported() {
+async fn worker_with_a_current_protocol_is_told_to_fetch_the_program_from_a_peer() {
     let (mut rig, id) = with_long_program().await;
     let first_answer = |rig: &mut Rig, worker, version| {
         let mut heard = register(&mut rig.shell, WorkerId(worker), version);
