@@ -52,7 +52,7 @@ class Folder:
         return cls(os.path.expanduser(parent) if parent else None)
 
     def put(self, content: bytes | memoryview) -> Array | None:
-        """Write an array to a file. Returns None on failure, so the caller uses the store."""
+        """Write an array to a file. On failure return None: the cluster must store it instead."""
         if self.parent is not None:
             os.makedirs(self.parent, exist_ok=True)
         with suppress(ClusterError, OSError):
@@ -62,14 +62,14 @@ class Folder:
 
 
 class Arrays:
-    """Stores the arrays of a set of calls, each array once.
+    """Stores the large arrays in the arguments or results of some calls, each array once.
 
-    `writable`: the receiver gets copy-on-write maps.
+    `writable`: the receiver gets copy-on-write memory maps instead of read-only ones.
     `as_memmap`: the receiver gets an `np.memmap`, as in joblib.
-    `parts`: views of stored arrays are not stored again.
-    `folder`: set in the program, not in tasks. Read-only files and the arrays of earlier calls are
-    then not stored again either.
-    `same_machine`: the receiver may write to the sender's writable files.
+    `parts`: a view of an already stored array is sent as a reference into that array.
+    `folder`: where arrays may be written as plain files; None inside a task. With a folder,
+    read-only files and the unchanged arrays of earlier calls are not stored again.
+    `same_machine`: a writable `np.memmap` is sent by its path, so writes reach its file.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class Arrays:
         return _ndarray, (source, writable, kind, array.shape, array.dtype, 0, None, order)
 
     def _part(self, array: NDArray[Any], root: Any, kind: type) -> Any:
-        """Pickle `array` as a slice of the memory map or file that backs `root`, if possible."""
+        """Pickle `array`, a view of the memory-mapped `root`, by reference. None if unsuitable."""
         if not self._parts:
             return None
         reach = [(n - 1) * stride for n, stride in zip(array.shape, array.strides, strict=True)]
@@ -261,8 +261,8 @@ def _mapped_path(address: int) -> str | None:
 def _settle(path: str) -> bool:
     """Flush a file, and return whether its next change will update its mtime.
 
-    The cluster detects changes by mtime. A write through a map updates it only if the page is
-    clean.
+    The cluster detects changed files by their mtime. Linux updates the mtime on a write through a
+    memory map only if the page was flushed since the previous write.
     """
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         end = f" {os.path.realpath(path)}\n"

@@ -28,10 +28,11 @@ class WrongCallError(TypeError, ValueError):
 
 
 class Caching:
-    """The cache identity of a function: its name and version.
+    """The name and version under which a function's results are cached.
 
-    It is created where the function is defined, because an executor may lack the source. `form`
-    separates the results of `Memory` from those of `task`.
+    The version is by default a hash of the source. It is computed where the function is defined,
+    because workers may lack the source. `form` is "memory" or "task", so that `Memory.cache` and
+    `@task` never read each other's results.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Caching:
         return Key(function, counted, by_code=self._by_code, is_described=is_described)
 
     def counted(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
-        """The arguments that are part of the key, by parameter name."""
+        """Return the arguments that are part of the cache key, by parameter name."""
         try:
             bound = parameters(function).bind(*args, **kwargs)
         except TypeError as error:

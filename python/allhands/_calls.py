@@ -38,7 +38,7 @@ named = functools.cache(_native.Function)
 
 
 def unwrapped(function: Any) -> Any:
-    """The function inside a partial, or inside the wrapper of scikit-learn."""
+    """Return the function inside a `functools.partial` or scikit-learn's `delayed` wrapper."""
     return getattr(function, "func", None) or getattr(function, "function", None) or function
 
 
@@ -68,12 +68,15 @@ def checked(call: Any) -> Call:
 
 
 class Caller:
-    """Sends calls that have the same settings. `options` are passed to `_native.Options`.
+    """Pickles and submits calls that have the same settings.
 
-    `may_share`: while a call waits, other such calls may run in its process.
-    `has_own_processes`: keep the processes, even if the program changes their start-up settings.
+    `may_share`: while one call waits, another may run in the same process.
+    `has_own_processes`: keep using the same processes even if the program changes a variable that
+    is read only at start-up, such as `OMP_NUM_THREADS`.
     `retry_when`: takes an exception and returns whether to retry the call.
-    `is_like_fork`: send the program's module settings (`_settings`) as of the first call.
+    `is_like_fork`: also send the globals that the program has changed in its own modules before the
+    first call, which a forked process would inherit.
+    `options`: the arguments of `_native.Options`.
     """
 
     def __init__(
@@ -188,7 +191,7 @@ class Caller:
     def pack_shared(
         self, name: str, value: object, inline_bytes_max: int
     ) -> tuple[Parcel, dict[int, object], "Setup"]:
-        """Pickle the data that all calls of a batch share. See `Sender.pack_shared`."""
+        """Pickle the function and globals that many calls share. See `Sender.pack_shared`."""
         try:
             return *self._sender.pack_shared(value, inline_bytes_max), self.look_around()
         except Exception as error:
@@ -201,7 +204,7 @@ class Caller:
             raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
 
     def run_options(self) -> _native.Options:
-        """Return the options for a `_native.Run`, without the environment variables."""
+        """Return the scheduling options for a stream of calls, without environment variables."""
         self.look_around()
         return _native.Options({}, **self._given)
 
@@ -251,7 +254,7 @@ class Packed:
 
 
 def imported_as(function: Any) -> tuple[str, str] | None:
-    """The module and name of a function, if these are enough to send it."""
+    """Return a function's module and name if workers can import it by those, or else None."""
     if type(function) is not BuiltinFunctionType and (
         type(function) is not FunctionType
         or _script.namespace(function.__module__) is not None
@@ -263,7 +266,7 @@ def imported_as(function: Any) -> tuple[str, str] | None:
 
 
 def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
-    """Unpickle a call. Also returns its retry predicate and information about its callers."""
+    """Unpickle a call. Returns (call, retry predicate, information on the tasks that made it)."""
     if parcel[0].startswith(pickle.PROTO):
         whole: tuple[Call, Any, Any] = unpack(parcel)
         return whole
@@ -290,11 +293,15 @@ class Outcome:
 
 
 class Sent:
-    """A submitted call, which can be resubmitted if its result is lost.
+    """A submitted call, which is submitted again if its result is lost with a worker.
 
-    The cluster recomputes a lost result only if it gets identical bytes, because the old ones may
-    have been read. If this object is the only reader, any result will do, so `again` resubmits the
-    call. With `may_repeat` it also does so after the program's lease has expired.
+    The cluster itself replaces a lost result only if a rerun gives identical bytes, because someone
+    may have read the first result. If this object is the only reader, a different result does no
+    harm.
+
+    `again`: a function that resubmits the call, or None if that is not allowed.
+    `may_repeat`: also resubmit if the cluster cancelled the call because the program was
+    disconnected for too long.
     """
 
     def __init__(
@@ -345,7 +352,7 @@ class Sent:
 
 
 def read_piece(piece: Any) -> list[Any] | BaseException:
-    """Decode an item of `_native.Run.read` into a list of values, or an exception."""
+    """Decode what the cluster returned for consecutive calls: their values, or one exception."""
     if type(piece) is not tuple:
         return piece  # type: ignore[no-any-return]
     try:

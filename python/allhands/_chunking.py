@@ -1,7 +1,8 @@
 """Groups calls into chunks when the program sets `batch_size` or `chunksize`.
 
-The calls of a chunk share one copy of their objects, so a shared random generator advances from
-call to call. If the program could observe that, the chunk runs as one task.
+In joblib and process pools, the calls of a chunk are pickled together, so they share mutable
+objects: a random generator passed to all of them advances from call to call. To give the same
+results, a chunk that may contain such objects runs as one task.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,7 +34,10 @@ class Chunk:
 
 
 def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
-    """Return the calls to send and the chunk size, which is 1 if calls share nothing."""
+    """Group calls into chunks of `size`. Returns the calls to send and the size actually used.
+
+    If the first call holds no mutable object, the calls stay separate and the size is 1.
+    """
     first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
     calls = chain(first, calls) if first else calls
     if not any(map(_may_share, first)):

@@ -8,7 +8,7 @@ from types import CodeType
 
 @functools.lru_cache(maxsize=1024)
 def code_text(code: CodeType) -> str:
-    """Hash the instructions. Released cache keys contain this digest, so it must not change."""
+    """Hash a function's bytecode. Changing this hash would invalidate users' cached results."""
 
     def text(constant: object) -> str:
         if isinstance(constant, frozenset):
@@ -21,7 +21,7 @@ def code_text(code: CodeType) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def code_frame(code: CodeType) -> str:
-    """Hash what `code_text` omits: the exception table, flags and kinds of parameters."""
+    """Hash the exception table, flags and parameter kinds of code, which `code_text` omits."""
     parts = (
         code.co_exceptiontable,
         (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount),

@@ -1,4 +1,4 @@
-"""Captures the program's context at each call, and applies it in executors.
+"""Captures the program's context at each call, and applies it in executor processes.
 
 The context includes the working directory, the import path and the environment variables.
 """
@@ -52,7 +52,7 @@ Variables: TypeAlias = dict[bytes, bytes | None]
 
 
 class Local(NamedTuple):
-    """The part of the program's context that is sent only to executors on the same machine."""
+    """The program's settings that tasks get only when they run on the same machine."""
 
     path: list[str]
     #: The key to multiprocessing's managers.
@@ -104,7 +104,7 @@ class Observer:
         self._last: Surroundings | None = None
 
     def look_at_files(self) -> None:
-        """Check the program's packages and listed files for changes.
+        """Check the program's packages, and the files given to `init`, for changes.
 
         This reads the disk, so it runs only once per `Parallel`, `map` or single call.
         """
@@ -114,7 +114,7 @@ class Observer:
             self._env[FILES_TREE], self._last = files, None
 
     def look(self) -> Surroundings:
-        """Return the program's current context. It runs for every call, so it must be cheap."""
+        """Return the program's directory, path and variables. Runs per call, so must be cheap."""
         folder = _native.directory()
         tracker = tracker_pipe() if _TRACKER in sys.modules else ""
         places = {} if self._is_embedded else _folders.places(folder)
@@ -198,9 +198,9 @@ def tracker_pipe() -> str:
 
 
 def _use_tracker(pipe: str) -> None:
-    """Use the program's `multiprocessing` resource tracker in this executor.
+    """Use the program's `multiprocessing` resource tracker in this executor process.
 
-    A separate tracker would remove the program's shared memory when the executor exits.
+    A separate tracker would remove the program's shared memory when the executor process exits.
     """
     from multiprocessing.resource_tracker import _resource_tracker
 
@@ -219,7 +219,7 @@ def _read_at_start(variables: Variables) -> dict[str, str]:
 
 
 class Adopter:
-    """Applies the program's context (directory, path, variables) to this executor."""
+    """Gives this executor process the program's directory, import path and variables."""
 
     def __init__(self) -> None:
         self._importer = Importer()
@@ -230,7 +230,10 @@ class Adopter:
             sys.addaudithook(guard_searches)
 
     def adopt(self, parcel: Parcel) -> Context:
-        """Apply the changed parts of the context, keeping other changes that tasks have made."""
+        """Apply the settings that the program has changed since its previous call.
+
+        Other settings are left alone, so a directory or variable that a task has set stays.
+        """
         context: Context = pickle.loads(parcel[0])
         last = self._last
         _launcher.program, _output.run = context.program, context.run

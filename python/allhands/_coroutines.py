@@ -1,4 +1,4 @@
-"""Runs coroutines to completion, and lets them await executions. Imports asyncio lazily."""
+"""Runs coroutines to completion, and lets them await submitted tasks. Imports asyncio lazily."""
 
 import itertools
 import os
@@ -54,7 +54,7 @@ async def ended(execution: _native.Execution) -> None:
 
 
 class _Watcher:
-    """Wakes the coroutines of one event loop when their executions finish."""
+    """Wakes the coroutines of one event loop when the tasks that they await finish."""
 
     def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
         self._loop, self._watch = loop, _native.Watch()

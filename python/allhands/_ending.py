@@ -1,7 +1,8 @@
-"""Clean shutdown of an executor process.
+"""Clean shutdown of the processes that run tasks.
 
-The local processes of an `Executor` exit at its shutdown. They wait for a signal on one pipe of the
-program, and hold a second pipe open until they exit.
+Without a cluster, `allhands.Executor.shutdown` stops its processes through two pipes. The program
+writes to the first to tell them to exit. Each process holds the second open, so the program sees
+end-of-file there once all have exited.
 """
 
 import _thread
@@ -54,7 +55,7 @@ class Dismissal:
 
 
 def prepare() -> None:
-    """Make this process flush its files at exit, and exit with its `Executor` if it has one."""
+    """Make this process flush its files at exit, and exit when the `Executor` it serves ends."""
     atexit.register(_flush_files)
     if pipes := os.environ.pop(PIPES, "").split():
         # Else it ends with its job.
@@ -73,7 +74,7 @@ def note_end() -> None:
 
 
 def _leave() -> None:
-    """Close the shutdown pipe in a forked child, so that the program does not wait for it."""
+    """Close the shutdown pipe in a forked child, so `Executor.shutdown` ignores the child."""
     while _presence:
         os.close(_presence.pop())
 

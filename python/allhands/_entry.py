@@ -1,7 +1,7 @@
-"""Reads and writes the cache entry of a call whose caller computes the result itself.
+"""Reads and writes the cache entry of one call, for `Memory`.
 
-On a miss the caller *reserves* the key. Other callers wait for its result: threads of this process
-wait locally, and all others wait at the leader.
+On a miss the caller *reserves* the key and computes the result. Others who need the same key wait
+for that result: threads of this process on a future, other processes through the cluster.
 """
 
 import os
@@ -40,7 +40,10 @@ class Entry:
         self._uploads = {} if _session.in_task() else _session.session().uploads()
 
     def take_turn(self) -> Future[None] | None:
-        """Claim the call for this thread. If another thread has it, return a future to wait for."""
+        """Make this thread the only one in the process that looks up or computes this entry.
+
+        If another thread already does, return a future that completes when that thread is done.
+        """
         if self.must_not_wait:
             return None
         own: Future[None] = Future()

@@ -1,6 +1,7 @@
-"""Finds the files of this program's Python environment, and their location in an executor.
+"""Finds the program's interpreter and packages, and their copies on a worker.
 
-A worker that lacks them gets a copy in a *tree*, a folder that stands for `/`.
+A worker that lacks these files copies them into a *tree*: a folder in which `/usr/lib/x` becomes
+`TREE/usr/lib/x`.
 """
 
 import functools
@@ -40,9 +41,11 @@ _SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Pat
 
 
 class Environment:
-    """Tracks the environment's version, which changes on an install, a reload or a data edit.
+    """Detects when workers need a new copy of the program's Python environment.
 
-    An edit of code does not count by itself: the program still runs what it has loaded.
+    They do after a package is installed, a module is reloaded, or a data file of an editable
+    package changes. Editing code is not enough: the program still runs the version that it
+    imported.
     """
 
     def __init__(self) -> None:
@@ -120,7 +123,7 @@ def _package_folders() -> list[str]:
 
 
 def _archive_or_folder(entry: str) -> str:
-    """An entry may be a folder in a zip file."""
+    """Return the zip file that a `sys.path` entry points into, or else the entry itself."""
     existing = entry
     while not os.path.exists(existing):
         existing = os.path.dirname(existing)
@@ -134,7 +137,10 @@ def _is_archive(path: str) -> bool:
 
 
 def _search_path(packages: list[str]) -> str:
-    """The entries that travel. In hexadecimal, because a variable must be UTF-8."""
+    """Encode the `sys.path` entries that are copied to workers, for an environment variable.
+
+    The result is hexadecimal, because the variable must be UTF-8 and paths need not be.
+    """
     entries = [
         one for one in _entries() if _archive_or_folder(one) in packages or is_installed(f"{one}/")
     ]
@@ -142,7 +148,7 @@ def _search_path(packages: list[str]) -> str:
 
 
 def _is_target(folder: str) -> bool:
-    """Whether `pip install --target` has filled a folder that is not the project's."""
+    """Whether `folder` is a `pip install --target` folder, and not the program's own directory."""
     is_project = folder in (os.path.abspath(sys.path[0]), _native.directory())
     return not is_project and any(name.endswith(".dist-info") for name in _names(folder))
 
@@ -193,7 +199,7 @@ def _editable(folder: str, names: set[str]) -> Iterator[str]:
 
 
 def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
-    """Not the whole folder, which may be a repository."""
+    """Yield the packages and modules in `folder`, so that the rest of a repository is not sent."""
     for name in () if is_installed(f"{folder}/") else _names(folder):
         path = os.path.join(folder, name)
         if name.endswith((".py", ".so")):
@@ -216,7 +222,7 @@ def _is_package(folder: str) -> bool:
 
 
 def moved(name: str, path: str) -> str:
-    """Return the path of this worker's copy of a folder of the program's modules."""
+    """Translate the path of module `name` on the program's machine to its copy on this worker."""
     # The environment has nothing of what lies beside a single module.
     is_in_package = "." in name or path.endswith("/__init__.py")
     for root in filter(None, (FILES_ROOT, PYTHON_ROOT if is_in_package else "")):
@@ -226,19 +232,26 @@ def moved(name: str, path: str) -> str:
 
 
 def guard_searches(event: str, args: tuple[Any, ...]) -> None:
-    """An audit hook of executors: refuse to search the named files at the program's own path."""
+    """Raise if a task globs or walks a folder from `init(files=...)` by its absolute path.
+
+    The worker's copy has another path, so the search would silently find nothing. This function is
+    a hook for `sys.addaudithook`.
+    """
     if event in _SEARCHES and isinstance(args[0], str | os.PathLike):
         path = os.fsdecode(args[0])
         folder = re.split(r"/[^/]*[*?[]", path)[0] if event == "glob.glob" else path
         if folder[:1] == "/" and os.path.isdir(FILES_ROOT + folder) and not os.path.exists(folder):
             raise FileNotFoundError(
-                f"cannot search {folder}: this worker has the files of allhands.init(files=...) "
-                "elsewhere. Use a path relative to the working directory"
+                f"cannot search {folder}: on this worker, the files from allhands.init(files=...) "
+                "are under another path. Use a path relative to the working directory"
             )
 
 
 def make_copies_writable() -> None:
-    """A tree is read-only because tasks share it. `shutil` must not pass that on to copies."""
+    """Patch `shutil` so that a task can write to its own copies of files that the program sent.
+
+    The sent files are read-only because tasks share them, and `shutil` copies permissions.
+    """
     roots = tuple(f"{root}/" for root in (FILES_ROOT, PYTHON_ROOT) if root)
 
     def wrap(copy_mode: Callable[..., None]) -> Callable[..., None]:
@@ -262,7 +275,11 @@ def warn_of_own_python() -> None:
 
 
 def hide_libraries() -> None:
-    """Hide the copied shared libraries from programs that tasks start, except from Python."""
+    """Remove the shared libraries that the program sent from `LD_LIBRARY_PATH`.
+
+    Commands that a task starts then load the worker's own libraries. Python still needs the sent
+    ones, so `sys.executable` becomes a script that restores the variable.
+    """
     ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
     if not ours or not both.startswith(ours):
         return

@@ -1,7 +1,7 @@
 """Sends a task's exception to its caller, with all attributes that can be pickled.
 
-Pickle calls `__init__` with `args`, which many classes do not expect. This module runs no
-constructor, unless the class defines its own pickling.
+Plain pickle rebuilds an exception as `cls(*error.args)`, which fails if `__init__` takes other
+parameters. So this module skips `__init__`, unless the class defines its own pickling.
 """
 
 import functools
@@ -42,12 +42,14 @@ def dump(error: BaseException) -> tuple[Parts, str]:
 def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     """Rebuild a task's exception, with its traceback and hints for common mistakes.
 
-    `breaks_pool` means that a process pool would raise `BrokenProcessPool` instead.
+    With `breaks_pool`, the exception is also made a `BrokenProcessPool`. That is for failures which
+    `ProcessPoolExecutor` reports that way, such as a call that cannot be unpickled.
     """
     error = _exception(parts, breaks_pool)
     if isinstance(error, NameError) and _script.find(("__main__", (error.name or "",))) is not None:
         trace += (
-            f"Tasks get only the globals that their functions refer to: use {error.name} in one"
+            f"Tasks get only the globals that their functions refer to: "
+            f"use {error.name} directly in the task's function"
         )
     if type(error) is ValueError and "read-only" in parts.text:
         trace += "Large arrays, and memmaps on a cluster, are read-only in tasks: modify a copy"

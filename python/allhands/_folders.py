@@ -1,6 +1,7 @@
-"""The folder of a `Memory`. It holds no results, only a random marker that is part of their keys.
+"""Manages the folder given to `Memory(location)`.
 
-Removing the folder therefore invalidates the results, as in joblib.
+The results are in the cluster's cache. The folder holds only a random marker that is part of every
+cache key, so removing the folder invalidates the results, as in joblib.
 """
 
 import os
@@ -27,7 +28,7 @@ def note(owner: object, location: str) -> None:
 
 
 def places(directory: str) -> dict[str, Place]:
-    """The namespace and marker of each `Memory` folder, for workers that cannot see it."""
+    """Read what cache keys need from each `Memory` folder, for workers that lack the folder."""
     paths = {path_of(location, directory) for location in list(_locations.values())}
     return {path: place_of(path, may_make=True) for path in paths}
 

@@ -1,8 +1,8 @@
 """Pickles calls together with the script's globals that their functions use.
 
-Each global is pickled separately, with a version. An executor unpickles it only if the version has
-changed. So a task's changes to a global persist until the program changes that global, or until its
-`Lifetime` ends.
+Each global is pickled separately, with a version. An executor process unpickles it only if the
+version has changed. So a task's changes to a global persist until the program changes that global,
+or until its `Lifetime` ends.
 
 Globals that hold the same object, or depend on each other, are pickled together. Globals that share
 an object with the arguments are sent again with each call.
@@ -45,7 +45,7 @@ _changes = itertools.count()
 
 
 class Sender:
-    """Pickles the calls of one `Parallel`, `Executor` or task, and holds their shared state."""
+    """Pickles the calls of one `Parallel`, `Executor` or `@task`, with the globals they use."""
 
     def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
         self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
@@ -63,9 +63,10 @@ class Sender:
     def pack_shared(
         self, value: object, inline_bytes_max: float
     ) -> tuple[Parcel, dict[int, object]]:
-        """Pickle the data that a batch's calls share.
+        """Pickle the function and globals that many calls share.
 
-        Also returns the objects in it whose identity must be preserved, keyed by `id()`.
+        Also returns the mutable objects in the pickle, keyed by `id()`. A call with one of those as
+        an argument must be pickled together with its function, or the task would get two copies.
         """
         parcel, packer = self._pack(value, inline_bytes_max, False, True)
         return parcel, packer.held()
@@ -145,7 +146,7 @@ class _Packer:
         return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
 
     def need(self, key: Key, by: Key) -> None:
-        """Pickle a global that must be there before `by` is unpickled."""
+        """Pickle the global `key` first: unpickling `by` (a global or the call) needs it."""
         keys = self._group(key)
         if keys in self._begun:
             raise _Entangled(key, by)
@@ -203,7 +204,7 @@ class _Packer:
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
-        """Return the initializer's globals that were pickled as part of the globals in `keys`."""
+        """Return the globals that the initializer uses and that the globals `keys` contain."""
         found: dict[int, Key] = {}
         prepared = self.sender.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
@@ -246,7 +247,11 @@ class _Packer:
         return now[0], number
 
     def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
-        """Return the globals that a memoizing global's cached values may depend on."""
+        """If the globals `keys` act as a cache, return the globals that their content depends on.
+
+        Examples are a `functools.cache` function, or a `model = None` that tasks fill. Workers
+        reset such a cache when one of the returned globals changes.
+        """
         if part.has_memo:
             return self._reached([part], keys)
         if self.sender.lifetime is Lifetime.PROCESS or not {*keys}.isdisjoint(self.sender.prepared):
@@ -262,7 +267,7 @@ class _Packer:
         )
 
     def _may_remember(self, key: Key) -> bool:
-        """Whether a global is an empty placeholder that tasks fill and the program never resets."""
+        """Whether a global is a `None` or `{}` that tasks may fill and keep, as a lazy cache."""
         value, resettable = _value(key), self.sender.may_be_reset
         if value is not None and (type(value) is not dict or value):
             return False
@@ -307,7 +312,10 @@ class _CallPickler(ArgumentPickler):
         self.held: list[Key] = []
 
     def refer(self, held: list[Key]) -> None:
-        """Pickle these globals by reference, because an initializer may have filled them."""
+        """Pickle the globals in `held` by name, so that they resolve to the worker's objects.
+
+        An initializer may have modified those objects, and a fresh copy would lack its changes.
+        """
         for key in held:
             self._packer.need(key, self._keys[0])
             # No hook is called for a list or a dict, so the memo of both sides gets them first.
@@ -376,7 +384,10 @@ _IMMUTABLE = frozenset({str, bytes, tuple, frozenset, type, FunctionType, Module
 
 
 def _has_identity(value: object) -> bool:
-    """Whether a program could tell `value` from a copy. False for singletons of libraries."""
+    """Whether two references to `value` must still be one object after unpickling.
+
+    True for mutable objects and sentinels. False for functions, classes and library constants.
+    """
     kind = type(value)
     if kind is object or isinstance(value, dict | list | set | bytearray | deque | SimpleNamespace):
         return True

@@ -1,7 +1,8 @@
-"""Computes cache keys: as joblib does, but functions and classes are hashed by content.
+"""Computes cache keys as joblib does, except that functions and classes are hashed by content.
 
-A key has two parts. The first is the digest that release 0.1.0 used, and never changes. *Notes* add
-what that digest misses. Most calls have none, and keep the key that they had.
+A key starts from the digest that allhands 0.1.0 used, so that results cached by that release stay
+valid. Inputs which that digest overlooks, such as an array's mask, are collected as *notes* and
+hashed on top. Most calls have no notes, so their key is the same as in 0.1.0.
 """
 
 import enum
@@ -35,7 +36,12 @@ _opaque: dict[int, tuple[object, str]] = {}
 
 
 class Key:
-    """The cache key of a call. `is_described`: the function's version covers its source."""
+    """The cache key of a call.
+
+    `by_code`: hash the function's code too, because the user gave no explicit version.
+    `is_described`: the function's source text is already hashed into its cache version, so less of
+    its bytecode needs hashing here.
+    """
 
     def __init__(
         self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_described: bool
@@ -54,9 +60,10 @@ class Key:
         self.released = released if scope.notes and self.is_sound else None
 
     def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Return `read()`, a part of the cache key, ignoring changes made by the cached calls.
+        """Read some state of `owner` for the key, ignoring changes that cached calls made to it.
 
-        Otherwise a function that counts its calls in its closure would never hit the cache.
+        `read` returns the state, and `part` names it, such as "closure". Without this, a function
+        that counts its calls in its closure would never hit the cache.
         """
         now = read()
         after, before = _drifts.get(owner, {}).get(part, (None, None))
@@ -65,7 +72,7 @@ class Key:
         return value
 
     def note_changes(self) -> None:
-        """Record the changes that the call made. Call this after the function returns."""
+        """Record how the finished call changed its function's state, so later keys ignore that."""
         for owner, part, read, before in self._watched[:]:
             with suppress(Exception):
                 _drifts.setdefault(owner, {})[part] = read(), before
@@ -79,9 +86,9 @@ class Key:
 
 
 class _Scope:
-    """Collects *notes*: extra inputs of a cache key that release 0.1.0 did not hash.
+    """Hashes values for a cache key, and lists as `notes` what allhands 0.1.0 did not hash.
 
-    `within` lists the definitions being hashed, to stop cycles.
+    `within` holds the functions and classes that are being hashed, to stop at reference cycles.
     """
 
     #: The dicts whose order counts.
@@ -110,7 +117,7 @@ class _Scope:
         return ["module", module.__name__]
 
     def whole(self, value: object, owner: object = None) -> str:
-        """Return the complete digest of a value that `owner` refers to."""
+        """Hash `value`, including what allhands 0.1.0 overlooked. `owner` is what refers to it."""
         inner = self.inner(owner)
         return inner.with_notes(inner.held(value, is_global=False))
 
@@ -132,7 +139,7 @@ class _Scope:
         return held
 
     def held(self, value: object, is_global: bool) -> str:
-        """Hash a captured value. With `is_global`, an unpicklable value is left out."""
+        """Hash a value that a function refers to. If `is_global`, skip it if it is unpicklable."""
         if value is None:
             return _NONE
         noted = len(self.notes)
@@ -154,7 +161,10 @@ class _Scope:
         return ""
 
     def unsound(self, note: object) -> None:
-        """Extend the cache key to distinguish calls whose keys collided in release 0.1.0."""
+        """Add `note` to the key, and never reuse a result that allhands 0.1.0 cached for the call.
+
+        That release ignored this input, so its result may belong to a different call.
+        """
         self.notes.append(note)
         self.key.is_sound = False
 
@@ -173,7 +183,7 @@ class _Scope:
         return [function.__module__, function.__qualname__, code_text(code), held]
 
     def _is_cached(self, function: FunctionType) -> bool:
-        """Whether `function` is the cached function, or a named one that it wraps or holds."""
+        """Whether `function` is the one being cached, or a named function in that one's closure."""
         if self.key.is_own(function):
             return True
         is_local = "<" in function.__qualname__
@@ -181,9 +191,11 @@ class _Scope:
         return self.is_own and (not is_local or names[0] == names[1])
 
     def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Return `read()`, ignoring changes that cached calls made to a named function's state.
+        """Read some state of the function or class `owner` for the cache key, by calling `read`.
 
-        Changes to a local function that is an argument do count: a sampler may have advanced.
+        If `owner` is the cached function or a global of the script, changes that cached calls made
+        to it are ignored. For a closure passed as an argument they count: it may hold a random
+        generator that has advanced.
         """
         is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
         return self.key.steady(owner, part, read) if is_named else read()
@@ -242,7 +254,11 @@ class _Scope:
 
 
 def _settings(values: dict[str, object], names: tuple[str, ...]) -> dict[str, object]:
-    """Collect the attributes in `names` from the program's own modules among `values`."""
+    """Return the module attributes that a function may read, such as `config.RATE`.
+
+    `values` are the function's globals, and `names` the names in its code. Installed modules are
+    skipped.
+    """
     found: dict[str, object] = {}
     modules = [one for one in values.values() if isinstance(one, ModuleType)]
     for module in modules:
@@ -348,10 +364,10 @@ def _hasher(has_numpy: bool) -> Any:
             return value
 
         def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
-            """Extend the cache key for dict or set keys that cannot be sorted.
+            """Add the items of a dict or set whose keys cannot be sorted to the cache key.
 
-            joblib hashes functions and classes only by name. Returns a replacement for the items if
-            joblib cannot hash them.
+            joblib would hash functions and classes among such keys only by name. If joblib cannot
+            hash the keys at all, return digests for it to hash in place of the items.
             """
             if all(type(one) in _SIMPLE for one in keys):
                 return None

@@ -1,4 +1,4 @@
-"""Imports the program's own modules in an executor, from the source that the program sent."""
+"""Imports the program's own modules on a worker, from the source that the program sent."""
 
 import importlib.util
 import linecache
@@ -17,7 +17,10 @@ from allhands._sources import Files, loaded_text
 
 
 class Importer:
-    """Imports modules from sent source, under their original paths unless their data moved."""
+    """An import hook that loads modules from the source that the program sent.
+
+    `__file__` is the path on the program's machine, unless the worker has a copy of that folder.
+    """
 
     def __init__(self) -> None:
         self.files: Files = {}
@@ -35,9 +38,9 @@ class Importer:
         self.files = files
 
     def mirror(self, name: str) -> None:
-        """Write the modules among the job's temporary files, once for all of its executors.
+        """Write the sent modules to a temporary folder of the job, and add it to `sys.path`.
 
-        Child processes import them from there, and packages list their modules.
+        A task's child processes need real files to import, and so does `pkgutil` to list them.
         """
         mirror = os.path.join(tempfile.gettempdir(), f"modules-{name}")
         if not os.path.exists(mirror):
@@ -81,7 +84,7 @@ class _Loader(SourceFileLoader):
         return SourceFileLoader(self.name, path).get_resource_reader(self.name)
 
     def set_data(self, *arguments: Any, **options: Any) -> None:
-        """No bytecode is written: the program might load it after a quick edit."""
+        """Write no `.pyc`: if the source was just edited, the program could load stale bytecode."""
 
     def get_code(self, fullname: str) -> CodeType | None:
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""The executor's side of `_globals`: unpickles only the globals that are missing or stale."""
+"""Installs the script's globals on a worker, unpickling only those that are missing or stale."""
 
 import marshal
 import threading
@@ -71,7 +71,7 @@ def install(
 
 
 def _changed(keys: tuple[Key, ...], version: Version) -> list[Key]:
-    """The globals among `keys` that this executor has in another version."""
+    """Return the globals among `keys` that this process has, but not in `version`."""
     return [key for key in keys if key in _installed and not _has(key, version)]
 
 
@@ -118,7 +118,7 @@ _is_new_round: ContextVar[bool] = ContextVar("is_new_round", default=False)
 
 
 def refill(cls: type, how: tuple[Any, Any]) -> None:
-    """Apply the program's changes to a class that this executor already has."""
+    """Update a class that this process received earlier with the program's changes to it."""
     fill, (attributes, rest) = how
     before = _attributes.get(cls, {})
     now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}

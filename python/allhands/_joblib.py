@@ -68,7 +68,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return 1 if _policy.is_of_one_call(self._policy) else int(super().compute_batch_size())
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
-        """Dispatch an extra batch if needed: a distant cluster needs more in flight."""
+        """Record a batch's duration, and send an extra batch if network latency idles workers."""
         parallel, pool = self.parallel, self._pool
         # joblib would take the time behind those further batches for work, and keep its own short.
         super().batch_completed(batch_size, duration / (pool.surplus() if pool else 1))
@@ -99,7 +99,10 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
     @contextmanager
     def retrieval_context(self) -> Iterator[None]:
-        """Block until the batches finish: joblib would poll, and a task would hold its slot."""
+        """Block until the batches finish, instead of letting joblib poll for them.
+
+        A task that polls occupies a core which its nested calls may need. Blocking frees that core.
+        """
         parallel, pool = self.parallel, self._pool
         waits = _session.in_task() or (not parallel.return_generator and parallel.timeout is None)
         if pool and waits and not pool.wait(lambda: parallel._aborting, parallel.timeout):

@@ -1,4 +1,4 @@
-"""How a worker starts an executor of this program: a shell script, then Python."""
+"""Builds the shell script and Python code that start a process for this program's tasks."""
 
 import hashlib
 import re
@@ -28,7 +28,7 @@ if "%d.%d" % sys.version_info[:2] != "{python}":
 try:
     import allhands
 except ImportError as error:
-    refuse("allhands {version}", "none that works (%s)" % error)
+    refuse("allhands {version}", "no importable allhands (%s)" % error)
 if allhands.__version__ != "{version}":
     refuse("allhands {version}", "allhands " + allhands.__version__)
 import allhands._runner
@@ -61,7 +61,7 @@ def name() -> str:
 
 
 def arguments() -> list[str]:
-    """Return the Python arguments that start an executor of an embedded cluster."""
+    """Return the interpreter arguments that start a process for tasks when there is no cluster."""
     path = ascii([str(folder) for folder in sys.path])
     return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
 

@@ -1,4 +1,4 @@
-"""One call of `Executor.map`: its calls stream into a batch, and its pool reads their outcomes."""
+"""Implements `Executor.map`: streams the calls to the cluster and yields the results in order."""
 
 import threading
 import time
@@ -20,8 +20,9 @@ AHEAD = 2, 0, True
 class Mapping:
     """The state of one `Executor.map`.
 
-    `changed` is the pool's condition variable, `is_whole` is passed to `Rows`, and `lock` guards
-    `caller`.
+    `is_whole`: pickle the function with each call, instead of once for all.
+    `changed`: a condition variable that is notified when results arrive.
+    `lock`: held while `caller` pickles calls, because other threads use `caller` too.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class Mapping:
         self._is_exhausted = False
 
     def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
-        """Encode the next `chunks` chunks of calls, or all. They are sent as others finish."""
+        """Pickle and queue up to `chunks` chunks of calls, or all calls if `chunks` is None."""
         count, failures = None if chunks is None else chunks * self._chunksize, []
 
         def guarded() -> Iterator[Call]:
@@ -78,7 +79,7 @@ class Mapping:
         return sent + queued
 
     def step(self) -> list[BaseException]:
-        """Take the outcomes that have arrived, and send more calls. Returns their exceptions."""
+        """Collect finished calls and send more. Returns the exceptions of those that failed."""
         pieces, end = {}, None
         try:
             if self._is_unwanted:
@@ -98,18 +99,18 @@ class Mapping:
         return [piece for piece in pieces.values() if isinstance(piece, BaseException)]
 
     def cancel(self, *, running: bool) -> None:
-        """Drop the calls that were not sent."""
+        """Drop the calls that were not sent yet. With `running`, cancel the sent ones too."""
         self.is_complete = True
         if running:
             self.run.cancel()
-            self._end = self._end or TaskCancelledError("the executor's calls were cancelled")
+            self._end = self._end or TaskCancelledError("the Executor's calls were cancelled")
         else:
             self.run.complete(True)
 
     def results(
         self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[Any, None, None]:
-        """Yield the values in order, calling `more` before each chunk to submit another."""
+        """Yield the results in order. Before each chunk of them, `more()` submits a new chunk."""
         index, values = 0, list[Any]()
         try:
             while piece := self._take(index, deadline, is_over):
@@ -132,7 +133,7 @@ class Mapping:
             self._pieces.clear()
 
     def _take(self, index: int, deadline: float | None, is_over: Callable[[], bool]) -> list[Any]:
-        """The values from `index` on that have arrived. Empty at the end."""
+        """Wait for result `index`, and return it with those that came with it. Empty at the end."""
         with self._changed:
             while True:
                 limit, refusal = self._refused or (self._calls, None)

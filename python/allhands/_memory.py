@@ -481,7 +481,7 @@ class NotMemorizedFunc(MemorizedFunc[P, T]):
 
 
 class _Call:
-    """One call of a cached function. It is cached as (value, metadata, an unused field)."""
+    """Looks up and stores the result of one call of a `MemorizedFunc`."""
 
     def __init__(
         self, of: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
@@ -517,7 +517,7 @@ class _Call:
         return metadata | {"input_args": {name: repr(one) for name, one in self._arguments.items()}}
 
     def _released(self) -> tuple[Any] | None:
-        """Find a result under its key of release 0.1.0, and move it to the current key."""
+        """Find a result that allhands 0.1.0 cached under an old key, and move it to the new one."""
         for old in self._earlier:
             if found := old.read(old.find()):
                 if self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():

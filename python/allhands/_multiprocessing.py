@@ -1,8 +1,8 @@
 """Locks, queues, pipes and shared values of `multiprocessing`, for tasks on the program's machine.
 
-Only child processes can inherit them, and executors are not children. So each object stays in the
-program, where a thread calls its methods for the tasks. Shared memory is mapped through the
-program's file descriptor.
+Only child processes can inherit such objects, and tasks do not run in children of the program. So
+tasks get a proxy, and a thread of the program calls the real object's methods for them. Shared
+memory is mapped through the program's file descriptor in `/proc`.
 """
 
 import ctypes
@@ -47,7 +47,8 @@ def reduce(value: Any, arrays: Arrays) -> Any:
     is_managed = hasattr(type(value), "_callmethod") and isinstance(value._token.address, str)
     if is_managed and not arrays.same_machine:
         raise pickle.PicklingError(
-            "cannot send a multiprocessing.Manager object to a cluster: it works only locally"
+            "cannot send a multiprocessing.Manager object to a cluster: "
+            "other machines cannot reach the manager"
         )
     is_memory = hasattr(value, "_wrapper") and type(type(value)).__module__ == "_ctypes"
     if not is_memory and not isinstance(value, (*_SERVED, sharedctypes.SynchronizedBase)):
@@ -55,7 +56,7 @@ def reduce(value: Any, arrays: Arrays) -> Any:
     if not arrays.same_machine:
         raise pickle.PicklingError(
             f"cannot send a multiprocessing {type(value).__name__} to a cluster: "
-            "it works only locally"
+            "such objects work only within one machine"
         )
     if isinstance(value, synchronize.Barrier):
         _check_parties(value, arrays.workers)
@@ -75,9 +76,10 @@ def reduce(value: Any, arrays: Arrays) -> Any:
 
 
 def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
-    """Refuse a barrier that needs more tasks than there are slots, as it would deadlock.
+    """Raise if a barrier waits for more tasks than can run at once, which would deadlock.
 
-    Parties beyond `workers` are assumed to be threads of the program.
+    `workers` is the `Executor`'s `max_workers`. If the barrier has more parties than that, the rest
+    are assumed to be threads of the program.
     """
     needed, slots = min(barrier.parties, workers), _native.slots() if workers else 0
     if needed > slots:
@@ -90,7 +92,7 @@ def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
 
 
 def reduce_view(array: Any, arrays: Arrays) -> Any:
-    """Reduce a NumPy array to a view of its shared memory. Returns None if it has none."""
+    """Pickle a NumPy array in `multiprocessing` shared memory by reference. None for others."""
     owner = array
     while not hasattr(owner, "_wrapper"):
         owner = owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)
@@ -125,7 +127,10 @@ def _accept(listener: connection.Listener) -> None:
 
 
 def _serve(link: Any) -> None:
-    """Serve one thread of one executor: a lock belongs to the thread that has taken it."""
+    """Run the method calls that one thread of a task makes on `multiprocessing` proxies.
+
+    Each such thread gets its own thread here, because a lock belongs to the thread that took it.
+    """
     with link, suppress(EOFError, OSError):
         while True:
             link.send_bytes(_answer(link.recv_bytes()))

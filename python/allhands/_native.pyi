@@ -20,7 +20,7 @@ class Array:
     @property
     def nbytes(self) -> int: ...
     def fingerprint(self) -> bytes:
-        """Return an id that is equal for handles on the same bytes, stored in the same way."""
+        """Return an id for detecting changes: handles with equal ids have the same contents."""
     def equals(self, buffer: bytes | memoryview) -> bool: ...
     def slice(self, start: int, end: int) -> Array: ...
     def map(self, writable: bool) -> Map:
@@ -50,13 +50,13 @@ class Execution:
     def failed(self) -> bool: ...
     def cancel(self) -> bool: ...
     def linger(self, seconds: float) -> None:
-        """Wait up to `seconds` for the execution, without freeing the calling task's slot."""
+        """Wait up to `seconds` for the result, without giving the caller's core to another task."""
     def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
         """Wait, and return (succeeded, pickled value or exception), or None on a timeout."""
 
 @final
 class Watch:
-    """A set of numbered executions. `wait` returns each number once, when its execution ends."""
+    """Waits for many tasks. Each is added with a number, which `wait` returns when it finishes."""
 
     def add(self, number: int, execution: Execution) -> None: ...
     def remove(self, number: int) -> bool: ...
@@ -92,19 +92,19 @@ class Cap:
 
 @final
 class Part:
-    """The calls of one function within a `Run`, and the data that they share."""
+    """The calls of one function within a `Parallel` or `map`, and the data that they share."""
 
 @final
 class Run:
     """Streams the calls of a `Parallel` or a `map` to the cluster.
 
-    The *window* limits the calls in flight. With `may_queue`, further calls are queued here.
+    Only a limited number are in flight. Methods called with `may_queue` queue the rest locally.
     """
 
     def __init__(
         self, options: Options, name: str | None, keep: float | None, ahead: tuple[int, int, bool]
     ) -> None:
-        """`ahead` limits the calls in flight: (per slot, in total, whether the limit may grow)."""
+        """`ahead` limits the calls in flight: (per core, in total, whether the limit may grow)."""
     def part(
         self,
         label: str,
@@ -116,7 +116,7 @@ class Run:
     def extend(
         self, part: Part | None, calls: Iterator[_Call], may_queue: bool
     ) -> tuple[bool, tuple[Any] | None]:
-        """Append calls of the part's function for as long as their arguments need no pickling.
+        """Append calls from the iterator until one has another function or needs pickling.
 
         Returns whether more calls follow, and the call that could not be appended, if any.
         """
@@ -153,7 +153,7 @@ class Run:
         """Return the error of a call that could not be sent, once all outcomes were read."""
     def cancel(self) -> None: ...
     def fail(self) -> None:
-        """Cancel the run after a failure. This process can still resume it if it has a name."""
+        """Cancel the calls after a failure. This process can still resume a named `Parallel`."""
     def read(self) -> list[tuple[int, Any]]:
         """Return the outcomes that have arrived, with their indices. See `_calls.read_piece`."""
     def wait(self, timeout: float | None) -> bool:
@@ -193,7 +193,7 @@ class JobResults:
 
 @final
 class Function:
-    """A function name under which calls are submitted. It is never freed.
+    """A function name under which calls are submitted. Its memory is never freed.
 
     `cache` is (namespace, version, maximum age in milliseconds).
     """
@@ -222,9 +222,10 @@ class Results:
 
 @final
 class Plan:
-    """Adds calls that are not yet sent to the job's total, until this object is dropped.
+    """Counts unsent calls in the job's progress total, until this object is dropped.
 
-    It belongs to the session in which it is created. Without a session it does nothing.
+    It applies to the cluster connection that was open at its creation, and does nothing if none
+    was.
     """
 
     def set(self, total: int | None) -> None:
@@ -239,7 +240,7 @@ def delayed(function: Callable[_P, Any]) -> Callable[_P, _Call]:
 
 def address_of(buffer: memoryview) -> int: ...
 def poll_with(sleep: Callable[[float], object]) -> None:
-    """Make all waits poll, and call `sleep` in between."""
+    """Make blocking calls poll and call `sleep` in between, so that green threads can run."""
 
 def start(
     name: str, text: str, interpreter: str, arguments: list[str], slots: int | None, job: str | None
@@ -261,13 +262,16 @@ def stack_requests() -> tuple[int, list[int]] | None:
     """Return the descriptor to write stack traces to, and the signals that request them."""
 
 def enter(runner: object) -> bool:
-    """Run tasks until the executor ends. False if no worker has started this process."""
+    """Run tasks until this process must exit. False if no worker has started this process."""
 
 def shared_parcels() -> list[_Parcel]:
     """Return the pickled data that all calls of the running task's batch share."""
 
 def stay_ready(function: Callable[..., Any]) -> None:
-    """Call `function` directly for this batch's next calls whose arguments need no unpickling."""
+    """Let Rust call `function` directly for the next tasks of the same `Parallel` or `map`.
+
+    This fast path applies only to tasks whose arguments need no unpickling.
+    """
 
 def note_output() -> None:
     """Record that the running task has emitted a log record or a warning."""
@@ -282,7 +286,7 @@ def name_environment(
 ) -> str:
     """Register the Python environment's files for workers, and return a string identifying them.
 
-    `installed` begins with the interpreter.
+    The first path in `installed` must be the interpreter.
     """
 
 def digest_files(paths: list[str]) -> bytes:
@@ -292,6 +296,6 @@ def name_files(paths: list[str]) -> str:
     """Register files for workers, and return a string that identifies their current version."""
 
 def retire() -> None:
-    """Exit this executor after its current task. If it is idle, a signal must wake it."""
+    """Make this process exit after its current task. If idle, it exits at the next signal."""
 
 def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

@@ -1,8 +1,9 @@
 """Decides which process runs a call that a task makes.
 
-A task has its process to itself, even while it waits. A deep recursion would need too many, so
-beyond a certain depth a call shares the process of its waiting callers: they form a *chain*. A
-chain has no branches, so no other task enters that process.
+Normally each task has its own process, even while it waits for a nested call. A deep recursion
+would need too many processes, so beyond a certain depth a call runs in the process of its waiting
+caller. The tasks in that process form a *chain*: each is the caller of the next, so unrelated tasks
+never share globals.
 """
 
 import os
@@ -67,6 +68,7 @@ def chain() -> tuple[dict[str, str], bool]:
     if chains > CHAINS_MAX:
         raise ClusterError(
             f"task recursion is too deep: it needs more than {OWN_PROCESS_DEPTH_MAX + CHAINS_MAX} "
-            "processes. Submit the recursive call first, or make the task an `async def`"
+            "processes. In each task, submit the recursive call before any other call, "
+            "or make the task an `async def`"
         )
     return SHARING | {_CHAIN: f"{chains}.{os.urandom(8).hex()}"}, False

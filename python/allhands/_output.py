@@ -1,7 +1,7 @@
 """Forwards the log records and warnings of tasks to the program's loggers and filters.
 
-Both arrive with the task's outcome. Short records are also sent at once, as log lines of the
-cluster. The program handles whichever copy arrives first.
+Records and warnings are sent along with the task's result. Short records are also sent at once, so
+that they appear while the task runs. The program logs only the copy that arrives first.
 """
 
 import functools
@@ -59,7 +59,10 @@ class Record(NamedTuple):
 
 # Cached results hold pickles of this class, so its name cannot change.
 class Said:
-    """A task's log records and warnings. Results cached by 0.1.0 lack most attributes."""
+    """The log records and warnings that one task has emitted.
+
+    Instances unpickled from results that allhands 0.1.0 cached lack most attributes.
+    """
 
     run = ""
     #: Set by the first task in a process of an `Executor(1)`: the ids of both.
@@ -74,7 +77,10 @@ class Said:
         return not (self.warned or self.held or self.sent or self.process)
 
     def take(self) -> "Said | None":
-        """Return a copy, or None if empty. Pickling the original could add warnings to it."""
+        """Return a snapshot to pickle, or None if empty.
+
+        Pickling may emit warnings, which would modify this object while it is being pickled.
+        """
         if self.is_empty():
             return None
         copy = Said()
@@ -112,8 +118,9 @@ _registries: dict[str, dict[Any, Any]] = {}
 
 _first_processes: dict[str, bytes] = {}
 _REPLACED = (
-    "the process of an Executor(1) was replaced, and has lost what earlier calls left in it: it "
-    "died, its worker needed the room, or the cluster moved it. Set up such state in an initializer"
+    "the process of an Executor(max_workers=1) was replaced, so globals set by earlier calls are "
+    "lost: the process crashed, or the cluster stopped or moved it. Set such globals in an "
+    "initializer"
 )
 
 
@@ -191,13 +198,13 @@ def _loggers(name: str) -> Iterator[logging.Logger]:
 
 
 def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
-    """The handlers that get a logger's records, each with its own logger's name."""
+    """Return (owning logger's name, handler) for each handler that logger `name` reaches."""
     found = [(logger.name, one) for logger in _loggers(name) for one in logger.handlers]
     return [one for one in found if type(one[1]) is not logging.NullHandler]
 
 
 def _name(logger: str, handler: logging.Handler) -> str:
-    """Identify a handler by its destination, so that two processes can compare theirs."""
+    """Name a handler by its logger and file, so that worker and program do not both log there."""
     kind = type(handler)
     if kind.__name__ == "QueueHandler":
         return _QUEUED
@@ -223,7 +230,7 @@ def _both(value: object) -> tuple[bytes, str]:
 
 
 def _send(record: Record, extra: dict[str, object]) -> bool:
-    """Send a record as a log line. Returns whether the line holds the complete record."""
+    """Send a log record to the program now. Returns False if only a shortened form was sent."""
     logger, level, file, row, function, process, created = record.origin
     fields = {"level": str(level), "logger": logger, "at": f"{file}:{row}:{function}"}
     fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}:{record.length}"
@@ -244,7 +251,7 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
 
 
 def capture(is_importing: Callable[[], bool]) -> None:
-    """Make this executor forward the log records and warnings of its tasks."""
+    """Make this executor process forward the log records and warnings of its tasks."""
     os.register_at_fork(after_in_child=end)
     to_program, call, configure = _ToProgram(), logging.Logger.callHandlers, logging.basicConfig
 
@@ -256,7 +263,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
 
     @functools.wraps(configure)
     def configure_for_task(**options: Any) -> None:
-        """Replace `logging.basicConfig`, ignoring calls without options or during an import."""
+        """Call `logging.basicConfig`, unless it has no options or a module calls it on import."""
         if options and not is_importing():
             configure(**options)
 

@@ -206,7 +206,7 @@ class Parallel:
             self._policy["timeout"] = timeout
         if self._shares_memory and (self._policy or self._fail_after != 1 or name):
             raise ValueError(
-                "cannot use policy options, name, on_error or fail_after with "
+                "cannot use name, on_error, fail_after or policy options such as retries with "
                 'backend="threading" or require="sharedmem"'
             )
         self._settings: dict[str, Any] = {
@@ -313,7 +313,7 @@ class Parallel:
         return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
 
     def _is_inline(self) -> bool:
-        """Whether the calls run in this thread. With a policy or a name they need the cluster."""
+        """Whether to run the calls in this thread: `n_jobs` is 1 and no option needs a worker."""
         is_one = _session.effective_n_jobs(self.n_jobs) == 1
         needs_cluster = self._policy or self._is_named()
         return is_one and not (needs_cluster and _session.effective_n_jobs(2) == 2)
@@ -335,7 +335,7 @@ class Parallel:
         return Digests((env, own_variables(), files, initializer))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
-        """Yield an empty list once the first calls are sent, then lists of results."""
+        """Run the calls and yield lists of results. A first, empty list signals the start."""
         if self._is_inline():
             pieces = self._inline(calls)
         elif _session.in_task() and _nesting.is_deep():
@@ -386,7 +386,7 @@ class Parallel:
         yield []
 
     def _chained(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
-        """Run the calls in sequence, so that each can share its waiting callers' process."""
+        """Run deeply nested calls one at a time, so that they can reuse the caller's process."""
         caller = self._caller(is_single=True)
         timeout = yield []
         for index, call in enumerate(calls):
@@ -488,7 +488,7 @@ class Parallel:
         return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
 
     def _ahead(self, is_listed: bool, size: int | None) -> tuple[int, int, bool]:
-        """The initial limit on calls in flight: (per slot, in total, whether it may grow)."""
+        """Return how many calls to send ahead: (per core, in total, whether that may grow)."""
         batches = self._pre_dispatch()
         # Nobody sees how far a list was read.
         if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
@@ -502,7 +502,11 @@ class Parallel:
 
 
 class _Outcomes:
-    """Reads the outcomes of a run with `each` calls per task. `wait_all` may read ahead."""
+    """Reads the results and exceptions of one `Parallel` call.
+
+    `each` is the number of calls per task. Results that arrive during `allhands.wait_all()` are
+    buffered for the next `read`.
+    """
 
     def __init__(self, run: _native.Run, each: int) -> None:
         self._run, self._each, self._lock = run, each, threading.RLock()

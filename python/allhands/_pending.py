@@ -1,4 +1,7 @@
-"""A cached async call that can be awaited, as in joblib, or used directly, as in 0.1.0."""
+"""What `call` and `call_and_shelve` of a cached `async def` return inside an event loop.
+
+joblib's users await this value, while programs for allhands 0.1.0 use it directly. Both work.
+"""
 
 import operator
 import pickle
@@ -12,10 +15,10 @@ from allhands._pickling import dumps
 
 
 class Pending(Coroutine[Any, Any, Any]):
-    """A coroutine that can also be used as its own result.
+    """A call that can be awaited, or used without `await` as if it were its result.
 
-    Unless it is awaited, it blocks the loop when it is first used or dropped. Computing it earlier
-    would hang a function that needs the loop.
+    Without `await`, the call runs when this object is first used or is dropped, and blocks the
+    event loop meanwhile. It cannot run on creation: a function that needs the loop would hang.
     """
 
     def __init__(

@@ -1,6 +1,7 @@
-"""Converts values to *parcels*: a pickle, plus the arrays and executions that it refers to.
+"""Converts values to *parcels*: a pickle, plus handles on the arrays and tasks it refers to.
 
-Cached results refer to functions of this module, so their names and parameters must not change.
+Pickles in users' caches name functions of this module, so those functions must keep their names and
+parameters.
 """
 
 import enum
@@ -102,7 +103,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
-        """Correct cloudpickle's reduction of a class that is pickled by value."""
+        """Add what cloudpickle loses when it pickles a class by value.
+
+        That is `__qualname__`, `__slots__` and the attributes of enum members. Also keep the
+        script's metaclass and `__init_subclass__` from running again on unpickling.
+        """
         # A cache that the first pickle of an instance leaves.
         state[0].pop("__slotnames__", None)
         if make.__name__ == "_make_skeleton_class":
@@ -134,7 +139,7 @@ def _hooks(classes: Iterable[type]) -> dict[type, Any]:
 def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: Any) -> Any:
     """Create an empty class without running the script's metaclass or `__init_subclass__`.
 
-    The pickle already contains their effects.
+    Both ran when the program defined the class, and the attributes that they set are in the pickle.
     """
     hooks = _hooks({one for base in bases for one in base.__mro__})
     library: Any = next(one for one in metaclass.__mro__ if not _is_of_script(one))
@@ -180,9 +185,10 @@ def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer
 
 @functools.lru_cache(maxsize=1024)
 def _marshalled(code: CodeType, _identity: int) -> bytes:
-    """Serialize a code object reproducibly.
+    """Serialize a code object so that the same code gives the same bytes.
 
-    `_identity` keeps equal code objects from different files apart in the cache.
+    `_identity` is `id(code)`, and only extends the `lru_cache` key: code objects from different
+    files can compare equal.
     """
     try:
         return marshal.dumps(code, 2)
@@ -192,7 +198,7 @@ def _marshalled(code: CodeType, _identity: int) -> bytes:
 
 
 def _reduce_helper(value: Any) -> Any:
-    """Pickle `functools` and `typing` objects that hold a lock, or must be found by name."""
+    """Pickle what cloudpickle cannot: `cached_property`, `lru_cache`, `NewType`, type aliases."""
     kind = type(value)
     if kind is functools.cached_property:
         return kind, (value.func,), {"attrname": value.attrname}
@@ -220,7 +226,10 @@ def _type_alias(name: str, value: object) -> Any:
 
 
 class _CopyPickler(Pickler):
-    """Copies classes that the receiver lacks, and never modifies those that it has."""
+    """Pickles classes by value, but unpickling reuses an already known class unchanged.
+
+    Plain cloudpickle would overwrite the attributes of that class.
+    """
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
@@ -228,7 +237,7 @@ class _CopyPickler(Pickler):
 
 
 class _ResultPickler(_CopyPickler):
-    """Resolves a script's functions and classes to the receiver's own, by name."""
+    """Pickles the script's functions and classes by name, with a copy in case the lookup fails."""
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in BY_NAME:
@@ -268,7 +277,11 @@ def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
 def _definition(
     place: _script.Place, identity: str | None, fields: object, spare: Parcel | None
 ) -> Any:
-    """Find a script's class or function, also by name for a result cached by an earlier run."""
+    """Unpickle a class or function of the script, preferring this process's own definition.
+
+    It is looked up by cloudpickle's id, then by name, because ids differ in results that an earlier
+    run cached. If neither matches, the pickled copy `spare` is loaded.
+    """
     own = CLASS_OF_ID.get(identity) or _script.find(place)
     if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
         return own
@@ -290,12 +303,16 @@ def _class_of_main(name: str, pickled: bytes) -> Any:
 
 
 def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
-    """Pickle a value, such as a result, so that loading it leaves the receiver's classes alone."""
+    """Pickle a value, such as a task's result, and store its large arrays in `arrays`.
+
+    Plain cloudpickle would overwrite the attributes of the script's classes in the process that
+    unpickles the value. This pickle reuses those classes unchanged.
+    """
     return _ResultPickler(arrays).pack(value, inline_bytes_max)
 
 
 def dumps(value: object) -> bytes:
-    """Like `pack`, with all arrays in the pickle."""
+    """Pickle a value to self-contained bytes: even large arrays stay inside the pickle."""
     data, arrays, executions = pack(value, Arrays(math.inf), math.inf)
     if arrays or executions:
         raise pickle.PicklingError(
@@ -305,7 +322,7 @@ def dumps(value: object) -> bytes:
 
 
 def unpack(parcel: Parcel, buffers: Iterable[Any] | None = None) -> Any:
-    """Unpickle a parcel. Pass `buffers` for a result that was packed with `Attached`."""
+    """Unpickle what `pack` returned. `buffers` are the pickle's out-of-band buffers, if any."""
     if not parcel[1] and not parcel[2]:
         return pickle.loads(parcel[0], buffers=buffers)
     token = _unpacking.set(parcel)
@@ -338,7 +355,7 @@ def _named(is_execution: bool, place: int) -> Array | Execution:
 
 
 def unpicklable(what: str, error: Exception) -> Exception:
-    """Convert an error of `pack` into the exception that the user sees."""
+    """Wrap an error from pickling `what` in a `PicklingError` with advice for the user."""
     if isinstance(error, ClusterError):
         return error
     notes = "".join(

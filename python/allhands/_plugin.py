@@ -1,6 +1,7 @@
 """An import hook that records the source of modules and registers the joblib backend.
 
-joblib has no entry points, and importing it here would make every executor import NumPy.
+The backend is registered when the program imports joblib. joblib cannot discover plugins itself,
+and importing it here would load NumPy in every process that runs tasks.
 """
 
 import importlib

@@ -46,7 +46,7 @@ class Retries:
 
 
 class SharedPolicy(TypedDict, total=False):
-    """All policy options except `timeout`, which has another meaning in `Parallel`."""
+    """The scheduling options, except `timeout`, which has another meaning in `Parallel`."""
 
     resources: Mapping[str, int | str]
     retries: int | Retries
@@ -64,7 +64,7 @@ class Policy(SharedPolicy, total=False):
 
 
 def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[str, Any]:
-    """Validate the policy in `options`, and convert it to arguments for `Caller`."""
+    """Validate scheduling options such as `retries`, and convert them to `Caller` arguments."""
     names = schema.__annotations__
     for name in options.keys() - names:
         raise TypeError(f"{owner} has no option {name!r}: valid options are {list(names)}")
@@ -113,5 +113,5 @@ _TYPES: dict[str, tuple[Any, str]] = {
 
 
 def is_of_one_call(policy: Mapping[str, Any]) -> bool:
-    """Whether a policy has a timeout or retries, which rule out chunking."""
+    """Whether a timeout or retries are set. Both apply per task, so each call needs its own."""
     return "timeout" in policy or "retries" in policy

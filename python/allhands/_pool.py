@@ -1,7 +1,7 @@
-"""Runs calls as futures. A limited number is submitted, and the others queue here.
+"""Runs calls as futures: a limited number are sent to the cluster, and the others queue here.
 
-A `map` queues among them. In a program, a background thread completes the futures. In a task,
-`wait` completes them on the task's own thread.
+An `Executor.map` is one item of the same queue. A background thread completes the futures, except
+inside a task, where `Pool.wait` completes them on the task's own thread.
 """
 
 import itertools
@@ -72,7 +72,7 @@ def cap(running_max: int | None) -> dict[str, Any]:
 
 
 class Pool:
-    """The queue of futures for one `Caller`. `running_max` is its concurrency limit, if any."""
+    """Queues calls, sends them through `caller`, and runs at most `running_max` at once."""
 
     def __init__(self, caller: Caller, running_max: int | None) -> None:
         self.caller = caller
@@ -107,7 +107,11 @@ class Pool:
         done: Callable[[Any], object] | None = None,
         stands_for: Sequence[Call] = (),
     ) -> Future:
-        """Queue a call. Errors are set on the future. `done` is never called synchronously."""
+        """Queue a call and return its future, which also receives any error in sending it.
+
+        `done` is a callback for the future, and is never called from within this method. If `call`
+        runs a joblib batch, `stands_for` lists the batch's calls, for the dashboard.
+        """
         work: _Work
         try:
             text = self.caller.text(stands_for[0] if stands_for else call)
@@ -131,7 +135,7 @@ class Pool:
         return future
 
     def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
-        """Queue a map, whose calls start after those submitted before it."""
+        """Queue an `Executor.map`. Its calls start after all calls that were submitted earlier."""
         self.caller.look_at_files()
         mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
         _session.streams[id(self)] = self
@@ -159,7 +163,7 @@ class Pool:
         self._watch.give(mapping.number)
 
     def is_idle(self, mapping: Mapping) -> bool:
-        """Whether a map has no pending outcomes."""
+        """Whether an `Executor.map` has no unfinished calls."""
         return mapping not in self._busy
 
     def _admit(self, mapping: Mapping) -> None:
@@ -178,7 +182,7 @@ class Pool:
             threading.Thread(target=self._collect, name=_THREAD, daemon=True).start()
 
     def _is_turn(self) -> bool:
-        """Whether the next queued item may start. With one process, strict order is kept."""
+        """Whether the next queued call may be sent without overtaking an earlier `Executor.map`."""
         if not self._maps:
             return True
         counts = [mapping.run.counts() for mapping in self._maps.values()]
@@ -195,7 +199,10 @@ class Pool:
         return True
 
     def wait_all(self) -> None:
-        """Wait for the maps that have read their input. In a callback, return at once."""
+        """Wait for each `Executor.map`, except those that are still reading their input.
+
+        On the background thread, which runs callbacks, return at once: waiting would deadlock.
+        """
         with self._lock:
             while threading.current_thread().name != _THREAD and not all(
                 mapping.is_feeding for mapping in self._busy
@@ -228,7 +235,7 @@ class Pool:
         return self.round_trip > FAR_SECONDS and self._open < self._limit
 
     def surplus(self) -> float:
-        """The ratio of pending calls to the number needed if the cluster had no network latency."""
+        """Return the factor by which extra calls sent to hide latency have lengthened the queue."""
         usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
         return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
 
@@ -243,7 +250,7 @@ class Pool:
         self._watch.give(0)
 
     def attend(self, future: Future, timeout: float | None) -> Outcome | None:
-        """Complete a future on this thread, which saves waking another one."""
+        """Wait for a future's call and complete it here, without waking the background thread."""
         sent, outcome = future._work, None
         if not isinstance(sent, Sent) or not self._watch.remove(future._number):
             return None
@@ -290,7 +297,7 @@ class Pool:
         self._limit = min(useful, int((self._running_max or useful) * self._in_flight))
 
     def _adapt(self, seconds: float) -> None:
-        """Resize the window of calls in flight, for calls that take `seconds`."""
+        """Adjust how many calls are sent ahead, given that one call takes `seconds`."""
         trips = self.round_trip / seconds if self.round_trip > FAR_SECONDS else 0
         wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
         ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)

@@ -1,7 +1,7 @@
-"""The executor's side of `_rows`: unpickles the shared data of a batch once.
+"""Unpickles on a worker, once, the function and globals that the calls of a batch share.
 
-joblib and process pools give each call a fresh copy of its function, with its closure or its
-object. So the function is unpickled again if a call has modified those.
+joblib and process pools give each call a fresh copy of its function, including the closure or the
+bound object. To match that, the function is unpickled again if a call has modified it.
 """
 
 import io
@@ -44,7 +44,10 @@ def definition(place: int) -> object:
 
 
 class Loaded:
-    """A batch's unpickled shared data. `load` unpickles; `is_alone` means one call at a time."""
+    """The unpickled function and globals that the calls of one `Parallel` or `map` share.
+
+    `load` is the function that unpickles. `is_alone`: this process runs only one call at a time.
+    """
 
     def __init__(
         self, parcels: list[Parcel], load: Callable[[Parcel], Any], is_alone: bool
@@ -70,7 +73,7 @@ class Loaded:
             self._state = _state_of(self.prelude.function) if self._has_state else b""
 
     def function(self) -> Callable[..., Any]:
-        """The callable to use for consecutive calls. It reloads a modified function."""
+        """Return the function to call, wrapped to be unpickled anew if a call mutates it."""
         return self._call if self._has_state else self._unchanged()
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -133,7 +136,7 @@ def has_state(function: Any) -> bool:
 
 
 def _is_named(value: Any) -> bool:
-    """Whether `value` is a class, a module or a global, which is not reset between calls."""
+    """Whether `value` is a class, a module or a global. Tasks' changes to those are not undone."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     found = getattr(module, str(getattr(value, "__qualname__", "")), None)
     return isinstance(value, type | ModuleType) or found is value or bool(_script.place_of(value))

@@ -50,10 +50,10 @@ class _Node:
 
 
 class _Tree:
-    """The tree of tasks of one `reduce`.
+    """The tasks of one `Parallel.reduce`: leaves run the calls, and other nodes combine results.
 
-    Each result has only one reader, so a result that is lost with its worker can be recomputed,
-    even if the new value differs.
+    Only its parent reads a node's result. So a result that is lost with its worker can safely be
+    recomputed, even if the function is not deterministic.
     """
 
     def __init__(self, caller: Caller, function: Callable[[Any, Any], Any]) -> None:
@@ -111,7 +111,7 @@ class _Tree:
             execution.cancel()
 
     def _recover(self, node: _Node) -> None:
-        """Raise the error of a failed node, unless one of its inputs was lost."""
+        """Handle a failed task: recompute its inputs if they were lost, or else raise its error."""
         for child in node.children:
             if self._executions[child.number].failed():
                 return self._recover(child)
@@ -159,5 +159,5 @@ def _combine(function: Callable[[Any, Any], Any], executions: list[Execution[Any
 
 
 def _never(_error: BaseException) -> bool:
-    """Never retry a combining task: the call that failed has used up its own retries."""
+    """Never retry a task that combines results: a failed input has already had its retries."""
     return False

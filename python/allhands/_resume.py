@@ -1,8 +1,8 @@
-"""Digests that identify the calls of a named run. They cover more than cache keys do.
+"""Hashes the calls of `Parallel(name=...)`, so that a restarted program can skip finished ones.
 
-The cache sees only a function's own code. Here its globals count too. Each *definition* that it
-uses is described once, with the others that it refers to. The program's own packages count with
-their whole text: an import can change a result in ways that no reference shows.
+Unlike a cache key, the hash also covers the function's globals, and every function or class
+(*definition*) that it uses, directly or not. The program's own packages are hashed with their
+entire source, because importing one can have side effects that change a result.
 """
 
 import dis
@@ -41,7 +41,7 @@ Moment = dict[int, _Described]
 
 
 class Digests:
-    """Computes the digests of one run. `shared` is what all its calls depend on."""
+    """Hashes the calls of one resumable `Parallel`. `shared` goes into every call's hash."""
 
     def __init__(self, shared: object) -> None:
         #: Executors import these, so the program's later changes do not reach them.
@@ -55,7 +55,7 @@ class Digests:
         return hashlib.sha256(whole.encode()).digest()
 
     def of(self, value: object, moment: Moment) -> str:
-        """Return a value's digest, reusing the definitions already hashed in `moment`."""
+        """Hash a value and the functions and classes it uses. `moment` memoizes their hashes."""
         walk = _Walk(self)
         found = [_Described(value, _Whole(walk).whole(value), walk.uses, walk.words)]
         places: dict[int, int] = {}
@@ -86,7 +86,7 @@ class Digests:
 
 
 class _Walk(Key):
-    """Collects the definitions that one value refers to."""
+    """Collects the functions and classes that one value refers to."""
 
     def __init__(self, digests: Digests) -> None:
         self.digests, self.uses, self.words = digests, list[Any](), set[str]()
@@ -163,12 +163,15 @@ def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
 
 
 def _command_line(code: CodeType) -> list[str]:
-    """The program's arguments, if some code reads them."""
+    """Return the command-line arguments if `code` appears to read them, or else an empty list."""
     return sys.argv[1:] if _names(code) & {"argv", "parse_args", "parse_known_args"} else []
 
 
 def _variables(definitions: list[_Described]) -> list[tuple[str, str]]:
-    """The environment variables that some code names. Many others differ at each login."""
+    """Return the environment variables whose names appear in the code of `definitions`.
+
+    Hashing all variables would prevent resuming, because many differ at each login.
+    """
     if all(_VARIABLE_READERS.isdisjoint(one.words) for one in definitions):
         return []
     named = os.environ.keys() & set().union(*(one.words for one in definitions))
@@ -182,7 +185,10 @@ def _strings(value: object) -> list[str]:
 
 
 def _is_random(value: object) -> bool:
-    """Whether this is a function of `random`. Its pickle has a state that no executor gets."""
+    """Whether `value` is a function of `random` or `numpy.random`, to be hashed by name.
+
+    Its pickle contains the program's generator state, which tasks do not use.
+    """
     if not isinstance(value, BuiltinFunctionType | MethodType):
         return False
     modules = map(sys.modules.get, ("random", "numpy.random"))
@@ -201,7 +207,7 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def _imports(code: CodeType) -> set[str]:
-    """The packages that some code imports. "" is its own, which a relative import names."""
+    """Return the top-level packages that `code` imports, with "" for a relative import."""
     names = set()
     if _IMPORTERS & _names(code):
         own = [path for path in map(os.path.abspath, sys.path) if not is_installed(f"{path}/")]

@@ -1,15 +1,18 @@
-"""Encodes the calls of a `Parallel` or a `map` as rows of a batch, one task per call.
+"""Encodes the calls of a `Parallel` or a `map` for the cluster: one task, or *row*, per call.
 
-What the calls of one function share is pickled once, as the *prelude* of their part: the function,
-the script's definitions among their arguments, and the globals that those use. A row has one of:
+The calls of one function form a *part*. What they share is pickled once, as the part's *prelude*:
+the function, the script's functions and classes among the arguments, and the globals those use.
 
-* plain arguments, which the extension encodes;
+A row holds one of:
+
+* simple arguments such as numbers, which the Rust extension encodes without pickle;
 * a pickle of the arguments;
-* a place in a *bundle*: one pickle of several whole calls. Those need more of the script than the
-  prelude has, or share long arguments.
+* an index into a *bundle*, which is one pickle of several calls with their functions.
 
-A generator, or the reader of the results, may change what a prelude holds. So that is pickled again
-and compared. After a change, all further calls are bundles.
+Bundles are for calls that share large arguments, or need code that the prelude lacks.
+
+The program may modify the function or its globals while calls are still being sent. To detect that,
+the prelude is pickled again and compared. After a change, all further calls go in bundles.
 """
 
 import time
@@ -79,11 +82,13 @@ class _Part:
 
 
 class Rows:
-    """Encodes calls and appends them to a run.
+    """Encodes calls and appends them to `run`, which streams them to the cluster.
 
-    `together` is the number of calls that may share objects, as in one of joblib's batches; with
-    None it depends on their duration. With `is_whole`, each call is pickled separately with its
-    function. `lock` guards `caller`. `digests` identifies the calls of a named run.
+    `together`: how many calls may be pickled together and so share objects, like joblib's
+    `batch_size`. None adapts to the duration of the calls.
+    `is_whole`: pickle the function with each call, instead of once for all.
+    `lock`: held while `caller` pickles calls, because other threads use `caller` too.
+    `digests`: hashes each call, if the `Parallel` is resumable.
     """
 
     def __init__(
@@ -135,7 +140,7 @@ class Rows:
             run.send()
 
     def release(self) -> None:
-        """Drop the arrays of the oldest calls, keeping as many as there are unfinished calls."""
+        """Release the stored arrays of all but the newest N calls, where N calls are unfinished."""
         sent, unread, queued = self._run.counts()
         # Two threads may do this.
         with suppress(IndexError):
@@ -168,7 +173,7 @@ class Rows:
             self._append_bundle(bundle)
 
     def _is_due(self, part: _Part) -> bool:
-        """Whether to check the calls' shared data for changes before the next call."""
+        """Whether it is time to check if the program has modified the function or its globals."""
         if part.digest is None or (self._is_listed and self._read):
             return False
         is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
@@ -192,7 +197,10 @@ class Rows:
         return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
-        """Return the group of calls that a call joins, and whether they share its function."""
+        """Return the group of calls for this function's name, and whether it has this function.
+
+        If the group has another function of that name, the call must carry its own.
+        """
         if self._part is not None and _is_same(function, self._part):
             return self._part, True
         label = name_of(function)
@@ -230,14 +238,14 @@ class Rows:
         return part
 
     def _refreshed(self, part: _Part) -> _Part:
-        """Start a new group of calls if newly imported modules must be sent with them."""
+        """Return `part`, or a replacement if the program has since imported modules to send."""
         setup = self._caller.look_around()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
         return self._open(part.label, part.function, part.definitions)
 
     def _key(self, part: _Part, is_own: bool, call: Call) -> bytes | None:
-        """Return the digest that identifies a call when a named run is resumed."""
+        """Return the hash by which a resumed `Parallel(name=...)` recognizes this call."""
         if not (self._digests and part.identity):
             return None
         function, moment = part.identity
@@ -249,7 +257,10 @@ class Rows:
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
-        """Append a call with its pickled arguments. False if it must be pickled as a whole."""
+        """Append a call, pickling its arguments apart from the shared function and globals.
+
+        Returns False if the arguments need code or objects that must be in the same pickle.
+        """
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
         try:
@@ -306,7 +317,7 @@ class _Bundles:
         self._pause, self._next_pause = 0, 2
 
     def note(self, calls: int, length: int) -> int:
-        """Record the count and size of calls pickled together. Returns the pickle's number."""
+        """Adapt `size` after `calls` calls were pickled into `length` bytes. Returns a new id."""
         if calls == 1:
             self._alone_bytes, self._pause = length, self._pause - 1
             self.size = max(self.size, 1 if self._pause > 0 else 2)
@@ -327,9 +338,10 @@ class _ByValue(BaseException):
 
 
 class _RowPickler(ArgumentPickler):
-    """Pickles arguments, referring to functions and classes in the batch's shared data.
+    """Pickles one call's arguments, without copying any function or class.
 
-    It never pickles a function or a class by value.
+    Those in `definitions` were sent already, and are pickled as an index into that list. Any other
+    that workers cannot import raises `_ByValue`.
     """
 
     def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
@@ -367,7 +379,10 @@ def _weight(parcel: Parcel) -> int:
 
 
 def _is_same(function: Any, part: _Part) -> bool:
-    """Whether `function` is equivalent to `part.function`, even as a new method or lambda."""
+    """Whether `function` is equivalent to the already pickled `part.function`.
+
+    `is` would not do: each evaluation of `obj.method` or of a lambda creates a new object.
+    """
     previous: Any = part.function
     if type(function) is MethodType and type(previous) is MethodType:
         return function.__self__ is previous.__self__ and function.__func__ is previous.__func__

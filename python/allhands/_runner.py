@@ -62,12 +62,15 @@ def main() -> None:
     reduce = partial(_reduce_for_child, os.getpid())
     ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
     if not _native.enter(_Runner()):
-        sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec`")
+        sys.exit(
+            f"cannot run tasks: {sys.executable} is a wrapper that starts Python as a child "
+            "process. Make the wrapper `exec` Python"
+        )
     _ending.note_end()
 
 
 def _become_child() -> None:
-    """Make `multiprocessing` report this executor as a child process, not the main one."""
+    """Make `multiprocessing` report this process as a child process, not the main one."""
     process: Any = multiprocessing.process
     # Nothing closes the pipe: the parent is alive for as long as this process is.
     process._parent_process = process._ParentProcess("MainProcess", os.getppid(), os.pipe()[0])
@@ -103,10 +106,11 @@ BATCHES_MAX = 8
 
 
 class _Runner:
-    """Runs tasks on behalf of the Rust extension.
+    """Unpickles and runs the tasks that the Rust extension receives from the worker.
 
-    A process that runs one task at a time stays set up for its last batch. The extension then calls
-    the function directly, if the arguments need no unpickling.
+    As a fast path, a process that runs one task at a time keeps the last task's function loaded.
+    The extension calls that function directly for further tasks of the same `Parallel` or `map`
+    whose arguments need no unpickling.
     """
 
     def __init__(self) -> None:
@@ -143,7 +147,10 @@ class _Runner:
             _leave()
 
     def run_row(self, batch: bytes, row: tuple[Any, Any, Parcel | None, bytes]) -> Any:
-        """Run one call of a batch. Returns an `EndedRow`, or `(value,)` for a simple value."""
+        """Run one call of a `Parallel` or `map`, and return its pickled result or exception.
+
+        A simple result is returned as `(value,)` instead, for the Rust extension to encode.
+        """
         if self._is_intruder():
             return _row_raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         args, kwargs, parcel, place = row
@@ -172,12 +179,12 @@ class _Runner:
         return self._finish(loaded, value, True)
 
     def finish(self, result: Any, has_returned: bool) -> EndedRow:
-        """Encode the result or exception of a call that the extension made directly."""
+        """Pickle the result or exception of a function that the Rust extension called directly."""
         assert self._ready is not None
         return self._finish(self._ready, result, has_returned)
 
     def forget(self, batch: bytes) -> None:
-        """Drop the shared data of a batch that has ended."""
+        """Drop the function and data that the calls of a finished `Parallel` or `map` shared."""
         loaded = self._batches.pop(batch, None)
         if loaded is not None and loaded is self._ready and not self._is_intruder():
             self._ready = None
@@ -213,7 +220,7 @@ class _Runner:
         return loaded
 
     def _enter(self, parcels: list[Parcel]) -> None:
-        """Set up a task's context, and its initializer and settings if it has those."""
+        """Apply the program's directory, path and variables, and run the initializer if needed."""
         if len(parcels) > 2:
             self._settings = parcels.pop()
             if not parcels[1][0]:
@@ -239,10 +246,10 @@ class _Runner:
             _native.retire()
 
     def _adopt_settings(self) -> None:
-        """Apply the program's module settings, once.
+        """Apply, once, the program's warning filters and its changes to module globals.
 
-        This runs after the first call's imports, because programs usually import modules before
-        they change settings.
+        This runs after the first call's modules are imported, to match the usual order in a
+        program: import first, then configure.
         """
         if self._settings and not self._has_settings:
             _settings.adopt(*unpack(self._settings))
@@ -265,8 +272,8 @@ class _Runner:
 
 
 _OLD_WORKER = (
-    "this worker has started a task in the process of another that waits, which could change the "
-    "results of both: upgrade the worker"
+    "cannot run the task: this outdated worker started it in a process that another task is using, "
+    "which could change the results of both; upgrade the worker"
 )
 
 

@@ -1,7 +1,7 @@
-"""Namespaces for functions and classes that executors cannot import.
+"""Namespaces for functions and classes that executor processes cannot import.
 
 A *script* is a module whose functions are pickled by value: `__main__`, or one loaded by its path.
-An executor has a namespace for each, which lasts as long as the process.
+An executor process has a namespace for each, which lasts as long as the process.
 """
 
 import dis
@@ -28,7 +28,7 @@ _received: dict[str, dict[str, Any]] = {}
 
 
 def namespace(script: object) -> dict[str, Any] | None:
-    """The globals of a script. None for any other module."""
+    """Return the globals of a module that is pickled by value, like `__main__`, or else None."""
     if script in ("__main__", "__mp_main__"):
         return _received.get("__main__") or vars(sys.modules["__main__"])
     if not isinstance(script, str):
@@ -40,7 +40,7 @@ def namespace(script: object) -> dict[str, Any] | None:
 
 
 def receive(script: str, package: str | None) -> dict[str, Any]:
-    """Get or create the namespace of a script in an executor."""
+    """Get or create the dict that holds a script's globals on a worker."""
     found = namespace(script)
     if found is None:
         found = _received[script] = {"__name__": script}
@@ -73,7 +73,7 @@ def place_of(value: Any) -> Place | None:
 
 
 def find(place: Place) -> Any:
-    """The object that is now at `place`, or None."""
+    """Look up `place`, a script's name and a qualified name in it. Returns None if missing."""
     script, (first, *rest) = place
     found = (namespace(script) or {}).get(first)
     for name in rest:
@@ -108,9 +108,10 @@ def assigned_names(code: CodeType) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=4096)
 def may_fill_from_arguments(code: CodeType, name: str, is_dict: bool) -> bool:
-    """Whether a function may store data derived from its arguments in an empty global.
+    """Whether a function may store data derived from its arguments in the global `name`.
 
-    False if it fills the global, as in `if model is None: …`, before it reads any argument.
+    False for lazy loading, such as `if model is None: model = load()`, that happens before the
+    function reads any argument.
     """
     if name not in global_names(code):
         return False
@@ -144,9 +145,9 @@ _CHANGERS = {"STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "setdefault", "update"
 
 
 def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
-    """Whether the program may assign or clear a global between two calls, as a notebook may.
+    """Whether the program may assign or clear the global `name` between two `Parallel` calls.
 
-    `of_tasks` are the functions that tasks run.
+    Always true in a notebook. Functions named in `of_tasks` run on workers, and are not checked.
     """
     found = namespace(script) or {}
     if "__file__" not in found or "get_ipython" in found:
@@ -162,7 +163,7 @@ def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
 
 @functools.lru_cache(maxsize=64)
 def _used_again(code: CodeType) -> frozenset[str]:
-    """The globals that running code uses, except those only assigned once, outside of loops."""
+    """Return the globals that `code` uses, except those used once at top level outside loops."""
     steps = list(dis.get_instructions(code))
     loops = [range(one.argval, one.offset) for one in steps if "BACKWARD" in one.opname]
     uses = [one for one in steps if one.opname.endswith(("_NAME", "_GLOBAL"))]
@@ -193,19 +194,22 @@ def subclass_names(script: str) -> list[str]:
 class _Main(ModuleType):
     @property
     def __file__(self) -> str:  # type: ignore[override]
-        """Hide the attribute: a child that multiprocessing spawns would run that file."""
+        """Hide `__main__.__file__`, or multiprocessing's "spawn" would rerun the whole script."""
         raise AttributeError("__file__")
 
 
 def adopt_spawned_main() -> None:
-    """Treat `__mp_main__`, the script's name in a spawned child, as a script."""
+    """In a child that multiprocessing spawned, pickle the main script's functions by value.
+
+    The script is called `__mp_main__` there, which workers cannot import.
+    """
     main = sys.modules["__main__"]
     if main.__name__ == "__mp_main__":
         cloudpickle.register_pickle_by_value(main)
 
 
 def clear_main() -> None:
-    """Make this executor's `__main__` the namespace of the program's."""
+    """Empty this process's `__main__`, so that it can hold the globals of the program's script."""
     main = sys.modules["__main__"]
     main.__class__ = _Main
     for name in vars(main).keys() - {"__name__", "__builtins__", "__spec__", "__loader__"}:

@@ -1,6 +1,7 @@
-"""This process's session with its cluster, and the context that goes with each of its calls.
+"""The program's connection to its cluster, and the settings that are sent with each call.
 
-In an executor there is no session: the calls of a task go through its worker, with its context.
+A process that runs tasks has no such connection. Nested calls go through the worker, and inherit
+the settings of the task that makes them.
 """
 
 import atexit
@@ -75,13 +76,13 @@ class Session:
         return self._uploads
 
     def look_at_files(self) -> None:
-        """Check the packages and the listed files for changes, so that later calls get them."""
+        """Check packages and `init(files=...)` for changes, so later calls get the new files."""
         if not self.is_embedded:
             with _lock:
                 self._observer.look_at_files()
 
     def surroundings(self) -> Surroundings:
-        """Return the program's current context, and the environment variables for executors."""
+        """Return the program's current directory, import path and variables, to send to tasks."""
         with _lock:
             if self.has_ended:
                 raise ClusterError(ENDED)
@@ -162,7 +163,7 @@ def init(
             )
         if _session is not None:
             raise ClusterError(
-                "already connected: call allhands.init() once, before the first call"
+                "allhands is already connected: call allhands.init() once, before running any task"
             )
         _session = Session(slots, env or {}, name, paths)
         if multiprocessing.parent_process() is not None:
@@ -272,7 +273,7 @@ def slots() -> int:
 
 
 def may_exceed(calls: int) -> bool:
-    """Whether the cluster could run more calls at once than the given number, as workers join."""
+    """Whether more than `calls` tasks could run at once. True on any cluster: it may grow."""
     return not is_embedded() or slots() > calls
 
 
@@ -284,7 +285,7 @@ def slots_now() -> int:
 
 
 def effective_n_jobs(n_jobs: int) -> int:
-    """How many calls run at once. 1 means in the caller's thread."""
+    """Resolve `n_jobs` to a number of concurrent calls. 1 means running in the caller's thread."""
     if n_jobs == 0:
         raise ValueError("n_jobs == 0 in Parallel has no meaning")
     # The calls that a module makes while it is imported would import it again, without end.

@@ -1,8 +1,7 @@
-"""Sends tasks the module settings that the processes of a forked pool would inherit.
+"""Sends tasks the program's changes to its own modules, which a forked process would inherit.
 
-A setting is a global of one of the program's own modules, or an attribute of a class or an object
-in one, that has changed since the import. An executor imports the module, and then applies the
-settings.
+A *setting* is a module's global, or an attribute of one, that has changed since the import, as in
+`config.DEBUG = True`. The process that runs a task imports the module, then applies its settings.
 """
 
 import pickle
@@ -49,7 +48,7 @@ _waiting: list[Setting] = []
 
 
 class _WatchedSpec(ModuleSpec):
-    """Detects the start and end of an import, which Python records only on the spec."""
+    """Detects the start and end of an import, by watching importlib set `spec._initializing`."""
 
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
@@ -58,7 +57,7 @@ class _WatchedSpec(ModuleSpec):
 
 
 def watch(spec: ModuleSpec) -> None:
-    """Start tracking the settings of one of the program's modules, before or after import."""
+    """Snapshot a module's globals once it is imported, to detect the program's later changes."""
     if type(spec) is ModuleSpec and spec.name.partition(".")[0] != "allhands":
         spec.__class__ = _WatchedSpec
         if _globals(spec.name).get("__spec__") is spec:
@@ -66,7 +65,11 @@ def watch(spec: ModuleSpec) -> None:
 
 
 def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
-    """Track a reload. `is_patched`: names imported from the module get the new code too."""
+    """Snapshot a module's globals again once it is reloaded.
+
+    `is_patched`: IPython's `%autoreload` is loaded, which also updates the functions that other
+    modules got with `from module import name`.
+    """
     loader: Any = spec.loader
 
     def exec_module(module: ModuleType) -> None:
@@ -102,7 +105,10 @@ def _end(module: str) -> None:
 
 
 def _note_lengths() -> None:
-    """Ignore items that an import adds to a container: the executor's import adds them too."""
+    """Treat items that an import adds to a global container as part of its initial value.
+
+    They need not be sent, because the same import adds them on the worker.
+    """
     for path, (value, length) in list(_containers.items()):
         if len(value) != length:
             _containers[path] = value, len(value)
@@ -149,7 +155,10 @@ def _mark(value: Any) -> Mark:
 
 
 def of_program() -> tuple[list[Setting], list[Any]] | None:
-    """The program's settings, and its warning filters up to the last "error" filter."""
+    """Return the module globals that the program has changed, and its warning filters.
+
+    Filters after the last "error" filter are left out: they cannot make a task raise.
+    """
     settings: list[Setting] = []
     for module, marks in list(_marks.items()):
         replaced = set()

@@ -44,7 +44,9 @@ _EARLIER = "_allhands_earlier_text"
 
 AUTORELOAD = "IPython.extensions.autoreload"
 
-_UNKNOWN = """raise ImportError("{path} was edited after the program imported it: reload it")"""
+_UNKNOWN = (
+    """raise ImportError("{path} was edited after the program imported it: reload the module")"""
+)
 
 
 def note_import(spec: ModuleSpec) -> None:
@@ -83,7 +85,7 @@ def loaded_text(module: str) -> bytes | None:
 
 
 def may_import(package: str) -> bool:
-    """Whether the program has imported from this folder, or its text has the folder's name."""
+    """Whether the program has imported the package at this path, or names it in its source."""
     word, script = os.fsencode(os.path.basename(package)), _script_text()
     if script is None or word in script:
         return True
@@ -142,7 +144,7 @@ def _is_loaded(name: str, spec: ModuleSpec) -> bool:
 
 
 def _has_failed(name: str, text: bytes, path: str) -> bool:
-    """Whether a reload stopped before it redefined the edited functions."""
+    """Whether a reload failed, so that the loaded functions do not match the source `text`."""
     codes = _codes(text, path)
     names, texts = {one.co_qualname for one in codes}, {*map(code_text, codes)}
     # A reload leaves the functions that the new text lacks.
@@ -183,7 +185,10 @@ def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
 
 
 class Sources:
-    """Tracks the program's imports. `travel`: executors lack the files, so they are sent."""
+    """Collects the source of the program's own modules as they are imported and reloaded.
+
+    With `travel`, workers may lack the program's folders, so unimported modules are collected too.
+    """
 
     def __init__(self, travel: bool) -> None:
         self.files: Files = {}
@@ -288,7 +293,10 @@ class Sources:
             self._room -= len(self.files[name][1])
 
     def _add_mentioned_secrets(self) -> None:
-        """Send modules with secret-like names if the source names them; all, in a notebook."""
+        """Send unimported modules like `secrets.py` only if the program's source names them.
+
+        A notebook has no source file to search, so there all such modules are sent.
+        """
         script = _script_text()
         for name, (path, word) in self._secrets.items():
             texts = (text for _, text in self.files.values())

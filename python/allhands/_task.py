@@ -215,7 +215,10 @@ class Task(Wrapper, Generic[P, T]):
         return Execution(self._send(args, kwargs).execution)
 
     def _with_object(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
-        """Prepend the bound object, unless the caller passed it, as in 0.1.0: `a.f(a, 1)`."""
+        """Prepend a method's `self` to `args`, unless the caller has passed it explicitly.
+
+        Programs for allhands 0.1.0 had to write `obj.method(obj, 1)`, and must keep working.
+        """
         bound = (*self._bound, *args)
         if not self._bound or not _fits(self.func, args, kwargs):
             return bound
@@ -223,12 +226,15 @@ class Task(Wrapper, Generic[P, T]):
         return args if is_passed or not _fits(self.func, bound, kwargs) else bound
 
     def _is_being_imported(self) -> bool:
-        """Whether an executor is currently importing this task's module."""
+        """Whether this process is importing the task's module in order to unpickle a call."""
         spec = getattr(sys.modules.get(self.__module__), "__spec__", None)
         return _session.thread.is_loading and getattr(spec, "_initializing", False)
 
     def _autoreloaded(self) -> "Task[..., Any] | None":
-        """This task's newer version after `%autoreload`, which patches only plain functions."""
+        """Return the `Task` that replaced this one when IPython reloaded its module, or None.
+
+        `%autoreload` updates plain functions in place, but not `Task` objects.
+        """
         if AUTORELOAD not in sys.modules or self.__module__ == "__main__" or self._travels_as:
             return None
         newer = getattr(sys.modules.get(self.__module__), getattr(self, "__qualname__", ""), None)

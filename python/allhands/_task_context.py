@@ -160,7 +160,7 @@ def context() -> Context:
 
 
 def one_by_one(calls: Iterable[T]) -> Iterator[T]:
-    """Yield the calls of a chunk, giving each its own idempotency key while it runs."""
+    """Yield calls that run as one task, giving each its own `context().idempotency_key`."""
     task = Context().task
     try:
         for place, call in enumerate(calls):

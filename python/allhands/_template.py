@@ -1,4 +1,4 @@
-"""The fork server, or *template*: a preloaded process that forks a worker's executors.
+"""The fork server, or *template*: a preloaded Python that forks the processes that run tasks.
 
 `worker/src/pool/template.rs` has the protocol.
 """
@@ -17,7 +17,7 @@ _EXECUTOR = "ALLHANDS_EXECUTOR"
 
 
 def serve() -> None:
-    """Serve fork requests, and return in each child. Outside a template, return at once."""
+    """If this process is a fork server, fork on each request and return only in the children."""
     if os.environ.get(VARIABLE) != "serve":
         return
     os.environ[VARIABLE] = OF_FORKS

@@ -114,7 +114,7 @@ def _cut(text: str, size: int) -> str:
 
 
 def _fitted(shown: list[str], whole: int | None) -> list[str]:
-    """Divide the length limit among the arguments. The one at index `whole` has priority."""
+    """Shorten formatted arguments to fit the total limit. `shown[whole]` gets its space first."""
     room = ARGUMENTS_BYTES_MAX - 2 * len(shown)
     order = sorted(range(len(shown)), key=lambda at: (at != whole, len(shown[at])))
     for served, at in enumerate(order):
@@ -135,7 +135,7 @@ def _argument(value: object, items: int = ITEMS_MAX) -> str:
 
 
 class _Speller:
-    """Formats one argument, with a bound on the work."""
+    """Formats one argument for display, visiting only a limited number of nested values."""
 
     def __init__(self) -> None:
         self._left = VALUES_MAX

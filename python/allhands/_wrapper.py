@@ -25,7 +25,7 @@ class Wrapper:
         self.func = function
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickle by name if an executor can import it, so that it uses its module's globals."""
+        """Pickle by name if workers can import the function, so it uses its module's globals."""
         name = getattr(self, "__qualname__", "")
         found: Any = sys.modules.get(self.__module__)
         for part in name.split("."):
@@ -48,7 +48,10 @@ def parameters(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def names_of(function: Callable[..., Any], option: str, given: str | Iterable[str]) -> list[str]:
-    """The parameters that an option names. joblib calls the variadic ones "*" and "**"."""
+    """Validate and return the parameter names given to an option such as `ignore`.
+
+    As in joblib, "*" stands for the function's `*args`, and "**" for its `**kwargs`.
+    """
     declared = parameters(function).parameters
     stars = {str(one).partition(name)[0]: name for name, one in declared.items()}
     names = given.replace(",", " ").split() if isinstance(given, str) else given

@@ -48,7 +48,7 @@ def test_large_array_is_stored_once_until_it_changes(matrix, stored):
         assert run([delayed(np.min)(matrix)]) == [-1]
 
 
-def test_stored_copy_is_removed_with_its_array(cluster):
+def test_stored_copy_of_an_array_is_removed_when_the_array_is_freed(cluster):
     def where(a):
         return a[-1], _mapped_path(a.ctypes.data), os.getpid()
 
@@ -65,7 +65,7 @@ def test_stored_copy_is_removed_with_its_array(cluster):
         until(lambda: path not in Path(f"/proc/{pid}/maps").read_text())
 
 
-def test_stored_copy_outlives_the_task_that_submitted_its_calls():
+def test_nested_call_can_read_its_array_after_the_submitting_task_ends():
     total = allhands.task(np.sum, delay=0.2)
     left = allhands.task(lambda a: total.submit(a))(np.ones(PLAIN_BYTES_MIN // 8))
     assert left.result() == PLAIN_BYTES_MIN // 8
@@ -81,14 +81,14 @@ def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path)
     until(lambda: not os.listdir(tmp_path / "new"))
 
 
-def test_unchanged_long_pickle_keeps_its_fingerprint_with_a_temp_folder(tmp_path):
+def test_large_value_pickled_twice_is_seen_as_unchanged_with_temp_folder(tmp_path):
     call(abs, 1)
     arrays, table = Arrays(folder=Folder(str(tmp_path))), list(range(1000))
     first, again = (pack(table, arrays, 100)[1][0].fingerprint() for _ in range(2))
     assert first == again
 
 
-def test_arrays_beyond_the_temp_folder_limit_still_arrive(tmp_path):
+def test_arrays_beyond_the_temp_folder_limit_still_reach_tasks(tmp_path):
     arrays = [np.full(10, n) for n in range(100)]
     run = Parallel(max_nbytes=1, temp_folder=tmp_path)
     assert run(map(delayed(np.max), arrays)) == list(range(100))
@@ -110,7 +110,7 @@ def test_array_layouts_and_dtypes_round_trip(matrix):
         assert (type(back), back.flags.writeable) == (type(one), True)
 
 
-def test_views_of_a_put_array_are_not_stored_again(matrix, stored):
+def test_views_of_an_already_stored_array_are_not_stored_again(matrix, stored):
     shared = allhands.put(matrix)
     for view in VIEWS:
         np.testing.assert_array_equal(call(np.copy, shared[view]), matrix[view])
@@ -131,7 +131,7 @@ def test_arrays_can_be_mapped_copy_on_write(matrix):
     assert call(np.min, matrix) == 0
 
 
-def test_a_file_is_used_in_place(matrix, tmp_path, stored, cluster):
+def test_read_only_memmap_reaches_tasks_without_storing_a_copy(matrix, tmp_path, stored, cluster):
     np.save(tmp_path / "m.npy", matrix)
     mapped = np.load(tmp_path / "m.npy", mmap_mode="r")
     for view in VIEWS:
@@ -156,7 +156,7 @@ def test_memmap_writes_reach_the_file_or_raise(tmp_path, cluster):
             Parallel()(calls)
 
 
-def test_a_task_passes_arrays_to_its_calls(matrix):
+def test_task_can_pass_arrays_to_nested_calls(matrix):
     def outer(given):
         own = allhands.put(given + 1)
         return sum(Parallel()(map(delayed(np.copy), [given, own, given + 2])))
@@ -171,7 +171,7 @@ def test_later_call_sees_changes_to_an_array_that_is_also_in_initargs():
         assert executor.submit(np.mean, table).result() == 1
 
 
-def test_a_read_only_map_shows_what_another_map_has_written(tmp_path):
+def test_read_only_memmap_shows_writes_made_through_another_memmap(tmp_path):
     writer = np.memmap(tmp_path / "table", float, "w+", shape=100_000)
     reader = np.memmap(tmp_path / "table", float, "r")
     for value in 1, 2, 3:
@@ -179,7 +179,7 @@ def test_a_read_only_map_shows_what_another_map_has_written(tmp_path):
         assert allhands.task(np.mean)(reader) == value
 
 
-def test_concurrent_calls_share_the_buffers_of_a_table():
+def test_arrow_table_passed_to_concurrent_calls_is_stored_once():
     import pyarrow
 
     numbers = np.arange(300_000)

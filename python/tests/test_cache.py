@@ -27,7 +27,7 @@ def memory(tmp_path_factory):
 
 
 @pytest.mark.parametrize("other", [np, {}.keys()])
-def test_key_includes_a_value_next_to_one_that_needs_cloudpickle(memory, other):
+def test_cache_key_covers_all_captured_values_even_if_one_needs_cloudpickle(memory, other):
     def scaled(scale):
         settings = {"other": other, "scale": scale}
         return memory.cache(lambda: settings["scale"])
@@ -45,7 +45,7 @@ def test_equal_arguments_hit_the_cache(memory):
     assert run(lambda: 1) != run(lambda: 2)
 
 
-def test_key_includes_the_values_that_a_function_captures(memory):
+def test_cache_key_includes_the_values_that_a_function_captures(memory):
     def adder(n):
         return lambda x: x + n
 
@@ -78,7 +78,7 @@ def test_cached_results_can_be_cleared(memory, whose):
 
 
 @pytest.mark.parametrize("whose", ["result", "memory"])
-def test_hit_is_not_recomputed_when_the_cache_is_cleared_right_after(memory, tmp_path, whose):
+def test_clearing_the_cache_right_after_a_hit_does_not_rerun_the_function(memory, tmp_path, whose):
     run = memory.cache(lambda: (tmp_path / uuid4().hex).touch())
     for _ in range(20):
         shelved = run.call_and_shelve()
@@ -122,7 +122,7 @@ def test_memory_supports_coroutines_and_location_none(memory):
     assert asyncio.run(allhands.Memory(None).eval(run)) != asyncio.run(memory.eval(run))
 
 
-def test_results_last_until_the_source_changes(program):
+def test_results_stay_cached_until_the_functions_source_changes(program):
     text = """
         import dataclasses, os, uuid, allhands
         @dataclasses.dataclass
@@ -149,13 +149,13 @@ def test_task_with_cache_option_reuses_results(tmp_path):
     assert allhands.task(lambda hit: hit.result())(one.submit(1, "c")) == one(1, "a")
 
 
-def test_a_miss_is_computed_by_its_caller(memory):
+def test_cache_miss_is_computed_in_the_calling_process(memory):
     where = memory.cache(lambda n, lock: os.getpid(), ignore=["lock"])
     assert where(0, threading.Lock()) == os.getpid()
     assert all(Parallel()([delayed(lambda n: where(n, None) == os.getpid())(n) for n in (1, 2)]))
 
 
-def test_a_miss_needs_no_free_slot(memory, tmp_path):
+def test_cache_miss_is_computed_even_if_all_workers_are_busy(memory, tmp_path):
     busy = [allhands.task(until).submit((tmp_path / "go").exists) for _ in range(2)]
     run = memory.cache(lambda length: (uuid4(), bytes(length)))
     assert run(1) == run(1)
@@ -166,7 +166,7 @@ def test_a_miss_needs_no_free_slot(memory, tmp_path):
 
 
 @pytest.mark.parametrize("length", [1, 3 << 20])
-def test_equal_calls_compute_once(memory, tmp_path, length):
+def test_equal_cached_calls_run_the_function_once(memory, tmp_path, length):
     @memory.cache
     def slow():
         (tmp_path / uuid4().hex).touch()
@@ -181,7 +181,7 @@ def test_equal_calls_compute_once(memory, tmp_path, length):
 
 
 @pytest.mark.parametrize("end", ["raise", "crash", "cancel"])
-def test_the_next_caller_computes_when_the_first_fails(memory, tmp_path, end):
+def test_second_caller_runs_a_cached_function_if_the_first_caller_fails(memory, tmp_path, end):
     @memory.cache(ignore=["fails"])
     def run(fails):
         if fails:
@@ -198,7 +198,7 @@ def test_the_next_caller_computes_when_the_first_fails(memory, tmp_path, end):
     first.cancel()
 
 
-def test_a_call_does_not_wait_for_its_own_caller(memory):
+def test_recursive_call_with_the_same_cache_key_does_not_deadlock(memory):
     @memory.cache(ignore=["levels"])
     def run(levels):
         return [run(1), *Parallel()([delayed(run)(0)])] if levels == 2 else levels
@@ -206,7 +206,7 @@ def test_a_call_does_not_wait_for_its_own_caller(memory):
     assert run(2) == [1, 1]
 
 
-def test_key_ignores_a_functions_changes_to_its_own_closure(memory):
+def test_cache_key_ignores_a_functions_changes_to_its_own_closure(memory):
     calls, settings = [], {"rate": 1}
     run = memory.cache(lambda: calls.append(1) or settings["rate"])
     assert [run(), run(), len(calls)] == [1, 1, 1]
@@ -214,12 +214,12 @@ def test_key_ignores_a_functions_changes_to_its_own_closure(memory):
     assert run() == 2
 
 
-def test_a_result_that_cannot_be_pickled_is_returned(memory):
+def test_cached_function_still_returns_an_unpicklable_result(memory):
     with pytest.warns(Warning, match="cannot cache the result"):
         assert memory.eval(threading.Lock).acquire()
 
 
-def test_relative_location_depends_on_the_working_directory(tmp_path, monkeypatch):
+def test_relative_cache_location_depends_on_the_working_directory(tmp_path, monkeypatch):
     def draw():
         return uuid4()
 
@@ -242,7 +242,7 @@ def test_new_package_version_keeps_cached_results(program):
 
 
 @pytest.mark.parametrize("which", ["released", "digest"])
-def test_result_migrates_from_the_previous_releases_key(tmp_path, which):
+def test_result_cached_by_the_previous_release_moves_to_its_new_key(tmp_path, which):
     def run(function):
         return uuid4()
 
@@ -255,7 +255,7 @@ def test_result_migrates_from_the_previous_releases_key(tmp_path, which):
     assert [cached(until), cached(until), old.find()] == ["released", "released", None]
 
 
-def test_removing_the_folder_clears_its_results(memory):
+def test_removing_the_cache_folder_invalidates_its_results(memory):
     shutil.rmtree(memory.location)
     draw, seen = memory.cache(lambda: uuid4()), set()
     with allhands.Executor(1) as executor:
@@ -272,7 +272,7 @@ def test_worker_without_the_cache_folder_finds_the_programs_results(memory, clus
     assert (got == first) == (cluster == "remote")
 
 
-def test_location_follows_symlinks(tmp_path):
+def test_symlinks_in_a_cache_location_are_resolved(tmp_path):
     def draw():
         return uuid4()
 
@@ -311,7 +311,7 @@ def test_cached_coroutine_supports_call_and_shelve_without_await(memory):
     asyncio.run(main())
 
 
-def test_an_awaited_refresh_runs_in_the_loop_of_its_caller(memory):
+def test_forced_rerun_of_a_cached_coroutine_uses_the_awaiting_event_loop(memory):
     @memory.cache(ignore=["gate"])
     async def passed(n, gate):
         return await gate + n

@@ -8,7 +8,7 @@ FIRST_SEED = {"embedded": 0, "remote": PROGRAMS}
 
 
 @pytest.mark.parametrize("number", range(PROGRAMS))
-def test_a_program_prints_the_same_without_allhands(cluster, number, tmp_path):
+def test_generated_program_prints_the_same_with_and_without_allhands(cluster, number, tmp_path):
     if report := differential.difference(FIRST_SEED[cluster] + number, tmp_path):
         pytest.fail(report, pytrace=False)
 

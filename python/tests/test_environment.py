@@ -126,7 +126,7 @@ def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
     assert laptop.run(begin) == "4\n"
 
 
-def test_calls_see_the_current_contents_of_listed_files(laptop):
+def test_tasks_see_the_current_contents_of_files_passed_to_init(laptop):
     laptop.write("data/table.txt", "first")
     laptop.write("other.txt", "")
     laptop.write("credentials.py", "")
@@ -149,11 +149,13 @@ def test_calls_see_the_current_contents_of_listed_files(laptop):
     assert "allhands.init(files=['other.txt'])" in printed[2]
     assert printed[3] == "True"
     assert printed[4].startswith(f"cannot search {laptop.project}/data: ")
-    assert printed[5].startswith(f"{laptop.project}/local_settings.py was not sent, because its name")
+    assert printed[5].startswith(
+        f"{laptop.project}/local_settings.py was not sent, because its name"
+    )
     assert printed[6:] == ["credentials"]
 
 
-def test_a_task_can_write_to_its_copies_of_named_files_but_not_to_those(laptop):
+def test_sent_files_are_read_only_but_a_tasks_copies_of_them_are_writable(laptop):
     laptop.write("data/table.txt", "")
     printed = laptop.run("""
         import os, shutil, tempfile, allhands
@@ -169,7 +171,7 @@ def test_a_task_can_write_to_its_copies_of_named_files_but_not_to_those(laptop):
     assert printed == "True True True False\n"
 
 
-def test_a_named_file_that_changes_on_its_way_fails_only_that_call(laptop):
+def test_file_modified_while_being_sent_fails_one_call_but_not_the_next(laptop):
     laptop.write("table.txt", "first")
     printed = laptop.run("""
         import pathlib, allhands
@@ -191,7 +193,7 @@ def test_a_named_file_that_changes_on_its_way_fails_only_that_call(laptop):
     assert printed.endswith("\nsecond\n")
 
 
-def test_a_changing_file_in_an_unused_editable_package_disturbs_nothing(laptop):
+def test_change_in_an_unused_editable_package_does_not_resend_the_environment(laptop):
     laptop.write(laptop.packages / "editable.pth", str(laptop.project / "repository"))
     laptop.write("repository/busy/__init__.py", "")
     text = """
@@ -207,7 +209,7 @@ def test_a_changing_file_in_an_unused_editable_package_disturbs_nothing(laptop):
     assert laptop.run(text, STATE="repository/busy/state.db") == "1\n"
 
 
-def test_zip_files_on_the_path_travel(laptop):
+def test_zip_files_on_sys_path_are_sent_to_workers(laptop):
     laptop.project.mkdir()
     for name, module in ("early", "early.py"), ("late", "lib/late.py"):
         with zipfile.ZipFile(laptop.project / f"{name}.zip", "w") as archive:
@@ -222,7 +224,7 @@ def test_zip_files_on_the_path_travel(laptop):
     assert laptop.run(text, PYTHONPATH="early.zip") == "early\nlate\n"
 
 
-def test_a_child_process_imports_single_editable_modules(laptop):
+def test_child_of_a_task_can_import_a_single_file_editable_install(laptop):
     hook = f"MAPPING = {{'hooked': '{laptop.project}/other/hooked'}}"
     laptop.write(laptop.packages / "__editable___finder.py", hook)
     laptop.write(laptop.packages / "editable.pth", str(laptop.project / "repository"))
@@ -237,7 +239,7 @@ def test_a_child_process_imports_single_editable_modules(laptop):
     assert printed == "0 0 1\n"
 
 
-def test_editable_install_has_its_namespace_packages_and_no_other_folder(tmp_path):
+def test_editable_install_sends_namespace_packages_but_not_unrelated_folders(tmp_path):
     for file in "corp/two/__init__.py", "scripts/run.py", "src/loose/one.py", "src/runs/a.csv":
         (tmp_path / file).parent.mkdir(parents=True)
         (tmp_path / file).touch()
@@ -271,7 +273,7 @@ def test_error_names_a_library_that_needs_a_newer_glibc(laptop):
     assert "PEP 723" in printed
 
 
-def test_an_environment_that_exceeds_the_store_is_refused(laptop):
+def test_python_environment_too_large_for_a_workers_storage_is_refused(laptop):
     with open(laptop.packages / "weights", "wb") as file:
         file.truncate(shutil.disk_usage(laptop.cluster).total)
     printed = laptop.run(f"""

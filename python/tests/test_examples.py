@@ -43,16 +43,16 @@ def server(monkeypatch):
         server.shutdown()
 
 
-def test_factorials_example():
+def test_factorials_example_prints_the_expected_output():
     assert run("factorials.py") == "10000 factorials, the first are [1, 1, 2, 6, 24]\n"
 
 
-def test_downloads_run_at_once(server):
+def test_downloads_example_sends_its_requests_concurrently(server):
     server.asked = threading.Barrier(4, timeout=120).wait
     assert run("downloads.py", *[server.url] * 4).count(": 24 bytes") == 4
 
 
-def test_cube_example():
+def test_cube_example_prints_the_expected_output():
     assert run("cube.py", "8") == "8 means, the first are [0. 1. 2.]\n"
 
 
@@ -65,7 +65,7 @@ def test_rates_example_sends_one_request(server):
     assert requests == [1]
 
 
-def test_two_functions_example():
+def test_two_functions_example_prints_the_expected_output():
     assert run("two_functions.py") == "1229 primes, and the squares add up to 333283335000\n"
 
 
@@ -74,7 +74,7 @@ def test_tasks_can_be_submitted_from_daemonic_processes():
 
 
 @pytest.mark.heavy
-def test_tasks_in_airflow(tmp_path):
+def test_example_dag_runs_in_airflow(tmp_path):
     programs = ROOT / "target/python/airflow/bin"
     (tmp_path / "dags").mkdir()
     for path in EXAMPLES.glob("airflow_*.py"):

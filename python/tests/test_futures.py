@@ -134,7 +134,7 @@ def test_executor_inside_a_task_raises_and_names_alternatives(executor):
         executor.submit(allhands.Executor).result()
 
 
-def test_max_workers_holds_when_workers_join(tmp_path, cluster):
+def test_max_workers_still_limits_calls_after_more_workers_join(tmp_path, cluster):
     if cluster == "embedded":
         pytest.skip("no worker can join")
     with allhands.Executor(max_workers=2) as executor:

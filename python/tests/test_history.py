@@ -77,7 +77,7 @@ def test_job_state_records_how_the_program_ended(start, job, end, state):
     ],
     ids=["parallel", "map", "submit"],
 )
-def test_job_total_includes_unsent_calls(start, job, text):
+def test_task_count_of_a_job_includes_calls_not_yet_sent(start, job, text):
     program = start(text)
     assert job("jobs", lambda one: one["total"] == 500 and one["running"])["tasks"] < 500
     program.send_signal(signal.SIGINT)
@@ -85,7 +85,7 @@ def test_job_total_includes_unsent_calls(start, job, text):
     assert job("over")["state"] == "interrupted"
 
 
-def test_a_generator_has_no_total_and_a_killed_program_is_not_done(start, job, command):
+def test_job_shows_no_total_for_a_generator_and_disconnected_once_killed(start, job, command):
     program = start("Parallel()(delayed(time.sleep)(1000) for _ in range(500))")
     assert job("jobs", lambda one: one["running"] and one["total"] is None)["tasks"] < 500
     program.kill()
@@ -93,7 +93,7 @@ def test_a_generator_has_no_total_and_a_killed_program_is_not_done(start, job, c
     command("cancel", job("jobs", lambda one: one["state"] == "disconnected")["job"])
 
 
-def test_errors_name_their_own_calls(start, job, command):
+def test_job_error_list_shows_the_arguments_of_each_failed_call(start, job, command):
     text = "def parse(n):\n    if n % 50 == 49:\n        raise ValueError('bad\\nheader')\n"
     start(text + "Parallel(on_error='collect')(map(delayed(parse), range(1000)))").wait()
     ended = job("over")
@@ -113,7 +113,7 @@ def test_handled_error_does_not_fail_a_program_without_a_cluster(monkeypatch, pr
     assert b"int('typo')" in subprocess.check_output([COMMAND, "job", str(ended["job"])])
 
 
-def test_reduce_runs_again_after_its_program_was_given_up(start, job, tmp_path):
+def test_reduce_restarts_if_its_job_expired_while_the_program_was_suspended(start, job, tmp_path):
     program = start(
         "import os\n"
         "def gated(n):\n"

@@ -132,7 +132,7 @@ def build(recipe):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_only_equal_values_share_a_key(seed):
+def test_only_equal_values_share_a_cache_key(seed):
     draw, recipes = random.Random(seed), {}
     for _ in range(12):
         holders = [draw.randrange(len(HOLDERS)) for _ in range(draw.randrange(4))]
@@ -149,7 +149,7 @@ def test_only_equal_values_share_a_key(seed):
     assert len(recipes) > 200
 
 
-def test_closures_over_unpicklable_values_have_different_keys():
+def test_closures_over_unpicklable_values_have_different_cache_keys():
     def reader(connection, settings):
         return lambda: (connection, settings)
 
@@ -176,11 +176,11 @@ RELEASED = [
 
 
 @pytest.mark.parametrize(("value", "digest"), RELEASED)
-def test_keys_of_the_previous_release_are_unchanged(value, digest):
+def test_cache_keys_of_the_previous_release_are_unchanged(value, digest):
     assert key(value).digest[:16] == digest
 
 
-def test_key_includes_a_local_functions_attributes_and_module_settings():
+def test_cache_key_includes_attributes_of_a_local_function_and_of_its_modules():
     settings = types.ModuleType("settings")
     settings.__file__, settings.scale = "/project/settings.py", 1
     function = defined("it = lambda x: x * settings.scale", settings=settings)
@@ -192,12 +192,12 @@ def test_key_includes_a_local_functions_attributes_and_module_settings():
     assert len(set(keys)) == 3
 
 
-def test_key_includes_the_annotations_of_a_local_class():
+def test_cache_key_includes_the_annotations_of_a_local_class():
     text = "import typing\nit = typing.TypedDict('Row', {'x': kind})"
     assert key(defined(text, kind=int)).digest != key(defined(text, kind=str)).digest
 
 
-def test_key_changes_when_a_call_advances_a_sampler_argument():
+def test_cache_key_changes_when_a_call_mutates_a_function_passed_as_argument():
     sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
     first = key(sampler)
     sampler()
@@ -205,7 +205,7 @@ def test_key_changes_when_a_call_advances_a_sampler_argument():
     assert key(sampler).digest != first.digest
 
 
-def test_key_includes_the_globals_of_a_captured_lambda():
+def test_cache_key_includes_the_globals_of_a_captured_lambda():
     def digest(power):
         held = defined("it = lambda x: x**power", power=power)
         return Key(lambda: held(3), {}, by_code=True, is_described=False).digest

@@ -38,7 +38,7 @@ def test_parallel_returns_the_results_of_its_calls(parallel, return_as, count):
     assert (sorted if "unordered" in return_as else list)(results) == list(range(count))
 
 
-def test_one_chunk_holds_calls_with_different_signatures(parallel):
+def test_calls_with_different_signatures_can_be_batched_together(parallel):
     calls = [
         delayed(abs)(-1),
         delayed(str)(2),
@@ -84,7 +84,7 @@ def test_timeout_raises_multiprocessing_timeout_error(parallel):
 
 
 @pytest.mark.parametrize("return_as", ["list", "generator_unordered"])
-def test_nested_calls_need_no_slots_of_their_own(parallel, return_as):
+def test_nested_calls_run_even_if_their_callers_occupy_every_core(parallel, return_as):
     def leaves(depth):
         if depth == 0:
             return 1
@@ -111,7 +111,7 @@ def test_n_jobs_1_runs_in_the_calling_process(parallel):
     assert parallel(n_jobs=1)([delayed(os.getpid)()]) == [os.getpid()]
 
 
-def test_joblib_aborts_only_its_own_batches(tmp_path):
+def test_aborting_one_joblib_parallel_does_not_cancel_another(tmp_path):
     with allhands.joblib():
         other = joblib.Parallel(return_as="generator")([delayed(until)((tmp_path / "go").exists)])
         with pytest.raises(ValueError, match="literal"):
@@ -156,7 +156,7 @@ def test_generator_accepts_infinite_input():
     results.close()
 
 
-def test_a_chunk_of_unexpectedly_slow_calls_runs_each_once(tmp_path):
+def test_slow_calls_after_many_fast_ones_each_run_exactly_once(tmp_path):
     def once(n):
         if n >= 300:
             (tmp_path / str(n)).touch(exist_ok=False)
@@ -172,12 +172,12 @@ def test_stop_iteration_does_not_cut_the_results_short():
 
 
 @pytest.mark.parametrize("jobs", [6, 7])
-def test_thread_count_may_exceed_slots(tmp_path, jobs):
+def test_prefer_threads_can_run_more_calls_at_once_than_there_are_cores(tmp_path, jobs):
     run = allhands.Parallel(n_jobs=jobs, prefer="threads")
     assert run(delayed(meet)(tmp_path, n, jobs) for n in range(jobs)) == [True] * jobs
 
 
-def test_threads_log_and_warn_to_the_program(caplog):
+def test_logs_and_warnings_of_threaded_calls_reach_the_program(caplog):
     def speak():
         logging.getLogger("shop").warning("sold out")
         warnings.warn("late", stacklevel=1)

@@ -65,7 +65,7 @@ def test_time_limit_ends_a_call(run, limit):
         run(time.sleep, [1000], **{limit: 0.2})
 
 
-def test_timeout_error_says_where_the_task_was():
+def test_timeout_error_shows_the_tasks_stack_trace():
     def stuck(seconds):
         time.sleep(seconds)
 
@@ -76,7 +76,7 @@ def test_timeout_error_says_where_the_task_was():
 
 
 @each_way
-def test_policy_sets_resources_and_environment_variables(run, tmp_path, cluster):
+def test_resources_and_env_options_apply_to_tasks(run, tmp_path, cluster):
     def look(_):
         return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]
 
@@ -87,7 +87,7 @@ def test_policy_sets_resources_and_environment_variables(run, tmp_path, cluster)
 
 
 @each_way
-def test_a_group_is_cancelled(run):
+def test_cancel_group_cancels_the_calls_in_that_group(run):
     def stop(_):
         allhands.cancel_group("night")
         time.sleep(1000)
@@ -96,7 +96,7 @@ def test_a_group_is_cancelled(run):
         run(stop, [0], group="night")
 
 
-def test_cancel_group_reaches_futures_that_were_not_sent():
+def test_cancel_group_also_cancels_futures_still_queued_in_the_program():
     with allhands.Executor(group="day") as executor:
         waiting = [executor.submit(time.sleep, 1000) for _ in range(50)]
         allhands.cancel_group("day")
@@ -124,7 +124,7 @@ def test_error_names_the_unknown_option(make):
 
 
 @pytest.mark.parametrize("jobs", [1, -1])
-def test_errors_are_collected(jobs):
+def test_on_error_collect_returns_exceptions_in_place_of_results(jobs):
     results = parallel(int, "1x3y", on_error="collect", n_jobs=jobs)
     assert [type(one) for one in results] == [int, ValueError, int, ValueError]
     assert len(parallel(int, "1x3", fail_after=2, n_jobs=jobs)) == 3
@@ -137,18 +137,18 @@ def test_timeout_applies_per_call_when_errors_are_collected():
     assert [type(one) for one in results] == [type(None), allhands.TaskTimeoutError, type(None)]
 
 
-def test_calls_past_the_deadline_fail_with_its_error():
+def test_calls_unfinished_at_the_deadline_fail_with_a_deadline_error():
     results = parallel(time.sleep, [1000] * 30, on_error="collect", deadline=0.2)
     assert len(results) == 30
     assert all(isinstance(one, allhands.TaskError) for one in results)
 
 
-def test_n_jobs_1_still_applies_the_policy():
+def test_scheduling_options_apply_even_with_n_jobs_1():
     assert parallel(os.getenv, ["COLOUR"], n_jobs=1, env={"COLOUR": "red"}) == ["red"]
 
 
 @pytest.mark.parametrize("jobs", [1, -1])
-def test_reduce_keeps_the_order(jobs):
+def test_reduce_combines_results_in_input_order(jobs):
     run = allhands.Parallel(jobs)
     assert run.reduce(map(delayed(str), range(40)), operator.add) == "".join(map(str, range(40)))
     assert run.reduce([delayed(str)(1)], operator.add, "0") == "01"
@@ -191,7 +191,7 @@ def test_context_describes_the_running_task():
     assert (allhands.context().task, allhands.context().cancelled()) == (None, False)
 
 
-def test_wait_takes_several_executions():
+def test_wait_splits_tasks_into_done_and_not_done():
     slow, wrong = allhands.task(time.sleep).submit(1000), allhands.task(int).submit("x")
     for condition in (futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION):
         assert allhands.wait([slow, wrong], return_when=condition) == ({wrong}, {slow})
@@ -238,7 +238,7 @@ def test_task_method_accepts_an_explicit_self():
     assert not shop.is_same(Shop(), shop)
 
 
-def test_start_at_delays_and_defer_replaces_a_call():
+def test_newer_call_replaces_a_delayed_call_with_the_same_defer_key():
     later = allhands.task(str).options(start_at=datetime.now() + timedelta(seconds=2), defer="key")
     assert [one.result() for one in [later.submit(1), later.submit(2)]] == ["2", "2"]
 
@@ -269,7 +269,7 @@ def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
     until(lambda: job.progress().ended == 5)
 
 
-def test_a_program_attaches_to_its_own_detached_job(cluster):
+def test_program_can_read_the_results_of_its_own_detached_job(cluster):
     if cluster == "embedded":
         pytest.skip("an embedded cluster has no detached jobs")
     with allhands.detached("nightly") as nightly:
@@ -279,5 +279,5 @@ def test_a_program_attaches_to_its_own_detached_job(cluster):
     assert [one.result() for one in (*first, *second, submitted)] == [1, 1, 1]
 
 
-def test_sizes_take_the_units_that_the_command_prints():
+def test_size_options_accept_the_units_that_the_cli_prints():
     assert [*map(size_in_bytes, ["2G", "2 GiB", "2GB"])] == [2 << 30, 2 << 30, 2 * 10**9]

@@ -39,7 +39,7 @@ def test_a_waiting_task_keeps_its_random_state(wait):
     assert got == [random.Random(seed).random() for seed in range(8)]
 
 
-def test_processes_of_waiting_tasks_are_limited():
+def test_many_waiting_tasks_use_a_bounded_number_of_processes():
     gate = task(abs, delay=1.5).submit(-1)
     wait = task(lambda gate: (gate.result(), os.getpid()))
     seen = [one.result() for one in [wait.submit(gate) for _ in range(100)]]
@@ -47,7 +47,7 @@ def test_processes_of_waiting_tasks_are_limited():
     assert len({process for _, process in seen}) < 40
 
 
-def test_a_deep_recursion_shares_the_processes_of_its_callers():
+def test_deeply_nested_tasks_run_in_the_processes_of_their_callers():
     @task
     def descend(levels):
         return [os.getpid(), *(descend(levels - 1) if levels else [])]
@@ -94,7 +94,7 @@ def test_async_tasks_wait_concurrently():
     assert len({process for _, process in seen}) <= 6
 
 
-def test_coroutines_run_wherever_they_are_called():
+def test_parallel_and_executor_run_async_functions():
     async def double(n):
         return 2 * n
 
@@ -104,13 +104,13 @@ def test_coroutines_run_wherever_they_are_called():
         assert list(executor.map(double, [1])) == [2]
 
 
-def test_each_executor_has_processes_of_its_own():
+def test_two_executor_objects_never_share_a_process():
     for word in "one", "two":
         with Executor(1) as executor:
             assert executor.submit(lambda x: os.environ.setdefault("W", x), word).result() == word
 
 
-def test_an_executor_of_one_worker_is_one_process():
+def test_executor_with_max_workers_1_runs_all_calls_in_one_process():
     with Executor(1) as executor, Executor(2) as other:
         processes = set()
         for _ in range(8):
@@ -180,7 +180,7 @@ def test_multiprocessing_objects_reach_tasks(embedded):
         task(lambda: told.get_nowait())()
 
 
-def test_a_barrier_for_more_tasks_than_slots_is_refused(embedded):
+def test_barrier_for_more_tasks_than_can_run_at_once_is_refused(embedded):
     barrier = multiprocessing.Barrier(3)
     with Executor(2) as executor:
         waiting = [executor.submit(lambda: barrier.wait()) for _ in range(2)]
@@ -196,7 +196,7 @@ def test_sending_a_lock_to_a_cluster_raises(cluster):
         Executor(1, initializer=id, initargs=(multiprocessing.Lock(),))
 
 
-def test_executors_exit_cleanly_when_their_job_ends(program, tmp_path, cluster):
+def test_task_processes_exit_cleanly_when_their_job_ends(program, tmp_path, cluster):
     ended = program("""
         import atexit, functools, os, pathlib, tempfile, allhands
         @functools.cache
@@ -251,7 +251,7 @@ def test_waiting_does_not_block_other_green_threads(program):
     assert ended.stdout == "[1]\n[1, 2]\n"
 
 
-def test_thread_pools_get_one_core():
+def test_numeric_libraries_in_tasks_default_to_one_thread():
     names = ["OMP_NUM_THREADS", "NUMBA_NUM_THREADS", "POLARS_MAX_THREADS"]
     assert Parallel()(map(delayed(os.getenv), names)) == ["1"] * 3
 
@@ -295,7 +295,7 @@ def test_tasks_share_the_queues_conditions_and_memory_of_the_program(embedded, p
     """)
 
 
-def test_the_input_of_map_may_wait_for_another_submit(cluster, program):
+def test_map_does_not_deadlock_if_its_input_waits_for_the_same_executor(cluster, program):
     program("""
         import concurrent.futures, allhands
         executor, thread = allhands.Executor(2), concurrent.futures.ThreadPoolExecutor()
@@ -304,7 +304,7 @@ def test_the_input_of_map_may_wait_for_another_submit(cluster, program):
     """)
 
 
-def test_shared_memory_outlives_the_executors_that_have_used_it(embedded, program):
+def test_shared_memory_outlives_the_task_processes_that_used_it(embedded, program):
     program("""
         import allhands
         from multiprocessing import resource_tracker, shared_memory

@@ -72,7 +72,7 @@ def test_script_classes_keep_their_identity_in_results(program):
     assert ended.stdout == "after after\n"
 
 
-def test_run_sees_no_state_of_the_previous_run(program):
+def test_tasks_see_no_state_from_the_programs_previous_run(program):
     text = """
         import allhands, os
         mark = allhands.delayed(lambda x: os.environ.setdefault("MARK", x) == x)(str(os.getpid()))
@@ -166,7 +166,7 @@ def test_ctrl_c_ends_the_program_and_its_tasks(call):
     until(lambda: not executor.exists())
 
 
-def test_a_daemon_thread_may_wait_while_the_program_ends(program):
+def test_program_can_exit_while_a_daemon_thread_waits_for_a_task(program):
     program("""
         import threading, time, allhands
         class Slow:
@@ -177,7 +177,7 @@ def test_a_daemon_thread_may_wait_while_the_program_ends(program):
     """)
 
 
-def test_a_fork_has_a_session_of_its_own(program):
+def test_forked_child_gets_its_own_cluster_connection(program):
     ended = program("""
         import os, sys, allhands
         total = allhands.task(sum)

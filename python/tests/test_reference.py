@@ -53,10 +53,10 @@ def test_docstring_has_every_parameter_and_an_example(name):
     assert ">>> " in docstring or name in WITHOUT_EXAMPLE
 
 
-def test_docstring_examples(tmp_path):
+def test_docstring_examples_pass(tmp_path):
     names = [name for name in NAMES if name not in DETACHED]
     run_examples(names, tmp_path, ALLHANDS_CACHE=str(tmp_path / "results"))
 
 
-def test_docstring_examples_of_detached_jobs_on_a_remote_cluster(tmp_path, dev):
+def test_docstring_examples_of_detached_jobs_pass_on_a_remote_cluster(tmp_path, dev):
     run_examples(DETACHED, tmp_path, ALLHANDS_CLUSTER=str(dev.folder))

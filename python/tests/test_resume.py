@@ -94,7 +94,9 @@ def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):
     assert changed[-1] == first[-1]
 
 
-def test_indirect_change_reruns_a_named_run(monkeypatch, program, tmp_path):
+def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
+    monkeypatch, program, tmp_path
+):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     files = {
         "wrapped.py": "import functools\ndef get(_): return @\nget = functools.singledispatch(get)",
@@ -144,7 +146,7 @@ def test_indirect_change_reruns_a_named_run(monkeypatch, program, tmp_path):
     assert (first[::2], changed[::2], restored) == (["1"] * 10, ["2"] * 10, first)
 
 
-def test_changed_input_file_reruns_a_named_run(cluster, program):
+def test_resumed_run_recomputes_calls_after_an_input_file_changes(cluster, program):
     script = """
         import random, sys, allhands
         from pathlib import Path
@@ -159,7 +161,7 @@ def test_changed_input_file_reruns_a_named_run(cluster, program):
     assert (first[0], changed[0], restored) == ("a", "b", first)
 
 
-def test_named_run_does_not_deduplicate_equal_calls(cluster):
+def test_resumable_run_does_not_deduplicate_equal_calls(cluster):
     parallel = Parallel(name=uuid.uuid4().hex)
     draws = [parallel(delayed(os.urandom)(8) for _ in range(5)) for _ in range(2)]
     assert len({*draws[0], *draws[1]}) == 10
@@ -183,6 +185,6 @@ def test_failed_run_is_resumed_by_the_same_program(cluster, tmp_path):
 @pytest.mark.parametrize(
     "options", [{"keep": 1}, {"name": ""}, {"name": "a", "require": "sharedmem"}]
 )
-def test_invalid_options_are_refused(options):
+def test_invalid_options_for_a_resumable_run_are_refused(options):
     with pytest.raises(ValueError, match="name"):
         Parallel(**options)

@@ -124,7 +124,7 @@ def test_slow_calls_get_their_own_copies_of_an_argument():
     assert listed(grow, [list(range(5000))] * 6) == [5001] * 6
 
 
-def test_argument_keeps_its_identity_with_a_captured_object():
+def test_object_both_passed_and_captured_arrives_as_one_object():
     rows = [[n] for n in range(100)]
     places = listed(lambda row: [one is row for one in rows].index(True), rows)
     assert places == list(range(100))
@@ -157,7 +157,7 @@ def test_input_generator_may_change_a_captured_value():
     assert allhands.Parallel(batch_size=1)(calls()) == list(range(6))
 
 
-def test_a_generator_may_change_the_object_of_a_method():
+def test_input_generator_may_mutate_the_object_whose_method_is_called():
     class Model:
         def score(self):
             return self.alpha
@@ -207,7 +207,7 @@ def test_calls_in_an_explicit_chunk_share_their_objects(policy):
             assert list(executor.map(function, [item] * 10, chunksize=4)) == expected
 
 
-def test_wait_all_waits_for_a_generator_and_a_map(tmp_path):
+def test_wait_all_covers_calls_of_a_parallel_generator_and_of_executor_map(tmp_path):
     def touch(n):
         time.sleep(0.05)
         (tmp_path / str(n)).touch()
@@ -228,7 +228,7 @@ def test_wait_all_waits_for_a_generator_and_a_map(tmp_path):
         assert len(os.listdir(tmp_path)) == 12
 
 
-def test_a_crash_names_its_call_and_spares_the_others():
+def test_crash_error_names_the_call_and_other_calls_succeed():
     def fragile(n, name):
         return os._exit(3) if n == 249 else n
 
@@ -263,7 +263,7 @@ def test_an_exception_of_a_map_lets_running_calls_finish(tmp_path):
     assert 0 < len(list(tmp_path.glob("ended-*"))) < 20
 
 
-def test_one_process_runs_maps_and_futures_in_order(tmp_path):
+def test_single_worker_executor_runs_map_and_submit_calls_in_order(tmp_path):
     def note(n):
         with (tmp_path / "order").open("a") as file:
             print(n, file=file)

@@ -18,7 +18,7 @@ def script(program):
     return lambda text: program(THERE + text)
 
 
-def test_globals_stay_until_the_program_changes_them(script):
+def test_tasks_changes_to_a_global_persist_until_the_program_changes_it(script):
     script("""
         import functools, os
         model, seen, rate, counts = None, [], 1, {}
@@ -48,7 +48,7 @@ def test_globals_stay_until_the_program_changes_them(script):
     """)
 
 
-def test_globals_keep_their_identities(script):
+def test_globals_that_alias_one_object_still_do_in_a_task(script):
     script("""
         import dataclasses
         MISSING, rows = object(), [1]
@@ -138,7 +138,7 @@ def test_module_edit_before_importing_allhands_is_ignored(program, tmp_path):
     """)
 
 
-def test_autoreload_counts_as_a_reload(program, tmp_path):
+def test_tasks_run_the_new_code_after_ipython_autoreload(program, tmp_path):
     (tmp_path / "shop.py").write_text("RATE = 1\ndef price():\n    return RATE\n")
     text = """
         import os, pathlib
@@ -173,7 +173,9 @@ def test_module_may_make_calls_during_import(program, tmp_path):
     """)
 
 
-def test_modules_are_complete_on_workers_without_their_folder(program, tmp_path, cluster):
+def test_worker_without_the_project_folder_can_import_and_list_its_modules(
+    program, tmp_path, cluster
+):
     if cluster == "embedded":
         pytest.skip("the folder is there")
     files = {
@@ -200,7 +202,7 @@ def test_modules_are_complete_on_workers_without_their_folder(program, tmp_path,
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_a_task_gives_functions_of_the_script_to_its_own_pool(script, method):
+def test_task_can_run_script_functions_in_its_own_process_pool(script, method):
     script(f"""
         import dataclasses, multiprocessing
         @dataclasses.dataclass
@@ -218,7 +220,7 @@ def test_a_task_gives_functions_of_the_script_to_its_own_pool(script, method):
     """)
 
 
-def test_a_spawned_child_sends_functions_of_the_script(program):
+def test_spawned_child_process_can_submit_functions_of_the_main_script(program):
     program("""
         import multiprocessing, allhands
         rate = 1
@@ -385,11 +387,11 @@ def test_task_gets_argv_and_globals_named_in_strings(script):
         sys.argv.append("--fast")
         assert there(lambda: (sys.argv[1:], eval("limit + 1"))) == (["--fast"], 6)
         error = executor.submit(lambda text: eval(text), name).exception()
-        assert "name hidden in one" in str(error.__cause__)
+        assert "use hidden directly" in str(error.__cause__)
     """)
 
 
-def test_a_failed_reload_leaves_the_loaded_code(script):
+def test_tasks_keep_running_the_old_code_after_a_failed_module_reload(script):
     script("""
         import contextlib, importlib, pathlib
         file = pathlib.Path("model.py")
@@ -417,7 +419,7 @@ def test_task_reloads_a_module_when_the_program_imports_a_newer_version(script):
     """)
 
 
-def test_each_handler_gets_a_record_once(program):
+def test_each_log_handler_gets_a_tasks_record_exactly_once(program):
     program("""
         import logging, pathlib, allhands
         pathlib.Path("app.py").write_text(
@@ -489,7 +491,7 @@ def test_program_can_reset_a_global_that_tasks_filled(program):
     """)
 
 
-def test_initializers_rng_survives_draws_in_the_program(program):
+def test_rng_set_by_an_initializer_is_not_reset_when_the_program_uses_its_own(program):
     program("""
         import random, allhands
         rng = random.Random(0)
@@ -514,7 +516,7 @@ def test_script_run_by_another_script_sends_its_globals(program):
     """)
 
 
-def test_task_has_no_log_handlers_and_logs_without_propagation(script):
+def test_non_propagating_logger_in_a_task_reaches_the_programs_handler_once(script):
     script("""
         import logging
         def work():
@@ -530,7 +532,7 @@ def test_task_has_no_log_handlers_and_logs_without_propagation(script):
     """)
 
 
-def test_a_cached_coroutine_is_shelved_with_and_without_a_loop(program):
+def test_async_call_and_shelve_works_inside_and_outside_an_event_loop(program):
     program("""
         import asyncio, allhands
         @allhands.Memory("cache").cache
@@ -543,7 +545,7 @@ def test_a_cached_coroutine_is_shelved_with_and_without_a_loop(program):
     """)
 
 
-def test_executor_inherits_module_settings_like_a_fork(program, tmp_path):
+def test_executor_tasks_see_the_programs_changes_to_module_globals(program, tmp_path):
     files = {
         "config": "STEPS, RATES, KINDS, lock = 10, {'a': 1}, [], None\nclass Limits:\n    size = 1",
         "early": "from config import RATES, STEPS, KINDS\nKINDS.append('early')",
@@ -571,7 +573,7 @@ def test_executor_inherits_module_settings_like_a_fork(program, tmp_path):
     """)
 
 
-def test_warning_names_the_unpicklable_setting(program, tmp_path):
+def test_warning_names_the_module_global_that_cannot_be_pickled(program, tmp_path):
     (tmp_path / "config.py").write_text("guard = 1")
     ended = program("""
         import multiprocessing, threading, allhands, config
@@ -613,7 +615,7 @@ def test_executor_task_inherits_a_filter_that_turns_warnings_into_errors(program
     """)
 
 
-def test_autoreload_reaches_a_task_that_was_imported_by_name(program, tmp_path):
+def test_ipython_autoreload_updates_a_task_imported_with_from_import(program, tmp_path):
     (tmp_path / "shop.py").write_text(
         "import allhands\n@allhands.task\ndef price():\n    return 1\n"
     )

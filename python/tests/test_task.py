@@ -35,7 +35,7 @@ def test_tasks_call_tasks():
     assert (fibonacci(8), double(n=4), task(asyncio.sleep)(0, "awake")) == (21, 8, "awake")
 
 
-def test_executions_are_passed_and_returned():
+def test_task_handles_work_as_arguments_and_results_of_tasks():
     @task
     def again(given):
         return [double.submit(given["x"].result())]
@@ -100,7 +100,7 @@ def test_calling_a_task_from_another_thread_of_a_task_raises():
         elsewhere(double, 1)
 
 
-def test_wrong_options_are_refused_at_once():
+def test_invalid_task_options_raise_when_the_task_is_defined():
     with pytest.raises(ValueError, match="unknown parameter 'x' in wait"):
         task(until, wait=["x"])
     with pytest.raises(TypeError, match="'retrys'"):

@@ -42,7 +42,7 @@ def uv(tmp_path):
     }
 
 
-def test_executors_forked_from_one_template_keep_their_own_settings(remote):
+def test_each_executor_object_keeps_its_options_despite_a_shared_fork_server(remote):
     text = """
         import os, time, allhands
         def prepare(value):
@@ -76,7 +76,7 @@ def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
     assert remote(text) == "{'hello'}\n"
 
 
-def test_a_byte_order_mark_does_not_hide_the_dependencies(remote):
+def test_pep_723_dependencies_are_found_after_a_byte_order_mark(remote):
     with pytest.raises(AssertionError, match="invalid TOML"):
         remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
 
@@ -93,7 +93,7 @@ def test_unavailable_dependency_fails_the_call(remote, uv):
 
 
 @pytest.mark.parametrize(("name", "what"), [("PYTHON", "Python"), ("VERSION", "allhands")])
-def test_other_versions_are_refused(remote, name, what):
+def test_call_fails_if_the_worker_has_another_python_or_allhands_version(remote, name, what):
     printed = remote(f"""
         import allhands
         allhands._launcher.{name} = "3.1"{TRY}""")
@@ -204,7 +204,7 @@ def test_ctrl_c_interrupts_an_array_fetch(program, tmp_path):
     assert ended.stdout == "interrupted\n3\n"
 
 
-def test_the_history_has_a_failed_call_with_its_arguments(program, dev):
+def test_job_history_shows_a_failed_call_with_its_arguments(program, dev):
     text = """
         import allhands
         def fit(rate, rows, label):
