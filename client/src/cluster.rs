@@ -261,7 +261,9 @@ fn place(
             wrong(format!("{} is neither a directory nor a list of addresses", directory.display()))
         })?;
         if value.trim().is_empty() {
-            return Err(wrong("it is empty: unset it to run on an embedded cluster".into()));
+            return Err(wrong(
+                "its value is empty: unset the variable to run on this machine".into(),
+            ));
         }
         let is_list = !value.contains('/') && value.split(',').all(|place| place.contains(':'));
         if !is_list && place::command_of(value).is_none() {
@@ -270,7 +272,11 @@ fn place(
             return Err(wrong(format!("{value} is {expected}")));
         }
         let identity = identity.ok_or_else(|| {
-            wrong("ALLHANDS_IDENTITY is not: set it to the directory of a client identity".into())
+            wrong(
+                "ALLHANDS_IDENTITY is not set: set it to the directory with the client's \
+                 certificate and key"
+                    .into(),
+            )
         })?;
         return Ok(Some((value.to_owned(), identity)));
     }
@@ -330,7 +336,7 @@ mod tests {
             (OsString::from("/no/such"), "but /no/such is neither a directory"),
             (OsString::from("clustre"), "but clustre is neither a directory"),
             (OsString::from_vec(vec![b'a', 0xff]), "but a\u{fffd} is neither a directory"),
-            (OsString::from(" "), "but it is empty: unset it"),
+            (OsString::from(" "), "but its value is empty: unset"),
         ] {
             let error = place(Some(value), None).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");

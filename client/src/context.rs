@@ -115,7 +115,10 @@ impl Context {
     /// does nothing.
     pub fn cancel_group(&self, name: impl Into<String>) {
         if let Some(token) = &self.token {
-            token.cancel_job(Some(name.into()), "a task has cancelled its group".into());
+            token.cancel_job(
+                Some(name.into()),
+                "a task in the same group cancelled the whole group".into(),
+            );
         }
     }
 

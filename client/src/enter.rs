@@ -78,7 +78,7 @@ impl MainOutput for () {
 impl MainOutput for ExitCode {
     fn exit(&self) -> Exit {
         match (1..=u8::MAX).find(|status| Self::from(*status) == *self) {
-            Some(status) => Exit::Failed(format!("it exited with status {status}")),
+            Some(status) => Exit::Failed(format!("the program exited with status {status}")),
             None => Exit::Succeeded,
         }
     }
@@ -128,7 +128,10 @@ mod tests {
     fn return_value_of_main_sets_the_exit_status() {
         let failed = |text: &str| Exit::Failed(text.into());
         assert_eq!(Ok::<_, u8>(ExitCode::SUCCESS).exit(), Exit::Succeeded);
-        assert_eq!(Ok::<_, u8>(ExitCode::from(3)).exit(), failed("it exited with status 3"));
+        assert_eq!(
+            Ok::<_, u8>(ExitCode::from(3)).exit(),
+            failed("the program exited with status 3")
+        );
         assert_eq!(Err::<(), _>("no file").exit(), failed("main returned an error: \"no file\""));
     }
 }

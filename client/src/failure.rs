@@ -163,7 +163,7 @@ impl From<Failure> for eyre::Report {
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is an error type that a task cannot return",
-    label = "neither serde nor `allhands::OpaqueError`",
+    label = "implements neither serde's traits nor `allhands::OpaqueError`",
     note = "return `Result<T, allhands::Failure>` or `anyhow::Result<T>` (`?` converts), or implement \
             `allhands::OpaqueError` for it with `fn into_failure(self) -> allhands::Failure {{ self.into() }}`"
 )]

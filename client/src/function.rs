@@ -27,7 +27,7 @@ use crate::payload::{ArgWriter, Codec, EncodeError, arguments_text, read_argumen
 
 /// A function of arguments `A`: a safe `fn` item, or a closure that captures nothing.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be delayed",
+    message = "`{Self}` cannot be passed to `delayed`",
     label = "not a safe function of at most eight owned arguments",
     note = "`delayed` takes safe `fn` items and closures that capture nothing, of up to eight owned \
             arguments",
@@ -58,7 +58,8 @@ pub trait Function<A> {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` captures its environment: a task cannot, because it runs in another process",
     label = "captures a variable",
-    note = "pass what it needs as an argument, or share it with `map_with(context, items, f)`"
+    note = "pass what the closure needs as an argument, or share it with `map_with(context, \
+         items, f)`"
 )]
 pub trait NoCapture: Copy + Send + Sync + 'static {}
 
@@ -119,7 +120,8 @@ pub struct BadArgument {
 #[diagnostic::on_unimplemented(
     message = "a task cannot return `{Self}`",
     label = "not a serde type",
-    note = "a result derives `serde::Serialize` and `serde::Deserialize`, and borrows nothing",
+    note = "a task's result must implement `serde::Serialize` and `serde::Deserialize`, and must \
+         not borrow",
     note = "for an error type without serde return `Result<T, allhands::Failure>` or `anyhow::Result<T>` \
             (`?` converts), or implement `allhands::OpaqueError` for it with \
             `fn into_failure(self) -> allhands::Failure {{ self.into() }}`"

@@ -46,7 +46,7 @@ const LEAVE: Duration = Duration::from_secs(10);
 /// # Ok::<(), allhands::Error>(())
 /// ```
 #[derive(Debug)]
-#[must_use = "submit calls to the job, then call `leave`"]
+#[must_use = "submit calls to the job, then call `leave` to let it run without this program"]
 pub struct Detached {
     cluster: Cluster,
     job: JobId,

@@ -411,7 +411,10 @@ fn fail(reason: Reason) -> RunError {
 /// The error for an `Err` that the executor did not detect. Only its index is known.
 fn unnoticed(index: usize) -> RunError {
     let cause = Cause::BadResult {
-        message: "the function returned an `Err` that was not serialized as an `Err`".into(),
+        message:
+            "the function returned an `Err`, but its `Serialize` implementation did not write it \
+             as `Result::Err`"
+                .into(),
     };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()
 }

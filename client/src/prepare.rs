@@ -56,9 +56,9 @@ impl<'a> Prepared<'a> {
         if bytes + listed > CALL_BYTES_MAX {
             let label = call.entry.label();
             let what = match (index, cluster) {
-                (Some(index), _) => format!("task {index}, {label}: its arguments"),
-                (None, Some(_)) => format!("the call of {label}: its arguments"),
-                (None, None) => format!("the call of {label} from a task: its arguments"),
+                (Some(index), _) => format!("the arguments of task {index}, {label}"),
+                (None, Some(_)) => format!("the arguments of a call of {label}"),
+                (None, None) => format!("the arguments of a call of {label} from a task"),
             };
             return Err(Reason::TooLarge { what, bytes: bytes + listed, limit: CALL_BYTES_MAX });
         }

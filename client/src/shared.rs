@@ -124,8 +124,8 @@ impl<T: Pod> Shared<[T]> {
         let elements = bytes / size_of_element::<T>();
         if elements * size_of_element::<T>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{} has {bytes} bytes, which is not a multiple of the {} of one element: open it \
-                 as `Shared<[u8]>`, or a part of it with `open_part`",
+                "{} has {bytes} bytes, which is not a multiple of the element size ({} bytes): \
+                 open it as `Shared<[u8]>`, or a part of it with `open_part`",
                 path.as_ref().display(),
                 size_of::<T>()
             ))));
@@ -271,7 +271,7 @@ impl<T: Pod> Shared<[T]> {
         let elements = bytes / size_of_element::<U>();
         if elements * size_of_element::<U>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{bytes} bytes are not a multiple of the {} of one element",
+                "{bytes} bytes are not a multiple of the element size ({} bytes)",
                 size_of::<U>()
             ))));
         }

@@ -11,8 +11,8 @@ pub struct Digest(pub u128);
 /// Implemented by the type that `#[task]` generates beside its function.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a task",
-    label = "no function with `#[task]` on it",
-    note = "`depends_on` names functions with `#[task]`: put it on those that are called, too"
+    label = "not a function marked `#[task]`",
+    note = "every function listed in `depends_on` must be marked `#[task]`"
 )]
 pub trait Source {
     /// The digest of its source.

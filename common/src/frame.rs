@@ -292,7 +292,10 @@ fn within(bytes: u64, max: u32) -> Result<u32, u32> {
 /// Why a frame header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("not a frame of this protocol: it starts with {magic:02x?} instead of \"AHND\"")]
+    #[error(
+        "the peer does not speak the allhands protocol: its frame starts with {magic:02x?} \
+         instead of \"AHND\""
+    )]
     NotOurs { magic: [u8; 4] },
     #[error(
         "the peer speaks protocol {theirs}, this process speaks protocol {ours}; upgrade the \
@@ -301,7 +304,7 @@ pub enum FrameError {
     Version { theirs: u16, ours: u16 },
     #[error("unknown kind of frame {code}")]
     UnknownKind { code: u16 },
-    #[error("a frame of kind {got:?} on a link that carries {expected:?}")]
+    #[error("received a frame of kind {got:?} on a connection that expects {expected:?}")]
     OtherKind { expected: Kind, got: Kind },
     #[error("the head of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
     HeadTooLong { kind: Kind, bytes: u64, max: u32 },

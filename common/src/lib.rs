@@ -9,7 +9,7 @@
 #![forbid(unsafe_code)]
 
 #[cfg(all(feature = "net", not(all(target_os = "linux", target_pointer_width = "64"))))]
-compile_error!("allhands runs on 64-bit Linux: build it there, or for a target of it");
+compile_error!("allhands runs only on 64-bit Linux: build for a 64-bit Linux target");
 
 extern crate alloc;
 

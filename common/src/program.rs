@@ -44,8 +44,8 @@ impl Platform {
     pub fn obstacle(&self, worker: &Self) -> Option<String> {
         if (&self.arch, &self.os) != (&worker.arch, &worker.os) {
             return Some(alloc::format!(
-                "built for {}-{}, the worker is {}-{}: build it for the worker's target, or start a \
-                 Python program on a machine of that kind",
+                "the program is built for {}-{}, the worker is {}-{}: build it for the worker's \
+                 target; start a Python program from a machine of the worker's architecture",
                 self.arch,
                 self.os,
                 worker.arch,
@@ -55,12 +55,13 @@ impl Platform {
         match (self.glibc, worker.glibc) {
             (None, _) => None,
             (Some((major, minor)), None) => Some(alloc::format!(
-                "needs glibc {major}.{minor}, the worker has none: build it for a musl target"
+                "the program needs glibc {major}.{minor}, the worker has none: build it for a \
+                 musl target"
             )),
             (Some(needs), Some(has)) => (needs > has).then(|| {
                 alloc::format!(
-                    "needs glibc {}.{}, the worker has {}.{}: build it on an older system or for a \
-                     musl target",
+                    "the program needs glibc {}.{}, the worker has {}.{}: build it on an older \
+                     system or for a musl target",
                     needs.0,
                     needs.1,
                     has.0,

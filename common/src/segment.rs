@@ -61,7 +61,7 @@ impl Layout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentError {
     /// The bytes end before the segment does.
-    #[error("a segment of {bytes} bytes is truncated in its {part}")]
+    #[error("a block of task arguments or results ({bytes} bytes) is truncated in its {part}")]
     Truncated {
         /// The actual length.
         bytes: usize,
@@ -69,13 +69,16 @@ pub enum SegmentError {
         part: &'static str,
     },
     /// Bytes follow the segment's end.
-    #[error("{0} bytes follow the end of a segment")]
+    #[error("{0} unexpected bytes follow a block of task arguments or results")]
     Trailing(usize),
     /// Another version's segment.
-    #[error("unsupported segment version {0}; expected version 1")]
+    #[error(
+        "a block of task arguments or results has the unsupported format version {0}; expected \
+         version 1"
+    )]
     Version(u8),
     /// Fields that contradict each other.
-    #[error("a segment's {0} is wrong")]
+    #[error("a block of task arguments or results has an invalid {0}")]
     Field(&'static str),
 }
 
@@ -301,7 +304,7 @@ impl Segment {
         }
         let (codec, tasks, count) = (header[1], u32_at(header, 4), u32_at(header, 8));
         if count > tasks {
-            return Err(SegmentError::Field("number of runs"));
+            return Err(SegmentError::Field("number of row groups"));
         }
         let mut runs = Vec::with_capacity((count as usize).min(bytes.len() / RUN_HEADER_BYTES));
         let (mut at, mut first) = (HEADER_BYTES, 0u32);
@@ -488,7 +491,7 @@ impl Segment {
         part: TaskRange,
         out: &mut Vec<u8>,
     ) -> Result<(), SegmentError> {
-        let wrong = SegmentError::Field("column of ends");
+        let wrong = SegmentError::Field("table of end offsets");
         let (from, to) =
             ((part.start - run.tasks.start) as usize, (part.end - run.tasks.start) as usize);
         let payload = &self.bytes[run.payload..run.end];

@@ -149,7 +149,9 @@ def test_calls_see_the_current_contents_of_listed_files(laptop):
     assert "allhands.init(files=['other.txt'])" in printed[2]
     assert printed[3] == "True"
     assert printed[4].startswith(f"cannot search {laptop.project}/data: ")
-    assert printed[5].startswith(f"{laptop.project}/local_settings.py was not sent, because its name")
+    assert printed[5].startswith(
+        f"{laptop.project}/local_settings.py was not sent, because its name"
+    )
     assert printed[6:] == ["credentials"]
 
 
@@ -187,7 +189,7 @@ def test_a_named_file_that_changes_on_its_way_fails_only_that_call(laptop):
         allhands._native.name_files = name_files
         print(allhands.task(table.read_text)())
     """)
-    assert "table.txt: it has changed since the call" in printed
+    assert "table.txt: the file has changed since the call" in printed
     assert printed.endswith("\nsecond\n")
 
 

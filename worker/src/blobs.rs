@@ -245,7 +245,9 @@ impl Blobs {
             ReadError::Missing { .. } | ReadError::Gone { .. } => {
                 lost("is only partly stored on this worker")
             }
-            ReadError::Damaged { .. } => lost("was damaged on the disk of its only holder"),
+            ReadError::Damaged { .. } => {
+                lost("was damaged on the disk of the only machine that had a copy")
+            }
             ReadError::Beyond { .. } | ReadError::Io { .. } | ReadError::Map { .. } => {
                 unlent(&error)
             }
@@ -271,7 +273,7 @@ impl Blobs {
     fn lend_file(&self, file: FileRef, range: Range<u64>) -> Result<Lent, Cause> {
         let found = self.files().open.get(&file).and_then(Weak::upgrade);
         let found = found.ok_or_else(|| Cause::BlobLost {
-            message: format!("{} is not open in the client any more", Content::File(file)),
+            message: format!("{} is no longer open in the calling program", Content::File(file)),
             blob: None,
         })?;
         let range = window::around(&range, file.bytes, window::BYTES_MAX);

@@ -64,7 +64,11 @@ impl ClientLinks {
                 _ if !is_current => continue,
                 Event::Received(message) => ClientEvent::Received(message),
                 Event::Down(down) => {
-                    tracing::debug!(job = %client.job, cause = chain(&down), "a direct link ended");
+                    tracing::debug!(
+                        job = %client.job,
+                        cause = chain(&down),
+                        "a direct connection from a client program ended"
+                    );
                     self.current.remove(&client);
                     ClientEvent::Down
                 }
@@ -97,7 +101,9 @@ async fn serve(applicant: Applicant, number: u64, events: mpsc::Sender<LinkEvent
         Some(JobClient { job, owner })
     };
     let Ok(Some(client)) = timeout(HANDSHAKE_DEADLINE, named).await else {
-        return tracing::debug!("a direct link did not identify its job");
+        return tracing::debug!(
+            "a client program connected directly, but did not identify its job"
+        );
     };
     let tell = async |event| events.send((client.clone(), number, event)).await.is_ok();
     if let Some(down) = dial::serve(Link::join(sender, receiver), None, &tell).await {

@@ -114,7 +114,12 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let neighbours = scratch.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
             .inspect_err(|error| {
-                tracing::warn!(%error, ?scratch, "local file sharing failed; using the network");
+                tracing::warn!(
+                    %error,
+                    ?scratch,
+                    "cannot share files with other processes on this machine; transferring data \
+                     over the network instead"
+                );
             })
             .ok()
     });

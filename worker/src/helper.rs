@@ -43,7 +43,10 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
 fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
     let worker = args.next().and_then(|pid| Pid::from_raw(pid.to_str()?.parse().ok()?));
     let (Some(worker), Some(program), Some(name)) = (worker, args.next(), args.next()) else {
-        return format!("`{SUBCOMMAND}` is internal to the worker: PID PROGRAM NAME");
+        return format!(
+            "`{SUBCOMMAND}` is for the worker's internal use, and expects the arguments PID \
+             PROGRAM NAME"
+        );
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return format!("cannot set the executor's parent-death signal: {error}");

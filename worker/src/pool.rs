@@ -60,7 +60,7 @@ pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
     PIECES_MAX <= allhands_store::cell::SLOTS,
-    "the shared memory needs one entry for each queued range"
+    "the shared memory needs one entry for each queued range of tasks"
 );
 
 /// How long an executor that was told to stop may take before it is killed. An interpreter runs its exit handlers.
@@ -121,7 +121,7 @@ impl Pool {
             Ok(handle) => Rc::new(handle),
             Err(error) => {
                 let stderr_tail = open_files::explain(&error);
-                tracing::warn!(%executor, cause = stderr_tail, "an executor did not start");
+                tracing::warn!(%executor, cause = stderr_tail, "an executor process did not start");
                 let cause =
                     Cause::ExecutorDied { signal: None, exit: None, stderr_tail, deaths: 1 };
                 let events = self.events.clone();

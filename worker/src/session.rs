@@ -148,7 +148,7 @@ impl Session {
     pub(crate) fn send(&self, message: FromWorker) {
         let out = self.tracker.current().and_then(|peer| self.outs.get(&peer));
         if out.is_some_and(|(out, _)| out.send(message).is_err()) {
-            tracing::debug!("the link to the leader is ending");
+            tracing::debug!("the connection to the leading coordinator is closing");
         }
     }
 

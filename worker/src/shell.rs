@@ -361,7 +361,8 @@ impl Shell {
         let sent = self.plane.as_ref().map_or(0, Plane::sent_bytes);
         if self.leave_by.is_none() {
             tracing::info!(
-                "drained; waiting until other nodes have copies of this worker's results"
+                "the worker has finished its tasks; waiting until other nodes have copies of its \
+                 results"
             );
         }
         // Extend the wait while others are still fetching.
@@ -594,7 +595,7 @@ impl Shell {
             }
         };
         if tokio::time::timeout(END_MAX, gone).await.is_err() {
-            tracing::warn!("executors are still running after they were killed");
+            tracing::warn!("executor processes are still running after they were killed");
         }
         // Close the transfer endpoint first, so that peers notice while the links are closing.
         drop((self.client_links.take(), self.plane.take()));

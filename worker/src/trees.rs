@@ -88,7 +88,7 @@ impl From<io::Error> for TreeError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Self::Unfit(format!("{error}: free some room there"))
+                Self::Unfit(format!("{error}: free some disk space on the worker"))
             }
             _ => Self::Failed(error.to_string()),
         }
@@ -268,8 +268,8 @@ impl Trees {
         if needed > quota {
             let (needed, quota) = (needed.div_ceil(1_000_000), quota / 1_000_000);
             return Err(TreeError::Unfit(format!(
-                "it takes {needed} MB, and the worker's store has {quota} MB: raise its \
-                 --store-bytes, or send less"
+                "the files take {needed} MB, but the worker's store is limited to {quota} MB: \
+                 raise its --store-bytes, or send fewer files"
             )));
         }
         Ok(())

@@ -55,7 +55,9 @@ impl Users {
             Some((name.to_owned(), id.parse().ok()?))
         };
         let given: Option<BTreeMap<String, u32>> = text.lines().map(entry).collect();
-        let mut given = given.ok_or_else(|| io::Error::other("a line is not `ID NAME`"))?;
+        let mut given = given.ok_or_else(|| {
+            io::Error::other("a line in the file of assigned user ids is not of the form `ID NAME`")
+        })?;
         given.retain(|_, id| range.contains(id));
         let given = Mutex::new(given);
         Ok(Self::OfIdentities(Arc::new(UserIds { range, file, is_in_use, given })))

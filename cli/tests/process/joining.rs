@@ -129,7 +129,7 @@ fn issuer_can_be_added_to_an_existing_cluster() {
         dir.join("coordinator-1/issuer.key").exists() && !dir.join("client/issuer.key").exists()
     );
     let (code, _, error) = run(&mut add);
-    assert!(code == Some(1) && error.contains("nothing is ever overwritten"), "{error}");
+    assert!(code == Some(1) && error.contains("never overwritten"), "{error}");
 }
 
 #[test]

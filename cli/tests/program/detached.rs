@@ -121,8 +121,9 @@ fn take(job: &mut allhands::Job) -> BTreeMap<u64, u64> {
     assert!(long[0].result().unwrap() == vec![7; WORDS]);
     let unlike = job.execution::<String>(long[0].id()).result().unwrap_err().to_string();
     let other = job.execution::<f64>(a_nap(job)).result().unwrap_err().to_string();
-    assert!(other.contains("it returns `u64`, and is read as `f64`"), "{other}");
-    let both = "it returns `alloc::vec::Vec<u64>`, and is read as `alloc::string::String`";
+    assert!(other.contains("the task returns `u64`, but its result is read as `f64`"), "{other}");
+    let both = "the task returns `alloc::vec::Vec<u64>`, but its result is read as \
+                `alloc::string::String`";
     assert!(unlike.contains(both), "{unlike}");
     squares
 }

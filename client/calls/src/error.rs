@@ -110,11 +110,14 @@ impl Error {
     }
 
     pub fn thread(error: std::io::Error) -> Self {
-        Self::new(Kind::Own { what: "the thread of the session", cause: error.to_string() })
+        Self::new(Kind::Own {
+            what: "the thread that talks to the cluster",
+            cause: error.to_string(),
+        })
     }
 
     pub fn socket(cause: String) -> Self {
-        Self::new(Kind::Own { what: "the UDP socket of the session", cause })
+        Self::new(Kind::Own { what: "the UDP socket for the connection to the cluster", cause })
     }
 
     pub fn data_plane(cause: String) -> Self {

@@ -221,7 +221,7 @@ pub fn without(
         let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
         match why(row, tag, strings[0]) {
             Some(why) => {
-                let cause = Cause::ResultLost { message: format!("{why}; call it again") };
+                let cause = Cause::ResultLost { message: format!("{why}; call the task again") };
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
                 // Encoding this cannot fail. If it did, the empty string would decode as damage, not as a value.

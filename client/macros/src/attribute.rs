@@ -73,7 +73,8 @@ impl TaskAttribute {
         if read.memo && read.defer {
             return Err(syn::Error::new(
                 proc_macro2::Span::call_site(),
-                "`memo` keeps the first of equal calls and `defer` the last: use only one of them",
+                "`memo` runs only the first of several identical calls, and `defer` only the \
+                 last: use only one of them",
             ));
         }
         if let Some(when) = &read.when
@@ -211,7 +212,10 @@ fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
     let listed;
     syn::parenthesized!(listed in meta.input);
     if listed.is_empty() {
-        return Err(meta.error("`wait` alone waits for all executions, `wait(x)` for those in `x`"));
+        return Err(meta.error(
+            "`wait()` needs parameter names: write `wait(x)` to wait for the executions passed in \
+             parameter `x`, or `wait` for those in all parameters",
+        ));
     }
     let names = listed.parse_terminated(Ident::parse_any, Token![,])?;
     Ok(Wait::Only(names.into_iter().collect()))
@@ -222,7 +226,7 @@ fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<Codec> {
     match name.value().as_str() {
         "bincode" => Ok(Codec::Bincode),
         "cbor" => Ok(Codec::Cbor),
-        _ => Err(syn::Error::new(name.span(), "a codec is \"bincode\" or \"cbor\"")),
+        _ => Err(syn::Error::new(name.span(), "`codec` must be \"bincode\" or \"cbor\"")),
     }
 }
 
@@ -260,9 +264,9 @@ fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
             "cpus" => {
                 read.cpus = number(&part)?;
                 if read.cpus == 0 {
-                    return Err(part.error(
-                        "a task needs at least one cpu: that is the slot in which it runs",
-                    ));
+                    return Err(
+                        part.error("a task needs at least one cpu: set `cpus` to 1 or more")
+                    );
                 }
             }
             "memory" => read.memory_bytes = units::bytes(&part.value()?.parse()?)?,
@@ -440,7 +444,7 @@ mod tests {
         assert_eq!(waits(quote!(wait(product, user))).unwrap(), 0b11);
         let error = waits(quote!(wait(produce))).unwrap_err().to_string();
         assert_eq!(error, "`produce` is not a parameter of the task");
-        assert!(self::error(quote!(wait())).starts_with("`wait` alone waits for all"));
+        assert!(self::error(quote!(wait())).starts_with("`wait()` needs parameter names"));
         let ignored = |tokens| TaskAttribute::parse(tokens).unwrap().ignored(&parameters);
         assert_eq!(ignored(quote!(cache)).unwrap(), 0);
         assert_eq!(ignored(quote!(cache(ignore(product), max_age = "1h"))).unwrap(), 0b10);
@@ -457,7 +461,7 @@ mod tests {
         assert!(error(quote!(when = busy)).ends_with("needs `retries = n`"));
         assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is given twice");
         assert!(error(quote!(timeout = "5 parsecs")).starts_with("a time is a number"));
-        assert_eq!(error(quote!(codec = "json")), "a codec is \"bincode\" or \"cbor\"");
+        assert_eq!(error(quote!(codec = "json")), "`codec` must be \"bincode\" or \"cbor\"");
         assert!(error(quote!(priority = 40000)).starts_with("a priority must be between"));
         assert!(error(quote!(backoff(first = "2s", max = "1s"))).starts_with("`max` of a backoff"));
     }

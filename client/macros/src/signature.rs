@@ -70,7 +70,10 @@ fn refuse_kinds(signature: &Signature, errors: &mut Errors) {
         errors.add(abi.span(), "a task cannot be `extern`: call it from an ordinary function");
     }
     if let Some(variadic) = &signature.variadic {
-        errors.add(variadic.span(), "a task has a fixed number of parameters");
+        errors.add(
+            variadic.span(),
+            "a task cannot be variadic: give it a fixed number of parameters",
+        );
     }
     let ReturnType::Type(_, output) = &signature.output else {
         return;
@@ -94,7 +97,8 @@ fn parameter(place: usize, pattern: &Pat, ty: &Type, errors: &mut Errors) -> Par
         Type::Reference(TypeReference { mutability: Some(mutability), .. }) => {
             errors.add(
                 mutability.span(),
-                "a task cannot change its caller's value: take it by value and return it",
+                "a task cannot take `&mut`, because it runs in another process: take the argument \
+                 by value and return it",
             );
             (ty.clone(), false)
         }

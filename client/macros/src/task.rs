@@ -21,7 +21,8 @@ pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     if let Some(when) = &attribute.when
         && !signature::generics(&function.sig).params.is_empty()
     {
-        let says = "for a generic task, set `when` at the call: `.retry_when(predicate)`";
+        let says = "`when` is not supported on a generic task: use `.retry_when(predicate)` on \
+             each call instead";
         return Err(syn::Error::new_spanned(when, says));
     }
     let krate = attribute.krate();
@@ -203,7 +204,8 @@ impl Task<'_> {
             Some(_) => quote!(#krate::Async<#kind>),
             None => quote!(#kind),
         };
-        let doc = format!("The call `{name}(..)`, to be run by `Parallel`.");
+        let doc =
+            format!("Builds the call `{name}(..)` without running it; pass it to `Parallel`.");
         let doc_submit =
             format!("Submits the call `{name}(..)`; the `Execution` gives its result.");
         let doc_call = format!("Submits the call `{name}(..)`, and waits for its value.");
@@ -280,8 +282,8 @@ impl Task<'_> {
                     use #private::IsHandle as _;
                     ::core::assert!(
                         !#private::Handles::<#output>::ARE,
-                        "an execution cannot be cached, because its result expires: return its \
-                         value, or leave `cache` out"
+                        "a task that returns an `Execution` cannot be cached, because that handle \
+                         expires: return the value instead, or remove `cache`"
                     );
                 };
             }

@@ -128,7 +128,7 @@ impl DataPlane {
     /// # Errors
     /// The bytes are lost, or unavailable for now.
     pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, CannotLoad> {
-        let ended = || CannotLoad::Now("the session has ended".into());
+        let ended = || CannotLoad::Now("the program's cluster session has ended".into());
         self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
         let (tell, told) = blocking::sync_channel(1);
         if !self.session.order(FetchOrder::Load { result, range, tell }) {
@@ -216,9 +216,13 @@ impl LocalPeers {
             Ok(Self { neighbours, _directory: directory })
         });
         started
-            .inspect_err(
-                |error| tracing::warn!(%error, "local file sharing failed; workers on this machine will use the network"),
-            )
+            .inspect_err(|error| {
+                tracing::warn!(
+                    %error,
+                    "cannot share files with workers on this machine; they will fetch data over \
+                     the network"
+                )
+            })
             .ok()
     }
 }
@@ -267,7 +271,8 @@ async fn live(
     }
     drop((fetching, links));
     drop(transfer);
-    _ = tokio::time::timeout(GOODBYE / 2, endpoint.close("the client is done")).await;
+    _ = tokio::time::timeout(GOODBYE / 2, endpoint.close("the client program is disconnecting"))
+        .await;
 }
 
 /// Why a worker cannot be reached: by address.
@@ -333,7 +338,11 @@ impl Dials {
             }
             // The relay or the log carries what the link would have, so the user need not act.
             Err(causes) if !wants_chunks => {
-                tracing::info!(worker, causes = causes.join("; "), "cannot open a direct link");
+                tracing::info!(
+                    worker,
+                    causes = causes.join("; "),
+                    "cannot open a direct connection to a worker"
+                );
                 None
             }
             Err(causes) => {
@@ -343,8 +352,8 @@ impl Dials {
                     notice(format_args!(
                         "worker {worker} needs data from this program but cannot be reached from \
                          here ({causes}): the data is relayed through a coordinator, which is \
-                         slower. Let this machine send UDP to the worker's --data-listen, or \
-                         give the worker a --data-address that it can reach"
+                         slower. Allow UDP to the worker's --data-listen address, or give the \
+                         worker a --data-address that this machine can reach"
                     ));
                 }
                 None

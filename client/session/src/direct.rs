@@ -90,7 +90,7 @@ impl WorkerLinks {
         let (session, job, worker) = (Arc::clone(&self.session), order.job, order.worker.clone());
         let task = self.tasks.spawn(async move {
             if let Err(down) = serve(&connection, order, link, &session).await {
-                tracing::debug!(cause = chain(&down), "a direct link ended");
+                tracing::debug!(cause = chain(&down), "a direct connection to a worker ended");
             }
             session.note_direct(link, DirectEvent::Down);
         });

@@ -208,7 +208,10 @@ impl Fetching {
             Some(ended) = self.loading.join_next() => match ended {
                 Ok(key) => _ = self.loads.remove(&key),
                 // The load panicked, which closed its caller's channel. Its inquiry stays in `loads`.
-                Err(error) => tracing::error!(%error, "a fetch task panicked"),
+                Err(error) => tracing::error!(
+                    %error,
+                    "a background download of task results panicked"
+                ),
             },
         }
     }

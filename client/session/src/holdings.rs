@@ -64,8 +64,8 @@ struct Inventory {
 #[derive(Debug, thiserror::Error)]
 pub enum NotPut {
     #[error(
-        "there is no room for it in {}, where this program stores its arrays: free some space \
-         there, or set TMPDIR to a directory on a larger disk",
+        "there is no room for the data in {}, where this program stores its arrays: free some \
+         space there, or set TMPDIR to a directory on a larger disk",
         std::env::temp_dir().display()
     )]
     NoRoom(#[source] PutError),
@@ -93,8 +93,8 @@ pub enum HoldError {
     File(#[from] InPlaceError),
     /// The limit of offers is reached.
     #[error(
-        "this program offers {SESSION_OFFERS_MAX} blobs to the cluster, which is the limit: drop \
-         some, or combine them"
+        "this program already shares {SESSION_OFFERS_MAX} arrays and other large values with the \
+         cluster, which is the limit: drop some, or combine them"
     )]
     TooMany,
 }
@@ -240,7 +240,13 @@ impl Shared {
             }
             match self.store.remove(&blob) {
                 Ok(gone) => removed.extend(gone),
-                Err(error) => tracing::debug!(%blob, %error, "cannot remove a blob"),
+                Err(error) => {
+                    tracing::debug!(
+                        %blob,
+                        %error,
+                        "cannot remove a data blob from the program's store"
+                    )
+                }
             }
         }
         // Unlock first: freeing the space of long arrays is slow.

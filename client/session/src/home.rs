@@ -41,6 +41,7 @@ impl Home for Session {
 pub fn fetch(promise: &Arc<Promise>, reference: BlobRef) {
     match session_with(promise.cluster()) {
         Some(running) => running.session.fetch_long(&running.data, promise, reference),
-        None => promise.put_long(Err("the session with its cluster has ended".into())),
+        None => promise
+            .put_long(Err("the program's session with the execution's cluster has ended".into())),
     }
 }

@@ -294,7 +294,7 @@ impl Session {
 
     /// Reruns the task that produced the lost `blob`, and waits until the blob exists again.
     pub fn make_again(&self, blob: BlobId) -> Remade {
-        let ended = || Err("the session has ended".to_owned());
+        let ended = || Err("the program's cluster session has ended".to_owned());
         let (tell, told) = sync_channel(1);
         let mut state = self.state();
         if state.ended.is_some() {
@@ -349,7 +349,7 @@ impl Session {
         #[cfg(feature = "embedded")]
         if let Some(why) = self.lookup.get().and_then(Lookup::refusal) {
             notice(format_args!(
-                "results are not cached: {why} (`ALLHANDS_CACHE` names another place)"
+                "results are not cached: {why} (set `ALLHANDS_CACHE` to use another directory)"
             ));
         }
     }

@@ -85,7 +85,8 @@ impl Executable {
 
     /// Reads a piece of the file, for a coordinator.
     pub fn read(&self, piece: Piece) -> io::Result<Bytes> {
-        let unsent = "the executable of an embedded cluster cannot be uploaded";
+        let unsent =
+            "cannot upload the program's executable: it was opened only for use on this machine";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
         allhands_store::program::read(&self.file, manifest, piece)
     }

@@ -96,9 +96,9 @@ impl RemoteArray {
             loaded => loaded,
         };
         match loaded {
-            Ok(_hold) => {
-                find(&received).ok_or_else(|| self.unlent("it disappeared after it was fetched"))
-            }
+            Ok(_hold) => find(&received).ok_or_else(|| {
+                self.unlent("the result disappeared from the local store after it was fetched")
+            }),
             Err(CannotLoad::Lost(why)) => Err(lost(&why)),
             Err(CannotLoad::Now(why)) => Err(self.unlent(&why)),
         }

@@ -144,9 +144,9 @@ impl Submits {
                 && !std::mem::replace(&mut table.has_warned, true)
             {
                 notice(format_args!(
-                    "{KEPT_BATCHES_MAX} submitted calls that cannot be batched are unfinished, \
-                     so the next one waits: each key of `defer` and each time of `start_at` \
-                     needs its own batch"
+                    "submitting blocks until earlier calls finish: {KEPT_BATCHES_MAX} batches of \
+                     calls are unfinished, which is the limit. Calls with different `defer` keys \
+                     or `start_at` times cannot share a batch"
                 ));
             }
             table.waiting += 1;
@@ -426,7 +426,7 @@ impl Session {
             promise.settle(Settled::Ended(end.clone()));
         }
         for promise in fetching.into_values().flatten().filter_map(|promise| promise.upgrade()) {
-            promise.put_long(Err("the session has ended".into()));
+            promise.put_long(Err("the program's cluster session has ended".into()));
         }
     }
 

@@ -175,7 +175,8 @@ impl Running {
             let how = match SCRIPT.get() {
                 Some(_) => "`allhands.wait_all()`",
                 None => {
-                    "`Cluster::wait_all`, or let a job go on without its program with `Cluster::detached`"
+                    "`Cluster::wait_all`, or use `Cluster::detached` to keep tasks running after \
+                     the program exits"
                 }
             };
             notice(format_args!(
@@ -253,8 +254,11 @@ async fn remote(
     _ = begun.send(Ok(data.clone()));
     run(session, Beginning { config, executable, data, peers, links }).await;
     dialled.end().await;
-    _ = tokio::time::timeout(Duration::from_millis(500), endpoint.close("the client is done"))
-        .await;
+    _ = tokio::time::timeout(
+        Duration::from_millis(500),
+        endpoint.close("the client program is disconnecting"),
+    )
+    .await;
 }
 
 #[cfg(feature = "embedded")]

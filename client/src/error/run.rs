@@ -165,7 +165,9 @@ impl fmt::Display for RunError {
             Reason::Argument { index, source } => {
                 write!(f, "cannot send task {index}: {source}")
             }
-            Reason::Context { source } => write!(f, "cannot send the context: {source}"),
+            Reason::Context { source } => {
+                write!(f, "cannot send the context of `map_with`: {source}")
+            }
             Reason::Function { index, source } => {
                 write!(f, "cannot send task {index}: {source}")
             }
@@ -176,9 +178,9 @@ impl fmt::Display for RunError {
             ),
             Reason::SpecTooLarge { bytes, limit } => write!(
                 f,
-                "the call's name, environment and functions: {bytes} bytes, the limit is \
-                 {limit}; pass large environment values as the context of `map_with`, or in a \
-                 file that every worker can read"
+                "the call's name, environment variables and function list take {bytes} bytes, the \
+                 limit is {limit}; pass large environment values as the context of `map_with`, or \
+                 in a file that every worker can read"
             ),
             Reason::Option(text) => f.write_str(text),
         }

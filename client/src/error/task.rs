@@ -237,9 +237,11 @@ impl fmt::Display for TaskErrorKind {
             Self::Call(error) => {
                 write!(f, "the call ended before this task finished: {}", chain(&**error))
             }
-            Self::Cluster(error) => write!(f, "cannot get its outcome: {}", chain(&**error)),
-            Self::Overdue { waited } => write!(f, "it has not ended within {waited:?}"),
-            Self::Undecodable { message } => write!(f, "cannot decode its result: {message}"),
+            Self::Cluster(error) => write!(f, "cannot get the task's result: {}", chain(&**error)),
+            Self::Overdue { waited } => write!(f, "the task has not ended within {waited:?}"),
+            Self::Undecodable { message } => {
+                write!(f, "cannot decode the task's result: {message}")
+            }
         }
     }
 }

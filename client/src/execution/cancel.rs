@@ -13,7 +13,7 @@ use crate::error::TaskError;
 /// A guard that cancels an unfinished [`Execution`] when dropped. See
 /// [`cancel_on_drop`](Execution::cancel_on_drop).
 #[derive(Debug)]
-#[must_use = "dropping it cancels the execution"]
+#[must_use = "dropping this guard cancels the execution"]
 pub struct CancelOnDrop<R> {
     execution: Execution<R>,
     outcome: Outcome<R>,

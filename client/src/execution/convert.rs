@@ -71,7 +71,7 @@ fn one<T>(read: Vec<T>) -> Result<T, String> {
     let mut read = read.into_iter();
     match (read.next(), outcomes) {
         (Some(one), 1) => Ok(one),
-        _ => Err(format!("expected one outcome, got {outcomes}")),
+        _ => Err(format!("expected the result of one execution, got {outcomes} results")),
     }
 }
 
@@ -84,7 +84,7 @@ fn all_ok<T, E>(read: Vec<Result<T, E>>) -> Result<Vec<T>, String> {
 }
 
 fn ok_of<T, E>(read: Result<T, E>) -> Result<T, String> {
-    read.map_err(|_| "one of the executions that it combines returned an error".to_owned())
+    read.map_err(|_| "one of the executions passed in this argument returned an error".to_owned())
 }
 
 macro_rules! conversions {

@@ -25,11 +25,15 @@ pub(crate) fn convert<C: Conversion>(
     let mut read = Vec::with_capacity(strings.len());
     for string in strings {
         let Some((first, bytes)) = string.split_first() else {
-            return bad("cannot decode an outcome: its codec byte is missing".into());
+            return bad(
+                "cannot decode a task's result: the byte that names its serialization format is \
+                 missing"
+                    .into(),
+            );
         };
         let Some(theirs) = Codec::from_byte(*first) else {
             return bad(format!(
-                "cannot decode an outcome: this program does not support codec {first}"
+                "cannot decode a task's result: this program does not support codec {first}"
             ));
         };
         if C::PLAIN && theirs == codec && strings.len() == 1 {
@@ -117,7 +121,9 @@ fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
                 Err(error) => failed(error.to_string()),
             });
         }
-        _ => return Err(failed("has an outcome from another release of allhands".into())),
+        _ => {
+            return Err(failed("has a result in the format of another release of allhands".into()));
+        }
     }
     Ok([&[codec][..], bytes].concat())
 }

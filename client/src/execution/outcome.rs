@@ -74,7 +74,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
         return Some(Ok((*tag, *codec, Value::Short(bytes.clone()))));
     }
     let Some(reference) = BlobRef::from_bytes(bytes) else {
-        return Some(Err(undecodable("its outcome was damaged")));
+        return Some(Err(undecodable("the task's result was damaged")));
     };
     let long = match promise.poll_long(reference, waker)? {
         Ok(Long::Here(blob, _)) => blob.map(0..reference.bytes).map_err(|error| error.to_string()),
@@ -121,7 +121,7 @@ fn kind_of(end: &End) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
         (End::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
-        (_, None) => undecodable("its batch ended without an outcome for this task"),
+        (_, None) => undecodable("the task's batch ended without a result for this task"),
     }
 }
 
@@ -170,14 +170,14 @@ fn differ(one: &str, other: &str) -> bool {
 fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<String> {
     let wanted = expected.name;
     if differ(name, wanted) {
-        return Some(format!("it returns `{name}`, and is read as `{wanted}`"));
+        return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
     }
     // A returned execution is followed, and its result has another type.
     let is_known = *shape != 0 && !name.contains(EXECUTION);
     (is_known && (expected.shape)().short() != *shape).then(|| {
         format!(
-            "it returns `{name}`, and is read as `{wanted}`, which has a different structure: \
-             one of them was changed since, or has other names, fields or variants"
+            "the task returns `{name}`, but its result is read as `{wanted}`, which has a \
+             different structure: the two types differ in names, fields or variants"
         )
     })
 }
@@ -256,7 +256,10 @@ impl Untyped {
                 handle::reading(&self.promise, &self.keep_alive, decode)
                     .map_err(|error| self.unlike(expected.name, &error))
             }
-            _ => Err("its outcome was damaged, or comes from another release of allhands".into()),
+            _ => {
+                Err("the task's result was damaged, or comes from another release of allhands"
+                    .into())
+            }
         };
         read.map_err(|message| self.error_of(undecodable(message)))
     }
@@ -265,7 +268,9 @@ impl Untyped {
     fn unlike(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
         match self.promise.returns() {
             Some(returns) if returns != wanted => {
-                format!("it returns `{returns}`, and is read as `{wanted}`: {error}")
+                format!(
+                    "the task returns `{returns}`, but its result is read as `{wanted}`: {error}"
+                )
             }
             Some(_) => error.to_string(),
             None => {
@@ -293,7 +298,8 @@ impl Untyped {
                 }
                 Err(error) => self.error_of(undecodable(error)),
             },
-            _ => self.error_of(undecodable("its outcome comes from another release of allhands")),
+            _ => self
+                .error_of(undecodable("the task's result comes from another release of allhands")),
         }
     }
 
@@ -380,9 +386,11 @@ mod tests {
         assert_eq!((same.x, same.y), (1, 2));
         let error =
             Execution::<Point>::of(Untyped::of_promise(&promise)).result().unwrap_err().to_string();
-        let both =
-            format!("it returns `{name}`, and is read as `{}`", std::any::type_name::<Point>());
-        assert!(error.contains(&both) && error.contains("changed"), "{error}");
+        let both = format!(
+            "the task returns `{name}`, but its result is read as `{}`",
+            std::any::type_name::<Point>()
+        );
+        assert!(error.contains(&both) && error.contains("different structure"), "{error}");
     }
 
     #[test]

@@ -293,7 +293,7 @@ fn pending_executions_end_with_their_session() {
     let own = Execution::<u64>::of(Untyped::of_promise(&one.untyped.promise));
     drop((one, cluster));
     let text = own.result().unwrap_err().to_string();
-    assert!(text.contains("cannot get its outcome"), "{text}");
+    assert!(text.contains("cannot get the task's result"), "{text}");
 }
 
 #[test]

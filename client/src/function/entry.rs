@@ -531,7 +531,9 @@ enum Access {
 }
 
 #[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
-compile_error!("allhands runs on 64-bit Linux: functions are named by their place in an ELF file");
+compile_error!(
+    "allhands runs only on 64-bit Linux: it identifies functions by their offset in an ELF file"
+);
 
 unsafe extern "C" {
     /// The ELF header of the module that this code was linked into; every linker defines it.

@@ -17,12 +17,12 @@ use crate::task_ref::Slice;
 /// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first. `put` takes a reference
 /// because a call is encoded again if it turns out to need another codec.
 #[diagnostic::on_unimplemented(
-    message = "a task argument of type `{T}` cannot be made of `{Self}`",
+    message = "cannot pass `{Self}` as a task argument of type `{T}`",
     label = "expected `{T}`, or an `&Execution<{T}>`",
-    note = "an argument is owned and derives `serde::Serialize` and `serde::Deserialize`; numbers \
-            are not converted",
-    note = "a shared array is the argument of a parameter of its own type, `&Shared<[T]>`: `&*array` would copy it \
-            into each call"
+    note = "an argument must be owned and implement `serde::Serialize` and `serde::Deserialize`; \
+         numbers are not converted",
+    note = "to pass a shared array, declare the parameter as `&Shared<[T]>`; passing `&*array` \
+         would copy the array into each call"
 )]
 pub trait IntoArg<T> {
     /// Whether [`give`](Self::give) does anything.
@@ -108,9 +108,9 @@ paths! { &str, &Path, &PathBuf, }
 
 /// A tuple of arguments for a function of arguments `A`.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` are not arguments for a function of `{A}`",
+    message = "the arguments `{Self}` do not match the function's parameters `{A}`",
     label = "expected a tuple for `{A}`",
-    note = "one argument is written `(x,)`, none `()`"
+    note = "pass the arguments as a tuple: `(x,)` for one argument, `()` for none"
 )]
 pub trait IntoArgs<A> {
     /// Encodes the arguments in order.

@@ -29,9 +29,10 @@ use crate::payload::{Codec, decode, encode, kind_status};
 /// `K` selects the form, and is inferred. Timeouts are retried without asking the predicate.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a retry predicate for a task that returns `{R}`",
-    label = "not a predicate on its error",
-    note = "for a task that returns `Result<T, E>` it is a `fn(&E) -> bool`, or, where `E` is `Display`, a \
-            `fn(&str) -> bool`; as a closure it captures nothing and says the type of its parameter"
+    label = "not a predicate on the task's error type",
+    note = "for a task that returns `Result<T, E>`, pass a `fn(&E) -> bool`, or a `fn(&str) -> \
+         bool` if `E` is `Display`; a closure must capture nothing and annotate its parameter's \
+         type"
 )]
 pub trait RetryWhen<R, K>: NoCapture {
     /// Whether to retry. `None` if the failure cannot be decoded.
@@ -93,7 +94,8 @@ where
 #[diagnostic::on_unimplemented(
     message = "a recurrent task cannot return `{Self}`",
     label = "neither an `Option` nor a `Result` of one",
-    note = "it is run again for as long as it returns `None`: let it return `Option<T>`, or `Result<Option<T>, E>`"
+    note = "a recurrent task is run again for as long as it returns `None`: return `Option<T>` or \
+         `Result<Option<T>, E>`"
 )]
 pub trait Recurs: Serialize + DeserializeOwned + 'static {
     /// The call's result: `T`, or `Result<T, E>`.
@@ -142,7 +144,7 @@ pub(crate) fn call_recurs<R: Recurs>(
     out: &mut Vec<u8>,
 ) -> CallStatus {
     let bad = |message: String| CallStatus::BadResult { message };
-    let [result] = strings else { return bad("it was damaged in transit".into()) };
+    let [result] = strings else { return bad("the task's result was damaged in transit".into()) };
     let value = match decode::<R>(codec, result) {
         Ok(result) => result.value(),
         Err(error) => return bad(error.to_string()),

@@ -143,8 +143,8 @@ fn read_all(
 }
 
 fn taken_before() -> RunError {
-    let text = "outcomes were taken from the batch as a stream before it was awaited as a whole: take \
-                the others in the same way, or await it from the beginning";
+    let text = "cannot await the whole batch, because some results were already read from it as a \
+         stream: read the rest from the stream too";
     RunError::new(Reason::Option(text), Finished::default())
 }
 

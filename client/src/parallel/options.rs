@@ -145,8 +145,8 @@ impl Options {
         }
         if policy.batch_size == Some(0) {
             return Err(Reason::Option(
-                "batch_size(0) is invalid: give the number of tasks that an executor gets at a \
-                 time, or BatchSize::Auto",
+                "batch_size(0) is invalid: give the number of tasks that a worker process gets at \
+                 a time, or BatchSize::Auto",
             ));
         }
         if *pre_dispatch == Some(0) {
@@ -158,8 +158,8 @@ impl Options {
             && ahead < size as usize
         {
             return Err(Reason::Option(
-                "pre_dispatch is less than batch_size: no executor would ever get as many tasks as \
-                 batch_size says; raise one or lower the other",
+                "pre_dispatch is less than batch_size, so a batch could never be filled: raise \
+                 pre_dispatch or lower batch_size",
             ));
         }
         check_resources(&policy.resources).map_err(Reason::Option)?;

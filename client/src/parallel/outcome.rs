@@ -91,7 +91,8 @@ impl Run {
                 self.error(arrived, row, index, TaskErrorKind::failed(bytes, codec))
             }
             _ => {
-                let damaged = "its outcome was damaged, or comes from another release of allhands";
+                let damaged =
+                    "the task's result was damaged, or comes from another release of allhands";
                 let kind = TaskErrorKind::Undecodable { message: damaged.into() };
                 self.error(arrived, row, index, kind)
             }

@@ -537,7 +537,7 @@ impl Drop for Run {
         let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();
         drop(mail);
         for part in left {
-            let notify = part.outbox.cancel("its caller no longer needs it");
+            let notify = part.outbox.cancel("the caller no longer needs the result");
             self.backend.tell(notify, &part.outbox);
         }
     }

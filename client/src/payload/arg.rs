@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be an argument of a task",
     label = "not a serde type",
-    note = "an argument is owned and derives `serde::Serialize` and `serde::Deserialize`",
-    note = "a function that borrows, or a method of `&self`, goes into a closure that owns: \
-            `delayed(|value: T| value.method())`"
+    note = "an argument must be owned and implement `serde::Serialize` and `serde::Deserialize`",
+    note = "wrap a function that borrows, or a `&self` method, in a closure that takes the value: \
+         `delayed(|value: T| value.method())`"
 )]
 pub trait Arg: Serialize + DeserializeOwned + 'static {}
 

@@ -71,7 +71,7 @@ impl DecodeError {
             Cbor::Syntax(at) => Self::new(type_name, format_args!("invalid CBOR at byte {at}")),
             Cbor::Semantic(_, text) => Self::new(type_name, text),
             Cbor::RecursionLimitExceeded => {
-                Self::new(type_name, "it is nested more than 256 levels deep")
+                Self::new(type_name, "the value is nested more than 256 levels deep")
             }
         }
     }
@@ -86,8 +86,9 @@ impl DecodeError {
         Self::new(
             type_name,
             format_args!(
-                "{bytes} bytes are left over: its `Serialize` and `Deserialize` do not agree (for a \
-                 type that bincode cannot represent put #[task(codec = \"cbor\")] on the function)"
+                "{bytes} bytes are left over after decoding: the type's `Serialize` and \
+                 `Deserialize` do not agree (for a type that bincode cannot represent put \
+                 #[task(codec = \"cbor\")] on the function)"
             ),
         )
     }
@@ -103,8 +104,8 @@ impl DecodeError {
                 format!("unexpected end of data: at least {additional} more bytes are needed")
             }
             Bincode::Serde(_) => {
-                "its `Deserialize` needs a self-describing format (`untagged`, `flatten`, an \
-                 internally tagged enum, `serde_json::Value`), which bincode is not: put \
+                "the type's `Deserialize` needs a self-describing format (`untagged`, `flatten`, \
+                 an internally tagged enum, `serde_json::Value`), which bincode is not: put \
                  #[task(codec = \"cbor\")] on the function"
                     .to_owned()
             }

@@ -67,7 +67,7 @@ struct No;
 
 impl fmt::Display for No {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("neither an `Err` nor an execution")
+        f.write_str("the task's return value is neither an `Err` nor an `Execution`")
     }
 }
 

@@ -41,8 +41,8 @@ struct GuardedCompound<S> {
 #[cold]
 fn unknown_length<E: serde::ser::Error>(what: &str) -> E {
     E::custom(format_args!(
-        "it has a {what} of unknown length (`#[serde(flatten)]`, or an iterator), which bincode \
-         cannot represent: put #[task(codec = \"cbor\")] on the function"
+        "the value has a {what} of unknown length (`#[serde(flatten)]`, or an iterator), which \
+         bincode cannot represent: put #[task(codec = \"cbor\")] on the function"
     ))
 }
 

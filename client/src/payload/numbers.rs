@@ -52,7 +52,9 @@ pub(super) struct OtherNumber;
 
 impl Display for OtherNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a type that is named like a number type serialises as something else")
+        f.write_str(
+            "a type has the name of a primitive number type, but does not serialize as that number",
+        )
     }
 }
 

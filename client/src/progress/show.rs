@@ -105,7 +105,8 @@ impl fmt::Debug for Display {
 
 fn bar(name: Option<&str>) -> ProgressBar {
     let style = ProgressStyle::with_template(
-        "{prefix}{bar:30} {human_pos}/{human_len} tasks{msg}, {per_sec}, {elapsed} gone, {eta} left",
+        "{prefix}{bar:30} {human_pos}/{human_len} tasks{msg}, {per_sec}, {elapsed} elapsed, {eta} \
+         left",
     );
     let bar = ProgressBar::no_length();
     if let Ok(style) = style {

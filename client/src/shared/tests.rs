@@ -63,7 +63,8 @@ fn invalid_array_input_is_named_in_the_error() {
     let error = |result: Result<Shared<[u32]>>| format!("{:?}", result.unwrap_err());
     let odd = error(Shared::open(file.path()));
     assert!(
-        odd.contains("has 9 bytes, which is not a multiple of the 4") && odd.contains("u8"),
+        odd.contains("has 9 bytes, which is not a multiple of the element size (4 bytes)")
+            && odd.contains("u8"),
         "{odd}"
     );
     let short = error(Shared::open_part(file.path(), 4, &[2]));

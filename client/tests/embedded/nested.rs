@@ -190,7 +190,7 @@ fn options(long: usize) -> Result<u64, Failure> {
     assert!(error.contains("`replicas` cannot be set inside a task"), "{error}");
     let too_long = delayed(|text: String| text.len())("x".repeat(5 << 20));
     let error = Parallel::new().run([too_long]).unwrap_err().to_string();
-    assert!(error.contains("its arguments") && error.contains("limit"), "{error}");
+    assert!(error.contains("the arguments of") && error.contains("limit"), "{error}");
     let context = "x".repeat(5 << 20);
     let calls = std::iter::once("y".repeat(3 << 20));
     let lengths = Parallel::new().map_with(context, calls, |one, other| one.len() + other.len())?;

@@ -430,7 +430,7 @@ impl Client {
             .collect();
         for (batch, end) in lost {
             out.push(Action::End { batch, end });
-            self.cancel(batch, "its client lost contact with all coordinators".into());
+            self.cancel(batch, "the calling program lost contact with all coordinators".into());
         }
     }
 

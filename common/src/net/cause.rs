@@ -73,7 +73,10 @@ pub enum Cause {
         "the peer's certificate is out of date: issue it a new one and check both clocks ({detail})"
     )]
     PeerExpired { detail: String },
-    #[error("the peer's certificate is not for the role that was dialled ({detail})")]
+    #[error(
+        "the peer's certificate is for a different role (such as worker or coordinator) than \
+         expected ({detail})"
+    )]
     PeerOfOtherRole { detail: String },
     #[error(
         "the peer does not know the authority of our certificate: it belongs to another cluster"
@@ -116,7 +119,7 @@ impl fmt::Display for PeerCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Known(CloseCode::Done) => f.write_str("all done"),
-            Self::Known(CloseCode::ShuttingDown) => f.write_str("it is shutting down"),
+            Self::Known(CloseCode::ShuttingDown) => f.write_str("the peer is shutting down"),
             Self::Known(CloseCode::Protocol) => f.write_str("protocol violation"),
             Self::Known(CloseCode::Refused | CloseCode::Revoked) => f.write_str("refused"),
             Self::Known(CloseCode::Failed) => f.write_str("fatal error"),

@@ -293,7 +293,7 @@ impl Endpoint {
             .map_err(|source| ConnectError::Stranger { address, source })?;
         let got = connection.peer();
         if got.role != expected.role || expected.name.is_some_and(|name| name != got.name) {
-            let wanted = expected.name.unwrap_or("of any name");
+            let wanted = expected.name.unwrap_or("with any name");
             let expected = format!("{} {wanted}", expected.role);
             connection.close(CloseCode::Refused, &format!("looking for {expected}"));
             return Err(ConnectError::OtherPeer { address, expected, got: got.to_string() });

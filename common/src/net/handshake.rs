@@ -62,7 +62,7 @@ pub enum Refusal {
          upgrade the older one: only consecutive releases are compatible"
     )]
     Version { theirs: u16, ours: u16 },
-    #[error("the link is meant for cluster {theirs}, this is cluster {ours}")]
+    #[error("the connection is meant for cluster {theirs}, but this is cluster {ours}")]
     Cluster { theirs: ClusterId, ours: ClusterId },
     #[error(
         "a {opener} may not open a {purpose} link to a {acceptor}; use an identity of another role"
@@ -213,8 +213,15 @@ async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusa
     };
     match tokio::time::timeout(HANDSHAKE_DEADLINE, told).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%peer, %error, "the refusal may not have arrived"),
-        Err(_) => tracing::debug!(%peer, "the refusal was not acknowledged in time"),
+        Ok(Err(error)) => {
+            tracing::debug!(%peer, %error, "cannot tell the peer that its connection was refused")
+        }
+        Err(_) => {
+            tracing::debug!(
+                %peer,
+                "the peer did not acknowledge in time that its connection was refused"
+            )
+        }
     }
     AdmitError::Refused { peer, source: reason }
 }

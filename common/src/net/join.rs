@@ -153,9 +153,9 @@ impl Message for JoinReply {
 pub enum JoinRefusal {
     #[error(transparent)]
     Trust(TrustError),
-    #[error("it is not the leader{}", leader.map_or_else(
+    #[error("this coordinator is not the leader{}", leader.map_or_else(
         || " and knows no leader: is a majority of the coordinators running, with their data?".into(),
-        |leader| format!(": the leader is coordinator {leader}; is that address in the list?")
+        |leader| format!(": the leader is coordinator {leader}; is its address among those given?")
     ))]
     NotLeader { leader: Option<CoordinatorId> },
     #[error(
@@ -165,7 +165,8 @@ pub enum JoinRefusal {
     Clocks { coordinator: String, seconds: u64 },
     #[error(
         "{coordinator} cannot issue certificates: create an issuer with `allhands init DIR --add \
-         issuer`, copy it into its identity's folder, and start it again"
+         issuer`, copy the issuer into that coordinator's identity folder, and restart the \
+         coordinator"
     )]
     NoIssuer { coordinator: String },
     #[error("cannot decode the request; run the same release of allhands on both sides")]

@@ -108,7 +108,7 @@ enum RenewalError {
 enum RenewalRequestError {
     #[error(transparent)]
     Down(#[from] Down),
-    #[error("it did not answer in time")]
+    #[error("the coordinator did not answer in time")]
     Silent,
     #[error(transparent)]
     Refused(#[from] JoinRefusal),

@@ -99,7 +99,7 @@ impl Tunnel {
                 State::Closed => _ = self.wanted.try_send(()),
                 State::Opening => {}
             }
-            state.changed().await.map_err(|_| "the tunnel has ended")?;
+            state.changed().await.map_err(|_| "the ssh tunnel has ended")?;
         }
     }
 
@@ -171,7 +171,7 @@ impl Driver {
             ended = self.queued.write(&mut ssh.input) => ended,
         };
         if let Err(error) = ended {
-            tracing::info!(host, %error, "the tunnel has broken");
+            tracing::info!(host, %error, "the ssh tunnel has broken");
         }
     }
 }

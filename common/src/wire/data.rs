@@ -45,7 +45,7 @@ pub struct Node {
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.role {
-            Role::Coordinator => write!(f, "the relay of {}", self.name),
+            Role::Coordinator => write!(f, "the data relay on coordinator {}", self.name),
             role => write!(f, "{role} {}", self.name),
         }
     }

@@ -352,7 +352,11 @@ impl Store {
     fn remove_pin(&self, id: &BlobId, owner: Owner) {
         let path = self.shared.layout.pin(owner, id);
         if let Err(error) = self.shared.disk.remove(&path) {
-            tracing::warn!(?path, %error, "cannot remove a pin");
+            tracing::warn!(
+                ?path,
+                %error,
+                "cannot remove the file that protects a blob from eviction"
+            );
         }
     }
 

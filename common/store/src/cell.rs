@@ -120,21 +120,21 @@ impl Cell {
     /// When it is not a cell of this version, or is not sealed against shrinking.
     pub fn open(memory: OwnedFd) -> Result<Self, CellError> {
         let seals = rustix::fs::fcntl_get_seals(&memory)
-            .map_err(|_| CellError::NotACell("the file is not sealed"))?;
+            .map_err(|_| CellError::NotACell("the shared-memory file has no memfd seals"))?;
         if !seals.contains(SealFlags::SHRINK) {
             return Err(CellError::NotACell("the file is not sealed against shrinking"));
         }
         let cell = Self::map(memory)?;
         match cell.layout().head.magic.load(Ordering::Acquire) {
             MAGIC => Ok(cell),
-            _ => Err(CellError::NotACell("its magic number is wrong")),
+            _ => Err(CellError::NotACell("the file's magic number is wrong")),
         }
     }
 
     fn map(memory: OwnedFd) -> Result<Self, CellError> {
         let map = MmapRaw::map_raw(&memory).map_err(|error| CellError::System("map", error))?;
         if map.len() != CELL_BYTES {
-            return Err(CellError::NotACell("its length is wrong"));
+            return Err(CellError::NotACell("the file's length is wrong"));
         }
         Ok(Self { map, memory })
     }

@@ -17,7 +17,7 @@ pub enum ElfError {
     #[error("unsupported ELF file: only 64-bit little-endian programs are supported")]
     Unsupported,
     /// A table points outside of the file.
-    #[error("a damaged ELF file: its {0} lies outside of it")]
+    #[error("the ELF file is damaged: its {0} extends past the end of the file")]
     Damaged(&'static str),
 }
 
@@ -95,7 +95,7 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
             step => need += step,
         }
     }
-    Err(ElfError::Damaged("list of needed versions"))
+    Err(ElfError::Damaged("list of needed symbol versions"))
 }
 
 /// The newest glibc version that the library in `file` (`libc.so.6`) has; `None` where it is no glibc.
@@ -118,7 +118,7 @@ pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
             step => definition += step,
         }
     }
-    Err(ElfError::Damaged("list of defined versions"))
+    Err(ElfError::Damaged("list of defined symbol versions"))
 }
 
 /// The dynamic section of a file.

@@ -269,7 +269,7 @@ fn stat(file: &File, path: &Path) -> Result<Statx, InPlaceError> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     rustix::fs::statx(file, c"", how, StatxFlags::BASIC_STATS).map_err(|error| InPlaceError::Io {
         path: path.to_owned(),
-        what: "reading its metadata",
+        what: "reading the file's metadata",
         source: error.into(),
     })
 }

@@ -120,8 +120,8 @@ impl fmt::Debug for PrivateMap {
 
 /// The message printed on SIGBUS.
 const SIGBUS_MESSAGE: &str = "allhands: SIGBUS: this program read past the end of a mapped file. \
-                              A file that it uses in place was truncated, or a disk has failed. \
-                              Write changes to a new file while a file is in use.\n";
+     The file behind a shared array was truncated, or a disk has failed. Write changes to a new \
+     file while a file is in use.\n";
 
 /// The SIGBUS action before [`say_when_cut`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();

@@ -46,7 +46,12 @@ fn send_with(
     files: &[BorrowedFd<'_>],
     flags: SendFlags,
 ) -> io::Result<usize> {
-    let too_many = || io::Error::new(io::ErrorKind::InvalidInput, "too many files for one message");
+    let too_many = || {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "too many file descriptors for one socket message",
+        )
+    };
     if files.len() > FILES_MAX {
         return Err(too_many());
     }

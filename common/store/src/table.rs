@@ -21,17 +21,16 @@ const READERS_MAX: u32 = 1024;
 
 /// The error for a shared file system. Processes of different machines do not see each other's locks there, and would
 /// corrupt the tables.
-const ON_SHARED_FILE_SYSTEM: &str = "it is on a network file system, which other machines may \
-                                     use at the same time: choose a directory on a local disk";
+const ON_SHARED_FILE_SYSTEM: &str = "the directory is on a network file system, which other \
+     machines may use at the same time: choose a directory on a local disk";
 
 /// The error for a process id collision. LMDB identifies readers by process id, and two containers can have the same one.
-const PROCESS_ID_TAKEN: &str = "it is in use by a process with the same pid in another \
-                                container: give each container a directory of its own \
-                                (ALLHANDS_CACHE)";
+const PROCESS_ID_TAKEN: &str = "the directory is in use by a process with the same pid in another \
+     container: give each container a directory of its own (ALLHANDS_CACHE)";
 
 /// Tables that cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot open the tables in {directory}")]
+#[error("cannot open the database in {directory}")]
 pub struct OpenError {
     pub directory: PathBuf,
     #[source]

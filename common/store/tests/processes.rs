@@ -59,5 +59,5 @@ fn reading_a_truncated_map_exits_with_an_explanation() {
     let ended = again("reading_a_truncated_map_exits_with_an_explanation").output().unwrap();
     let words = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(libc::SIGBUS), "{words}");
-    assert_eq!(words.matches("A file that it uses in place was truncated").count(), 1, "{words}");
+    assert_eq!(words.matches("The file behind a shared array was truncated").count(), 1, "{words}");
 }

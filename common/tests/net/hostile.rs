@@ -93,7 +93,8 @@ async fn link_is_closed_on_malformed_input() {
     let told = soon(server.refusals.recv()).await.unwrap();
     assert!(
         told.ends_with(
-            "a frame of kind WorkerToCoordinator on a link that carries ClientToCoordinator"
+            "received a frame of kind WorkerToCoordinator on a connection that expects \
+             ClientToCoordinator"
         ),
         "{told}"
     );

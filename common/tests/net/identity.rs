@@ -81,7 +81,7 @@ fn a_loaded_authority_issues_identities_of_the_same_cluster() {
 fn identity_files_are_never_overwritten() {
     let dir = init(1);
     let error = authority(2).save(dir.path()).unwrap_err();
-    assert!(chain(&error).contains("ca.key; nothing is ever overwritten"), "{}", chain(&error));
+    assert!(chain(&error).contains("ca.key (existing files are never"), "{}", chain(&error));
     let again = authority(1).issue(Role::Worker, "w-1", year(), dir.path().join("w-1")).unwrap();
     assert!(again.save().is_err());
     assert!(Identity::load(&dir.path().join("w-1")).is_ok());
@@ -105,7 +105,7 @@ fn a_missing_file_is_named() {
         let error = Identity::load(&dir.path().join("w-1")).unwrap_err();
         assert!(matches!(error, IdentityError::Unreadable { .. }));
         assert!(
-            error.to_string().contains(&format!("w-1/{name}; an identity is a folder")),
+            error.to_string().contains(&format!("w-1/{name}; copy the whole identity folder")),
             "{error}"
         );
     }

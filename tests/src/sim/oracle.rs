@@ -502,7 +502,7 @@ impl Oracle {
                 Cause::Lost { workers } => {
                     !calm && workers > SYSTEM_RETRIES && self.worker_faults >= workers.into()
                 }
-                Cause::Unplaceable { message } if message.starts_with("it took") => {
+                Cause::Unplaceable { message } if message.starts_with("the task took") => {
                     task.deaths > 0 || policy.caching.is_some()
                 }
                 Cause::Unplaceable { .. } => {

@@ -78,7 +78,10 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     };
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
-        exit_with(BROKEN, &format!("cannot make the executor exit with its worker: {error}"));
+        exit_with(
+            BROKEN,
+            &format!("cannot make the executor process exit when its worker does: {error}"),
+        );
     }
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
@@ -92,7 +95,10 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     stacks::answer(&socket, Some(stacks::describe));
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
-        Err(error) => exit_with(BROKEN, &format!("an executor lost its worker: {error}")),
+        Err(error) => exit_with(
+            BROKEN,
+            &format!("an executor process lost the connection to its worker: {error}"),
+        ),
     }
 }
 
@@ -115,8 +121,9 @@ pub fn refuse_cluster_api() {
     if !is_executor() && parent_worker().is_some() {
         exit_with(
             NOT_ENTERED,
-            "this process is an executor, but its main has begun: call allhands::init() first in \
-             main, before anything else, or put #[allhands::main] on main",
+            "this process was started to run tasks, but is running the program's main instead: \
+             call allhands::init() first in main, before anything else, or put #[allhands::main] \
+             on main",
         );
     }
 }

@@ -47,15 +47,16 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     };
     if version < OLDEST_VERSION || !(1..=LANES_MAX).contains(&lanes) {
         let words = format!(
-            "the worker speaks version {version} with {lanes} task threads, and this program \
-             needs at least version {OLDEST_VERSION}: upgrade the worker"
+            "the worker speaks protocol version {version} with {lanes} task threads, and this \
+             program needs at least version {OLDEST_VERSION}: upgrade the worker"
         );
         return Err(io::Error::other(words));
     }
     let mut files = files.into_iter();
     let (Some(cell), Some(blob_fd)) = (files.next(), files.next()) else {
         return Err(io::Error::other(
-            "the worker's welcome message lacks the shared memory and the blob socket",
+            "the worker's welcome message lacks the file descriptors for shared memory and for \
+             the data socket",
         ));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;

@@ -126,7 +126,10 @@ fn level() -> LevelFilter {
 pub fn install() -> Result<(), &'static str> {
     let root = std::env::var_os(root_variable(FILES_TREE));
     if root.is_none() && std::env::var_os(FILES_TREE).is_some() {
-        return Err("cannot bring the program's files to a worker of release 0.1.0: upgrade it");
+        return Err(
+            "cannot bring the program's files to a worker that runs allhands 0.1.0: upgrade the \
+             worker",
+        );
     }
     let in_hex = || of_hex(&std::env::var(DIRECTORY_HEX).ok()?);
     if let Some(directory) = std::env::var_os(DIRECTORY).or_else(in_hex) {

@@ -182,7 +182,7 @@ impl Blobs {
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
         lost.iter().for_each(|blob| drop(kept.blobs.remove(blob)));
-        let why = "the chunk store evicted it to make room";
+        let why = "the worker evicted the data from its store to make room";
         lost.into_iter().map(|blob| cannot_keep(blob, why.to_owned())).collect()
     }
 

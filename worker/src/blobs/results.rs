@@ -234,7 +234,7 @@ impl Blobs {
 }
 
 fn full(error: &dyn std::error::Error) -> Cause {
-    Cause::Unlent { message: format!("cannot store its result: {}", chain(error)) }
+    Cause::Unlent { message: format!("cannot store the task's result: {}", chain(error)) }
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use allhands_common::blob::BlobId;
 pub enum FetchError {
     /// The leader knows no holder.
     #[error(
-        "cannot find blob {blob}: no worker holds it and no client offers it after {} s; keep \
-         the program that put it running, or put it again",
+        "cannot find blob {blob}: no worker or connected program has it after {} s; keep the \
+         program that stored the data running, or `put` the data again",
         waited.as_secs()
     )]
     NobodyHasIt {
@@ -30,8 +30,8 @@ pub enum FetchError {
     Transfer(#[from] allhands_transfer::node::FetchError),
     /// The blob was a file of its program, and that file has changed.
     #[error(
-        "blob {blob} was {path}, which was changed after it was opened: open it again, and write \
-         changes to a new file while this one is in use"
+        "{path}, the source of blob {blob}, was changed after it was opened: open it again, and \
+         write changes to a new file while this one is in use"
     )]
     SourceChanged {
         blob: BlobId,

@@ -88,7 +88,10 @@ pub(super) async fn serve(
             Ok(received) => received,
             // The reply socket could not be received, and was closed. The requester notices that.
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
-                tracing::warn!(%error, "cannot serve an executor's blob requests");
+                tracing::warn!(
+                    %error,
+                    "cannot serve an executor process's requests for stored data"
+                );
                 continue;
             }
             Err(error) => return Err(error),
@@ -188,7 +191,8 @@ fn check_deposit(
     file: Option<OwnedFd>,
 ) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
-    let StartedTask { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
+    let StartedTask { attempt, task, .. } =
+        by.ok_or_else(|| bad("the task that produced the data has already ended"))?;
     let file =
         file.ok_or_else(|| bad("the executor's message lacks the result's file descriptor"))?;
     Ok((Producer { attempt, task }, file))
@@ -203,7 +207,7 @@ async fn reply_when_stored<E: Display>(
         Err(cause) => return Reply::Refused(cause),
     };
     let stored = stored.unwrap_or_else(|error| {
-        Err(Cause::BadResult { message: format!("its worker cannot store it: {error}") })
+        Err(Cause::BadResult { message: format!("the worker cannot store the result: {error}") })
     });
     stored.map_or_else(Reply::Refused, Reply::Kept)
 }
@@ -219,7 +223,8 @@ async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static
 
 fn too_many_streams() -> Cause {
     let message = format!(
-        "its executor is already writing {STREAMS_MAX} arrays, which is the limit: finish some first"
+        "the task's process is already writing {STREAMS_MAX} arrays, which is the limit: finish \
+         some first"
     );
     Cause::BadResult { message }
 }

@@ -122,7 +122,8 @@ impl Echo {
     /// A note on how many lines were dropped since the last such note, if any.
     fn missing(&self) -> Option<Note> {
         let current_task = self.handle.current_task().filter(|_| self.left_out.get() > 0)?;
-        let missing = format!("allhands: {} printed lines were left out", self.left_out.take());
+        let missing =
+            format!("allhands: {} lines of task output were left out", self.left_out.take());
         Some(note(current_task, &missing, Stream::Err))
     }
 

@@ -54,7 +54,7 @@ pub(super) fn cause(
 ) -> Cause {
     let why = match kill_reason {
         Some(KillReason::Requested) => {
-            return Cause::Cancelled { reason: "its executor was ended".to_owned() };
+            return Cause::Cancelled { reason: "the worker stopped the task's process".to_owned() };
         }
         Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
         Some(KillReason::Broken(why)) => why,

@@ -116,9 +116,13 @@ impl Supervisor {
             self.emit(ExecutorEvent::OutOfMemory).await;
         }
         if was_ready || told {
-            tracing::debug!(executor = %self.handle.executor, %cause, "an executor exited");
+            tracing::debug!(executor = %self.handle.executor, %cause, "an executor process exited");
         } else {
-            tracing::warn!(executor = %self.handle.executor, %cause, "an executor did not start");
+            tracing::warn!(
+                executor = %self.handle.executor,
+                %cause,
+                "an executor process did not start"
+            );
         }
         self.emit(ExecutorEvent::Died { running, culprit, cause }).await;
         // Removing a large scratch directory takes time.
@@ -296,7 +300,10 @@ impl Supervisor {
             loop {
                 match listener.accept().await {
                     Ok((stream, _)) if self.is_ours(&stream) => return Ok(stream),
-                    Ok(_) => tracing::warn!("rejected an unknown process on an executor's socket"),
+                    Ok(_) => tracing::warn!(
+                        "rejected an unknown process that connected to the socket meant for an \
+                         executor process"
+                    ),
                     Err(error) => return Err(error),
                 }
             }
@@ -409,7 +416,10 @@ impl Supervisor {
                 Woken::Time => {
                     if self.handle.stop_by.get().is_some_and(|by| by <= Instant::now()) {
                         self.handle.stop_by.set(None);
-                        self.kill_as_broken("it did not exit in time".to_owned());
+                        self.kill_as_broken(
+                            "the executor process did not exit in time after it was told to stop"
+                                .to_owned(),
+                        );
                     }
                 }
             }

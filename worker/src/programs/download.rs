@@ -37,7 +37,7 @@ pub(crate) enum Heard {
 /// Why a program is not here.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DownloadError {
-    #[error("no coordinator has it any more: submit the call again from its client")]
+    #[error("no coordinator has the program's executable any more: submit the call again")]
     Unknown,
     #[error("the worker is shutting down")]
     Stopped,

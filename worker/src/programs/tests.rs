@@ -166,5 +166,5 @@ async fn pending_request_is_resent_to_a_new_leader_that_may_refuse_it() {
     assert_eq!(question(&mut programs).await, Piece::Chunk(0));
     programs.hear(wanted.id, Heard::Unknown);
     let Step::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
-    assert!(message.contains("no coordinator has it"), "{message}");
+    assert!(message.contains("no coordinator has the program"), "{message}");
 }

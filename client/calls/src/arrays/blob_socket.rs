@@ -71,8 +71,8 @@ pub struct LentRange {
 pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
-            "{content} is not held by this process: a deserialized handle is valid only while the \
-             original exists"
+            "{content} is not held by this process: a deserialized array handle is valid only \
+             while the original handle exists"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };
@@ -90,12 +90,12 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
             Ok(LentRange { bytes: start..end, file, in_place })
         }
         Ok((Reply::Lent { .. }, Some(_))) => {
-            Err(unlent(&"the worker provided a different part of the array"))
+            Err(unlent(&"the worker provided a different part of the array than was requested"))
         }
         Ok((Reply::Refused(cause), _)) => Err(cause),
-        Ok((Reply::Lent { .. } | Reply::Kept(_), _)) => {
-            Err(unlent(&"the worker's reply had no file descriptor: are too many files open?"))
-        }
+        Ok((Reply::Lent { .. } | Reply::Kept(_), _)) => Err(unlent(
+            &"the worker's reply lacks the array's file descriptor: are too many files open?",
+        )),
         Err(error) => Err(unlent(&error)),
     }
 }

@@ -261,7 +261,8 @@ impl Mapping {
             Origin::Remote(remote) => (remote.keeper(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
                 let what = "cannot count the copies of this array: workers keep copies only of \
-                            task results and of arrays stored with `put`; `put` it first";
+                     task results and of arrays stored with `put`; store the array with `put` \
+                     first";
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };

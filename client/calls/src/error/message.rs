@@ -13,13 +13,16 @@ const UNPLACED_NAMED_MAX: usize = 4;
 /// Why workers do not keep a blob.
 fn why(placement: &Placement) -> &str {
     match placement {
-        Placement::Kept => "workers have stored it since",
-        Placement::Coming => "it was still being copied to a worker",
+        Placement::Kept => "the data has reached the workers in the meantime",
+        Placement::Coming => "the data was still being copied to a worker",
         Placement::NoWorker => {
-            "no worker is available to store it (start one with `allhands worker`)"
+            "no worker is available to store the data (start one with `allhands worker`)"
         }
         Placement::Refused(why) => why,
-        Placement::Lost => "no copy is left: its source file was changed, or its worker was lost",
+        Placement::Lost => {
+            "no copy is left: the data's source file was changed, or the worker that stored the \
+             data was lost"
+        }
         Placement::TooMany => "the job exceeds its limit of arrays and large arguments",
     }
 }
@@ -32,22 +35,23 @@ impl fmt::Display for Kind {
                 for (place, (address, cause)) in causes.iter().enumerate() {
                     let gap = if place == 0 { "" } else { "; " };
                     let cause = cause.as_ref().map(|cause| cause.cause.as_str());
-                    let cause = cause.unwrap_or("it is reachable, but is not the leader");
+                    let cause =
+                        cause.unwrap_or("the coordinator is reachable, but is not the leader");
                     write!(f, "{gap}{address}: {cause}")?;
                 }
                 f.write_str(match can_come(causes) {
                     true => {
                         ". Check that the coordinators run (`allhands status`) and that \
-                         ALLHANDS_CLUSTER and ALLHANDS_IDENTITY are those that `allhands dev` or \
-                         `allhands init` gave; without ALLHANDS_CLUSTER the program runs on an \
-                         embedded cluster"
+                         ALLHANDS_CLUSTER and ALLHANDS_IDENTITY have the values that `allhands \
+                         dev` or `allhands init` printed. To run on this machine only, unset \
+                         ALLHANDS_CLUSTER"
                     }
                     false => {
                         ". Retrying will not help: the addresses and the identity \
                          (ALLHANDS_CLUSTER and ALLHANDS_IDENTITY, or the arguments of \
-                         Cluster::connect) must be of the same `allhands init` or `allhands \
-                         dev`, the identity must be a client's, and both sides must run the same \
-                         or consecutive releases"
+                         Cluster::connect) must come from the same `allhands init` or `allhands \
+                         dev`. The identity must have the client role. The program and the \
+                         cluster must run the same or consecutive releases"
                     }
                 })
             }
@@ -59,8 +63,8 @@ impl fmt::Display for Kind {
             Self::Identity { directory } => write!(
                 f,
                 "cannot use the identity in {directory}: ALLHANDS_IDENTITY, or the second \
-                 argument of Cluster::connect, must name the directory of a client identity, as \
-                 `allhands init` makes it"
+                 argument of Cluster::connect, must name a directory with a client's certificate \
+                 and key, which `allhands init` creates"
             ),
             Self::Environment { cause } => write!(f, "ALLHANDS_CLUSTER is set, but {cause}"),
             Self::NotInitialised => f.write_str(
@@ -68,8 +72,8 @@ impl fmt::Display for Kind {
                  allhands::init() first in it. In tests use #[allhands::test] in place of #[test]",
             ),
             Self::InExecutor => f.write_str(
-                "cannot open a cluster inside a task: do not name one, and `Parallel` and \
-                 `submit` use the cluster that runs the task",
+                "cannot open a cluster inside a task: call `Parallel` or `submit` directly; they \
+                 use the cluster that runs the task",
             ),
             Self::NoEmbedded => f.write_str(
                 "no cluster is configured, and this program was built without an embedded one: set \
@@ -78,11 +82,13 @@ impl fmt::Display for Kind {
             Self::Embedded { cause } => write!(f, "cannot start the embedded cluster: {cause}"),
             Self::EmbeddedEnded { cause } => write!(
                 f,
-                "the embedded cluster has ended, and its calls with it: {cause}. The next call on \
-                 the default cluster starts a new one"
+                "the embedded cluster has ended, so its unfinished calls are lost: {cause}. The \
+                 next call on the default cluster starts a new one"
             ),
             Self::Own { what, cause } => write!(f, "cannot set up {what}: {cause}"),
-            Self::Files { cause } => write!(f, "cannot send the program's files to the workers: {cause}"),
+            Self::Files { cause } => {
+                write!(f, "cannot send the program's files to the workers: {cause}")
+            }
             Self::ProgramRefused { reason } => {
                 write!(f, "the cluster refused this program: {reason}")
             }
@@ -93,9 +99,9 @@ impl fmt::Display for Kind {
             Self::Leaderless { waited, reached: false, last_words } => {
                 write!(
                     f,
-                    "this program has reached no coordinator for {:.1} s: is this machine cut \
-                     off from them? (`allhands status` shows what is wrong with each); the call \
-                     was abandoned, run it again",
+                    "this program has reached no coordinator for {:.1} s, so the call was \
+                     abandoned: check this machine's network and `allhands status`, then run the \
+                     call again",
                     waited.as_secs_f64()
                 )?;
                 last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
@@ -103,9 +109,9 @@ impl fmt::Display for Kind {
             Self::Leaderless { waited, reached: true, last_words } => {
                 write!(
                     f,
-                    "the cluster has had no leader for {:.1} s: a majority of the coordinators \
-                     must run and reach one another (`allhands status`); the call was abandoned, \
-                     run it again",
+                    "the cluster has had no leader for {:.1} s, so the call was abandoned: check \
+                     that a majority of the coordinators run and reach one another (`allhands \
+                     status`), then run the call again",
                     waited.as_secs_f64()
                 )?;
                 last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
@@ -116,45 +122,48 @@ impl fmt::Display for Kind {
                  `Cluster::remote(…).lease(…)` sets",
             ),
             Self::Forgotten => f.write_str(
-                "the cluster accepted the call but no longer knows it: were the coordinators' \
-                 directories removed? Run it again",
+                "the cluster accepted the call but has since lost its record of it: were the \
+                 coordinators' directories removed? Run the call again",
             ),
             Self::Unreadable { reason } => write!(
                 f,
-                "cannot read the results ({reason}): run the call again, and check that \
-                 coordinator's disk"
+                "cannot read the results ({reason}): run the call again, and check the \
+                 coordinators' disks"
             ),
             Self::Closed => f.write_str(
-                "the session has ended: every `Cluster` handle was dropped, or its thread panicked",
+                "the session has ended: every `Cluster` handle was dropped, or the thread that \
+                 talks to the cluster panicked",
             ),
             Self::Shape(what) => f.write_str(what),
             Self::Data => f.write_str("cannot access a shared array"),
             Self::Early => f.write_str(
-                "the call uses a file opened in place, and was created before this program \
-                 connected to a remote cluster: create such calls after `Cluster::connect`",
+                "the call uses an array that is mapped from a local file, but the call was \
+                 created before this program connected to a remote cluster: create such calls \
+                 after `Cluster::connect`",
             ),
             Self::OtherCluster => f.write_str(
-                "a shared array was put into another cluster than the one that the call runs on: put it \
-                 into this one, with `cluster.put`, and run the call `.on(&cluster)`",
+                "the call uses a shared array that was put into another cluster: use the same \
+                 cluster for `cluster.put` and for the call's `.on(&cluster)`",
             ),
             Self::Homeless { cluster, others: true } => write!(
                 f,
                 "the handle belongs to cluster {cluster}, but this process is connected to \
                  another one: connect to that cluster (`Cluster::connect`, or ALLHANDS_CLUSTER) \
-                 before the handle is read"
+                 before the handle is deserialized"
             ),
             Self::Homeless { others: false, .. } => f.write_str(
                 "this process is not connected to a cluster: connect to the handle's cluster \
-                 (`Cluster::connect`, or `Cluster::from_env`) before the handle is read",
+                 (`Cluster::connect`, or `Cluster::from_env`) before the handle is deserialized",
             ),
             Self::OtherExecution { execution, cluster } => write!(
                 f,
-                "execution {execution} belongs to cluster {cluster}, but the call goes to \
-                 another one: pass its result instead"
+                "execution {execution} belongs to cluster {cluster}, but is passed to a call on \
+                 another cluster: pass the execution's result instead"
             ),
             Self::EmbeddedJob => f.write_str(
-                "a detached job needs a cluster that outlives this process, and this one is \
-                 embedded. Start one (`allhands dev`), and name it in ALLHANDS_CLUSTER",
+                "a detached job needs a cluster that outlives this process, but the cluster in \
+                 use is embedded in the process: start a separate cluster (`allhands dev`), and \
+                 set ALLHANDS_CLUSTER",
             ),
             Self::Uncommitted { job, calls } => write!(
                 f,
@@ -186,8 +195,8 @@ impl fmt::Display for Kind {
             }
             Self::OthersJob { job } => write!(
                 f,
-                "job {job} was opened by another process, and takes calls only from that one: open another job \
-                 (`Cluster::detached`)"
+                "job {job} was opened by another process, and only that process can submit calls \
+                 to it: open another job (`Cluster::detached`)"
             ),
             Self::InTask(why) => f.write_str(why),
             Self::TooManyNamed { function, named, limit } => write!(
@@ -197,8 +206,8 @@ impl fmt::Display for Kind {
             ),
             Self::Blob(cause) => cause.fmt(f),
             Self::NoTask => f.write_str(
-                "cannot put an array from a thread that runs no task: call `put` on the task's \
-                 own thread",
+                "cannot store a shared array from a thread that runs no task: call `put` on the \
+                 task's own thread",
             ),
         }
     }

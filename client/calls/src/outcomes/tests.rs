@@ -32,7 +32,7 @@ fn lost_result_fails_only_its_task() {
     let Failed { cause, tries, .. } = codec::decode(string).unwrap();
     assert!(cause.retry_can_help() && tries == 1);
     let text = cause.to_string();
-    for part in ["its result is lost", "5242880 bytes", "nobody has it", "call it again"] {
+    for part in ["its result is lost", "5242880 bytes", "nobody has it", "call the task again"] {
         assert!(text.contains(part), "{text}");
     }
 }

@@ -72,8 +72,8 @@ impl Cache {
             "a recurrent task cannot be cached, because its result changes between runs: cache a \
              function that it calls"
         } else if beside.defer {
-            "a deferred task cannot be cached: it runs for its side effects, which a cache hit \
-             would skip"
+            "a task with `defer` cannot be cached: it runs for its side effects, which a cache \
+             hit would skip"
         } else if beside.idempotent == Some(false) {
             "a task that must not run twice cannot be cached: it runs for its side effects, \
              which a cache hit would skip"

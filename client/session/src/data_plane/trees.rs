@@ -237,6 +237,7 @@ fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<Offere
         }
         error => chain(error),
     })?;
-    let stored = offered.stored().ok_or("the blob is not stored")?;
+    let stored =
+        offered.stored().ok_or("the packed files are missing from the program's data store")?;
     Ok((BlobRef { id: stored.id(), bytes: stored.manifest().bytes() }, Arc::new(offered)))
 }

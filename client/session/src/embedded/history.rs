@@ -69,7 +69,11 @@ impl History {
             (history_directory(), mpsc::sync_channel(QUEUED_MAX));
         let thread = std::thread::Builder::new().name("allhands-history".into()).spawn(move || {
             if let Err(error) = write(&directory, &socket, &received) {
-                tracing::debug!(%error, directory = %directory.display(), "cannot write the history");
+                tracing::debug!(
+                    %error,
+                    directory = %directory.display(),
+                    "cannot write the job history"
+                );
             }
         });
         thread.ok().map(|_| Self(records))

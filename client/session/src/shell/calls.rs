@@ -210,8 +210,8 @@ impl Shell {
         }
         if tasks > 0 {
             notice(format_args!(
-                "this program was disconnected for longer than its lease; resubmitting its \
-                 unfinished calls: {tasks}"
+                "this program was disconnected for longer than its lease (the cluster's grace \
+                 period); resubmitting its unfinished calls: {tasks}"
             ));
         }
     }

@@ -60,7 +60,9 @@ impl Shell {
     /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the bytes.
     pub(super) fn dial(&self, node: Holder, link: LinkOrder) {
         match self.data.data_plane().map(|data_plane| data_plane.holdings()) {
-            Some(Err(error)) => tracing::warn!(error = chain(&error), "cannot open a direct link"),
+            Some(Err(error)) => {
+                tracing::warn!(error = chain(&error), "cannot open a direct connection to a worker")
+            }
             Some(Ok(_)) | None => self.session.order_dial(DialOrder { node, link: Some(link) }),
         }
     }
@@ -74,7 +76,11 @@ impl Shell {
             Ok(offered) => _ = self.direct.offered.insert((batch, first), offered),
             Err(error) => {
                 let error = chain(&error);
-                tracing::warn!(error, "cannot offer arguments to workers of an earlier release");
+                tracing::warn!(
+                    error,
+                    "cannot make the task arguments available to workers that run an earlier \
+                     release of allhands"
+                );
             }
         }
     }

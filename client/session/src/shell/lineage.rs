@@ -105,7 +105,11 @@ impl Shell {
         let Rerun { blob, waiting, is_unread, _lineage } = rerun;
         let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
         let Some(outcome) = outcome else {
-            self.not_again(blob, waiting, "its outcome was damaged in transit");
+            self.not_again(
+                blob,
+                waiting,
+                "the result of rerunning the task was damaged in transit",
+            );
             return true;
         };
         let (made, by) = made_in(&outcome);
@@ -144,9 +148,13 @@ impl Shell {
         let why = match (end, error_of_end(end)) {
             (End::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
             (_, Some(error)) => chain(&error),
-            (_, None) => "the task produced no outcome".into(),
+            (_, None) => "the task produced neither a result nor an error".into(),
         };
-        self.not_again(blob, waiting, &format!("its task was run again, and ended: {why}"));
+        self.not_again(
+            blob,
+            waiting,
+            &format!("the task was run again to recompute the result, but failed: {why}"),
+        );
         true
     }
 
@@ -170,7 +178,7 @@ impl Shell {
         match replaced {
             Ok(ready) => self.hand_on(ready),
             Err(error) => {
-                let why = format!("its task was run again, and {error}");
+                let why = format!("the task was run again to recompute the result, but {error}");
                 self.result_is(blob, &Err(why));
             }
         }
@@ -215,9 +223,13 @@ fn why_not(outcome: &Segment) -> String {
         _ => None,
     };
     match failed {
-        Some(failed) => format!("its task was run again, and ended: {}", failed.cause),
+        Some(failed) => {
+            format!("the task was run again to recompute the result, but failed: {}", failed.cause)
+        }
         None => {
-            "its task was run again, and returned different bytes from those already read".into()
+            "the task was run again to recompute the result, but returned different bytes from \
+             those already read"
+                .into()
         }
     }
 }

@@ -30,7 +30,10 @@ impl Shell {
         }
         let segment = match Segment::parse(segment) {
             Ok(segment) if segment.tasks() == range.len() => segment,
-            Ok(_) => return self.unreadable(batch, "it has the wrong number of tasks"),
+            Ok(_) => {
+                return self
+                    .unreadable(batch, "the number of results does not match the number of tasks");
+            }
             Err(error) => return self.unreadable(batch, &error.to_string()),
         };
         self.session.has_run.store(true, Ordering::Relaxed);
@@ -137,7 +140,7 @@ impl Shell {
         let fetched = self.data.data_plane().map(|data_plane| data_plane.fetch(result));
         if let Some(Err(error)) = fetched {
             let why = allhands_common::chain::chain(&error);
-            self.result_is(result.id, &Err(format!("cannot be fetched: {why}")));
+            self.result_is(result.id, &Err(format!("the result cannot be fetched: {why}")));
         }
     }
 
@@ -159,8 +162,11 @@ impl Shell {
     }
 
     fn unreadable(&mut self, batch: BatchId, why: &str) {
-        self.end(batch, End::Unreadable(format!("an outcome segment is damaged: {why}")));
-        self.events.push(Event::Cancel { batch, reason: "cannot read its outcomes".into() });
+        self.end(batch, End::Unreadable(format!("a block of task results is damaged: {why}")));
+        self.events.push(Event::Cancel {
+            batch,
+            reason: "the program cannot read the results of these tasks".into(),
+        });
     }
 
     /// Ends a batch. A completed batch ends after its queued outcomes, any other at once.

@@ -114,8 +114,9 @@ impl EndedBatch {
     pub(super) fn settle(self, end: &End) {
         let end = match end {
             End::Complete { rest: None } => {
-                let cause =
-                    Cause::Cancelled { reason: "its batch ended before the task finished".into() };
+                let cause = Cause::Cancelled {
+                    reason: "the task's batch ended before the task finished".into(),
+                };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
                 End::Complete { rest }
             }
@@ -270,7 +271,9 @@ impl Submitted {
                     let error = error_text_of(segment, row);
                     Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
                 }
-                None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),
+                None => {
+                    Settled::Ended(End::Unreadable("a block of task results is damaged".into()))
+                }
             };
             came.settled.push((promise, settled));
         }

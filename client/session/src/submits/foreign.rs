@@ -78,7 +78,9 @@ impl Session {
             let promises = self.submits.table().foreign.take(of);
             let settled = match outcome_of(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
-                None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),
+                None => {
+                    Settled::Ended(End::Unreadable("a block of task results is damaged".into()))
+                }
             };
             for promise in promises.iter().filter_map(Weak::upgrade) {
                 promise.settle(settled.clone());
@@ -99,7 +101,7 @@ impl Session {
         let first = waiting.len() == 1;
         drop(table);
         if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
-            let why = format!("cannot be fetched: {}", chain(&error));
+            let why = format!("the result cannot be fetched: {}", chain(&error));
             self.submits_fetched(reference.id, &Err(why));
         }
     }
@@ -115,7 +117,9 @@ impl Session {
         for promise in waiting.iter().filter_map(Weak::upgrade) {
             promise.put_long(result.clone().and_then(|received| match received.blob().cloned() {
                 Some(blob) => Ok(Long::Here(blob, Some(received))),
-                None => Err("it disappeared after it was fetched".into()),
+                None => {
+                    Err("the result disappeared from the local store after it was fetched".into())
+                }
             }));
         }
     }

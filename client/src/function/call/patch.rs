@@ -132,7 +132,7 @@ fn set<T>(there: &mut T, value: Option<T>) {
 /// Rejects a task that needs no cpu.
 pub(crate) const fn check_resources(resources: &Resources) -> Result<(), &'static str> {
     match resources.cpus {
-        0 => Err("a task needs at least one cpu: that is the slot in which it runs"),
+        0 => Err("a task needs at least one cpu: set `cpus` to 1 or more"),
         _ => Ok(()),
     }
 }

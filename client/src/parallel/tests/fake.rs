@@ -262,7 +262,7 @@ impl Fake {
     /// Ends tasks that never run.
     fn call_off(&mut self, batch: BatchId, range: TaskRange) {
         let mut string = Vec::new();
-        let reason = "its caller no longer needs it".to_owned();
+        let reason = "the caller no longer needs the result".to_owned();
         codec::encode(&failed(Cause::Cancelled { reason }), &mut string).unwrap();
         let segment = SegmentBuilder::repeated(0, ERROR, &[&string], range.len()).into();
         let batch_state = self.batches.get_mut(&batch).unwrap();

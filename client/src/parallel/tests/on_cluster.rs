@@ -437,7 +437,8 @@ fn oversized_call_is_reported_with_its_size() {
         let error = parallel.run([delayed(square)(1)]).unwrap_err();
         let message = error.to_string();
         assert!(
-            message.starts_with("the call's name, environment and functions: 20972"),
+            message
+                .starts_with("the call's name, environment variables and function list take 20972"),
             "{message}"
         );
         assert!(

@@ -276,8 +276,10 @@ impl Agent {
             ended += 1;
         }
         if ended > 0 {
-            let text =
-                format!("memory is short: stopped {ended} idle executors to free {}", Size(freed));
+            let text = format!(
+                "memory is short: stopped {ended} idle executor processes to free {}",
+                Size(freed)
+            );
             out.push(AgentAction::Warn(text));
         }
         freed
@@ -335,8 +337,9 @@ impl Agent {
             let name = &self.config.name;
             Some(Cause::Unplaceable {
                 message: format!(
-                    "it took {took} of memory and needed more, alone on worker {name}, which has \
-                     {total}: make the task smaller, or add a larger worker"
+                    "the task took {took} of memory and needed more, although it ran alone on \
+                     worker {name}, which has {total}: make the task smaller, or add a larger \
+                     worker"
                 ),
             })
         } else if fills || had_all || running.iter().any(|(id, _)| !self.may_run_again(*id)) {
@@ -353,8 +356,12 @@ impl Agent {
             let task = TaskId { batch: batch.shared.batch, index };
             let task = format!("task {task} of {}", batch.shared.spec.label());
             out.push(AgentAction::Warn(match failure {
-                Some(_) => format!("memory ran out: {task} was killed at {took} of {total}"),
-                None => format!("memory is short: {task} was stopped at {took}, and runs again"),
+                Some(_) => {
+                    format!("memory ran out: {task} was killed while using {took} of {total}")
+                }
+                None => format!(
+                    "memory is short: {task} was stopped while using {took}, and runs again"
+                ),
             }));
         }
         failure
@@ -368,7 +375,7 @@ fn ran_out(cause: &Cause, took: Size, total: Size) -> Cause {
         _ => "",
     };
     let why = format!(
-        "Memory ran out when it had taken {took}; its worker has {total} for all processes. \
+        "Memory ran out when the task had taken {took}; its worker has {total} for all processes. \
          Declare with `resources` how much a task needs\n{output}"
     );
     Cause::ExecutorDied { signal: Some(9), exit: None, stderr_tail: why.trim().into(), deaths: 1 }

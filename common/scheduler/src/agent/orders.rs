@@ -153,7 +153,9 @@ impl Agent {
         let mut first = range.start;
         for bytes in segments {
             let Ok(segment) = Segment::parse(bytes.bytes) else {
-                let message = "the leader sent arguments that cannot be read: see its log".into();
+                let message = "cannot decode the task arguments that the leader sent: see the \
+                     leading coordinator's log"
+                    .into();
                 return refuse(self, RangeEnd::Refused { cause: Cause::Program { message } });
             };
             let tasks = segment.tasks();

@@ -211,9 +211,9 @@ impl Client {
             (_, JobState::Refused) => {}
             (Purpose::Detached { .. }, JobState::Open(job)) => {
                 let reason = format!(
-                    "the lease of the session that opened the job has expired: job {job} \
-                     continues with the calls that it has, and accepts no more; attach to it \
-                     with `Cluster::job`"
+                    "job {job} accepts no more calls, because this program was disconnected for \
+                     longer than its lease. The calls already submitted continue: get their \
+                     results with `Cluster::job`"
                 );
                 self.lose_job(reason, out);
             }

@@ -83,7 +83,8 @@ impl Client {
                 if !is_whole {
                     self.unreadable(
                         id,
-                        "results were committed, but no worker delivered them to this program"
+                        "the tasks have finished, but no worker delivered their results to this \
+                         program"
                             .into(),
                         out,
                     );
@@ -145,7 +146,7 @@ impl Client {
 
     fn unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
         out.push(Action::End { batch, end: End::Unreadable(why) });
-        self.cancel(batch, "cannot read its outcomes".into());
+        self.cancel(batch, "the program cannot read the results of these tasks".into());
     }
 
     fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {

@@ -153,7 +153,9 @@ impl Clients {
     /// Answers a client whose session was closed while it was away. It submits its calls again, unless they are refused first.
     fn tell_expired(&self, session: SessionId, out: &mut Vec<Action>) {
         if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
-            let reason = format!("{operator} cancelled its job while this program was away");
+            let reason = format!(
+                "{operator} cancelled this program's job while the program was disconnected"
+            );
             let message = ToClient::Refused { batch: None, request: None, reason };
             out.push(Action::Tell { session, message });
         }
@@ -380,7 +382,7 @@ impl Dispatcher {
             FromClient::CancelGroup { group } => {
                 let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
                 for (job, _) in jobs {
-                    let failed = cancelled("its group was cancelled".into());
+                    let failed = cancelled("the task's group was cancelled".into());
                     let (job, group) = (*job, group.clone());
                     out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
                 }
@@ -440,7 +442,7 @@ impl Dispatcher {
                 return self.fetched(state, batch, tasks);
             }
             FromClient::CancelTasks { batch, range } if mine(&batch) => {
-                let failed = cancelled("its caller no longer needs it".into());
+                let failed = cancelled("the caller no longer needs the result".into());
                 Command::CancelTasks { batch, range, failed }
             }
             FromClient::Append { .. }
@@ -550,7 +552,7 @@ pub(super) fn refusal(spec: &allhands_common::policy::BatchSpec) -> Option<Strin
         return Some("the tasks need 0 cpus: a task occupies at least one slot".into());
     }
     if spec.functions.is_empty() {
-        return Some("the batch names no function".into());
+        return Some("the submitted batch of tasks has no function to call".into());
     }
     None
 }

@@ -35,7 +35,9 @@ impl Dispatcher {
             let Some(active) = self.backlog.get(&id) else { continue };
             if is_replaced && !state.is_attached(job) {
                 out.extend(active.idle(TaskRange::new(0, batch.tasks)).map(|range| {
-                    let failed = cancelled("a later program has resumed this named run".into());
+                    let failed = cancelled(
+                        "a later program has resumed this run, by using the same run name".into(),
+                    );
                     Action::Propose(Command::CancelTasks { batch: id, range, failed })
                 }));
             }

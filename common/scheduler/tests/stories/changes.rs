@@ -294,7 +294,7 @@ fn waking_client_learns_that_an_operator_cancelled_its_job() {
     leader.step(Event::Operator { name: "bob".into(), question });
     leader.wait(15_001);
     let attach = FromClient::Attach { session: SESSION, low: RequestId(1), batches: Vec::new() };
-    let reason = "bob cancelled its job while this program was away".into();
+    let reason = "bob cancelled this program's job while the program was disconnected".into();
     let refused = ToClient::Refused { batch: None, request: None, reason };
     assert_eq!(told(&leader.client(attach)), [refused, ToClient::SessionExpired]);
 }

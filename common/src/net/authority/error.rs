@@ -14,17 +14,20 @@ pub enum AuthorityError {
          not starting with a hyphen"
     )]
     BadName { name: String },
-    #[error("cannot write {path}; nothing is ever overwritten here", path = path.display())]
+    #[error("cannot write {path} (existing files are never overwritten)", path = path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("cannot read {path}; an authority's folder is created by `allhands init`", path = path.display())]
+    #[error(
+        "cannot read {path}; the certificate authority's folder is created by `allhands init`",
+        path = path.display()
+    )]
     Read { path: PathBuf, source: io::Error },
     #[error("{path} holds no cluster id", path = path.display())]
     ClusterId { path: PathBuf, source: ParseIdError },
     #[error("cannot sign certificates with {path}", path = path.display())]
     Unusable { path: PathBuf, source: rcgen::Error },
     #[error(
-        "{path} was not issued by this cluster's authority, or has expired; `allhands init DIR \
-         --add issuer` creates a new one, with its key",
+        "{path} was not issued by this cluster's certificate authority, or has expired; `allhands \
+         init DIR --add issuer` creates a new one, with its key",
         path = path.display()
     )]
     Foreign { path: PathBuf, source: rustls::Error },

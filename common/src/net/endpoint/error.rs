@@ -13,7 +13,7 @@ use crate::net::tls::TlsError;
 pub enum BindError {
     #[error("cannot bind UDP address {address}; is another process using it?")]
     Socket { address: SocketAddr, source: io::Error },
-    #[error("cannot use the identity")]
+    #[error("cannot set up TLS with this process's certificate and key")]
     Tls { source: TlsError },
     #[error("invalid QUIC settings")]
     Config { source: quinn::ConfigError },
@@ -31,7 +31,7 @@ impl BindError {
 /// Why dialling gave no connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("there is no address to dial")]
+    #[error("there is no address to connect to")]
     Nowhere,
     #[error(transparent)]
     Unknown(#[from] PlaceError),

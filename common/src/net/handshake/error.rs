@@ -13,9 +13,9 @@ use crate::net::link::LinkError;
 pub enum OpenError {
     #[error("{peer} refused the link")]
     Refused { peer: Arc<str>, source: Refusal },
-    #[error("{peer} did not answer the request for a link in time")]
+    #[error("{peer} did not answer the connection request in time")]
     NoAnswer { peer: Arc<str> },
-    #[error("cannot open a link")]
+    #[error("cannot open a stream to the peer")]
     Link {
         #[from]
         source: LinkError,
@@ -42,9 +42,9 @@ impl OpenError {
 /// Why a stream that a peer opened did not become a link.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmitError {
-    #[error("a link of {peer} was refused")]
+    #[error("refused a connection request from {peer}")]
     Refused { peer: Arc<str>, source: Refusal },
-    #[error("{peer} opened a stream but sent no link request in time")]
+    #[error("{peer} opened a stream but sent no handshake in time")]
     Silent { peer: Arc<str> },
     #[error("the connection to {peer} was lost")]
     Gone { peer: Arc<str>, source: Cause },

@@ -12,7 +12,11 @@ use crate::net::tls::TlsError;
 /// Why a folder is not an identity that can be used now.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot read {path}; an identity is a folder that `allhands init` made, copied whole", path = path.display())]
+    #[error(
+        "cannot read {path}; copy the whole identity folder (certificates and key) that `allhands \
+         init` created",
+        path = path.display()
+    )]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} holds {bytes} bytes instead of 32; copy the identity's folder again", path = path.display())]
     ResetKey { path: PathBuf, bytes: usize },
@@ -34,7 +38,7 @@ pub enum IdentityError {
     OtherAuthority { place: PathBuf },
     #[error("{place} now holds the identity of {found}, but this process is {own}; restart it with the right identity", place = place.display())]
     Another { place: PathBuf, found: String, own: String },
-    #[error("{path} cannot serve as the cluster's authority", path = path.display())]
+    #[error("{path} is not usable as the cluster's CA certificate", path = path.display())]
     Authority { path: PathBuf, source: TlsError },
     #[error("cannot use {path}", path = path.display())]
     Invalid { path: PathBuf, source: rustls::Error },

@@ -28,7 +28,7 @@ pub enum JoinError {
         "the coordinator's certificate authority does not match the token; this is a bug in allhands"
     )]
     OtherAuthority,
-    #[error("there is no address to dial")]
+    #[error("there is no address to connect to")]
     Nowhere,
     #[error(transparent)]
     Unknown(#[from] PlaceError),
@@ -40,11 +40,11 @@ pub enum JoinError {
     Failed { address: SocketAddr, source: Cause },
     #[error(transparent)]
     Exchange(#[from] ServeError),
-    #[error("cannot use the token")]
+    #[error("cannot set up TLS with the join token")]
     Tls(#[from] TlsError),
     #[error("cannot generate a key")]
     Key(#[from] AuthorityError),
-    #[error("cannot use the issued identity")]
+    #[error("cannot use the certificate that the cluster issued")]
     Identity(#[from] IdentityError),
 }
 

@@ -105,7 +105,7 @@ fn run(command: &str) -> Result<Vec<String>, PlaceError> {
             listed.push(name.to_owned());
         }
     }
-    if listed.is_empty() { Err(failed("it printed nothing".into())) } else { Ok(listed) }
+    if listed.is_empty() { Err(failed("the command printed nothing".into())) } else { Ok(listed) }
 }
 
 /// Addresses that are still listed keep their index, whatever the printed order. New addresses replace the others. So

@@ -35,10 +35,10 @@ impl Ssh {
     /// The error is the last line that `ssh` has printed.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut ssh, errors) = Self::spawn(gateway)
-            .map_err(|error| format!("it does not start ({error}); install it"))?;
+            .map_err(|error| format!("cannot start ssh ({error}); install it"))?;
         let last_error = tokio::spawn(last_line(errors));
         let deadline = Instant::now() + LOGIN_DEADLINE;
-        let late = |_| format!("no login within {} s", LOGIN_DEADLINE.as_secs());
+        let late = |_| format!("ssh did not log in within {} s", LOGIN_DEADLINE.as_secs());
         if timeout_at(deadline, ssh.skip_banner()).await.map_err(late)? {
             return Ok(ssh);
         }

@@ -13,7 +13,8 @@ use crate::map::MapError;
 pub enum OpenStoreError {
     /// Another process has it open. Trying again helps once that has ended.
     #[error(
-        "the store in {dir} is in use by another process: stop that, or give this one a directory of its own"
+        "the store in {dir} is in use by another process: stop that process, or give this one a \
+         directory of its own"
     )]
     InUse { dir: PathBuf },
     /// It belongs to another cluster. Trying again cannot help.
@@ -29,8 +30,8 @@ pub enum OpenStoreError {
     },
     /// Another version or another program wrote it. Trying again cannot help.
     #[error(
-        "{path} is not the marker file of this store version: remove {dir}; its data will be \
-         fetched again"
+        "the data store has an unsupported format, according to {path}: remove {dir}; its data \
+         will be fetched again"
     )]
     Stamp { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.
@@ -47,8 +48,9 @@ pub enum OpenStoreError {
 /// There is no room, and nothing may be evicted to make some. Trying again helps once pins are released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the chunk store is full: {needed_bytes} bytes are needed; of its {quota_bytes} bytes, {held_bytes} are taken \
-     and {pinned_bytes} of these pinned or in use (a worker's: raise its --store-bytes, or wait for jobs to end)"
+    "the chunk store is full: {needed_bytes} bytes are needed, but {held_bytes} of {quota_bytes} \
+     bytes are taken, and {pinned_bytes} of these cannot be evicted; on a worker, raise \
+     --store-bytes or wait for jobs to end"
 )]
 pub struct StoreFull {
     /// The requested size, with the file system's overhead.
@@ -99,7 +101,10 @@ pub enum WriteError {
     #[error("blob {id} has {chunks} chunks, so index {index} is out of range")]
     Beyond { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
-    #[error("these {bytes} bytes are not chunk {index} of blob {id}: fetch it from another holder")]
+    #[error(
+        "the {bytes} bytes received do not match chunk {index} of blob {id}: fetch the chunk from \
+         another machine"
+    )]
     Mismatch {
         id: BlobId,
         index: u32,
@@ -142,7 +147,7 @@ pub enum ReadError {
         index: u32,
     },
     /// The disk gave back other bytes than were written, or none. The chunk counts as missing from now on.
-    #[error("chunk {index} of blob {id} is damaged on disk: fetch it from another holder")]
+    #[error("chunk {index} of blob {id} is damaged on disk: fetch it from another machine")]
     Damaged {
         id: BlobId,
         index: u32,
@@ -208,10 +213,13 @@ pub enum PutError {
         source: io::Error,
     },
     /// The blob was partly here, and the rest cannot be written. Trying again may help.
-    #[error("cannot complete the partly stored blob that has the same content")]
+    #[error(
+        "cannot store the data: an incomplete copy is already in the store, and completing it \
+         failed"
+    )]
     Rest(#[source] WriteError),
     /// The blob was here before, and cannot be checked. Trying again may help.
-    #[error("cannot verify the stored blob that has the same content")]
+    #[error("cannot store the data: a copy is already in the store, and verifying it failed")]
     Check(#[source] ReadError),
 }
 
@@ -222,7 +230,7 @@ pub enum PinError {
     #[error("blob {id} is not in the store")]
     Unknown { id: BlobId },
     /// It is pinned and cannot be removed. Trying again helps after it is released.
-    #[error("blob {id} is pinned by {owner} and {others} others")]
+    #[error("blob {id} is protected from removal by {owner} and {others} others")]
     Pinned {
         id: BlobId,
         /// One of its owners.
@@ -231,7 +239,7 @@ pub enum PinError {
         others: usize,
     },
     /// An I/O error. Trying again may help.
-    #[error("cannot change a pin of blob {id}: {path}")]
+    #[error("cannot update {path}, the file that protects blob {id} from eviction")]
     Io {
         id: BlobId,
         path: PathBuf,

@@ -49,7 +49,7 @@ pub(super) fn open(
     for name in disk.list(&layout.incoming).map_err(io("listing partly written blobs"))? {
         collect(&*disk, &layout.incoming.join(name));
     }
-    let found = entries(&*disk, &layout).map_err(io("reading the entries"))?;
+    let found = entries(&*disk, &layout).map_err(io("reading the list of stored blobs"))?;
     let shared = Shared {
         disk,
         layout,
@@ -61,7 +61,7 @@ pub(super) fn open(
     };
     let store = Store { shared: Arc::new(shared) };
     store.fill(found);
-    store.find_pins().map_err(io("listing the pins"))?;
+    store.find_pins().map_err(io("listing the blobs that are protected from eviction"))?;
     // If pinned blobs alone exceed the quota, the store opens but accepts nothing new.
     while store.usage().held_bytes > quota_bytes && store.evict_one() {}
     Ok(store)

@@ -11,7 +11,7 @@ use crate::map::MapError;
 #[derive(Debug, thiserror::Error)]
 pub enum InPlaceError {
     /// An I/O error.
-    #[error("cannot use {path} in place: {what} failed")]
+    #[error("cannot map {path} as a shared array: {what} failed")]
     Io {
         path: PathBuf,
         /// The operation that failed.
@@ -20,7 +20,10 @@ pub enum InPlaceError {
         source: io::Error,
     },
     /// It is a directory, a pipe, or the like. Trying again cannot help.
-    #[error("cannot use {path} in place: it is not a regular file; copy its content with put")]
+    #[error(
+        "cannot map {path} as a shared array: it is not a regular file; read its content and \
+         store that with `put`"
+    )]
     NotAFile { path: PathBuf },
     /// The file has changed. Opening it again helps once nobody writes it.
     #[error(

@@ -97,7 +97,7 @@ pub(super) fn unpack(
         let mut write = || {
             let mut file = File::create_new(&path)?;
             if io::copy(&mut (&mut stream).take(packed.bytes), &mut file)? < packed.bytes {
-                return Err(damaged("it ends early"));
+                return Err(damaged("the archive is truncated"));
             }
             file.set_times(time)?;
             let mode = if packed.is_executable { 0o555 } else { 0o444 };
@@ -127,7 +127,10 @@ fn read_head<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
 }
 
 fn damaged(cause: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a pack is damaged: {cause}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("an archive of the program's files is damaged: {cause}"),
+    )
 }
 
 /// The bytes of files, one after the other.
@@ -152,7 +155,8 @@ impl Read for Contents<'_> {
                 return Ok(read);
             }
             if !entry.is(&file.get_ref().metadata()?) {
-                let cause = "it has changed since the call: leave it unchanged while tasks need it";
+                let cause =
+                    "the file has changed since the call: leave it unchanged while tasks need it";
                 return Err(cannot("send", path)(io::Error::other(cause)));
             }
             self.entries.pop_front();
@@ -200,7 +204,7 @@ fn decompress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     source.read_exact(lengths.as_flattened_mut()).map_err(damaged)?;
     let [plain, stored] = lengths.map(|length| u32::from_le_bytes(length) as usize);
     if plain.max(stored) > BLOCK_BYTES {
-        return Err(damaged("a block is too long"));
+        return Err(damaged("a compressed block exceeds the size limit"));
     }
     let mut bytes = vec![0; stored];
     source.read_exact(&mut bytes).map_err(damaged)?;

@@ -121,7 +121,10 @@ impl Shelf {
         if digest(&item.root()).is_ok_and(|digest| digest == item.seal.digest) {
             return Some(item);
         }
-        tracing::warn!(folder = ?item.folder, "files of a program were changed, and are replaced");
+        tracing::warn!(
+            folder = ?item.folder,
+            "the worker's copy of a program's files was modified; replacing it"
+        );
         self.lock().intact.remove(key);
         None
     }

@@ -141,7 +141,7 @@ fn a_file_that_has_changed_since_the_scan_is_not_sent() {
     let scan = rig.scan(&["table"], Kind::Own);
     rig.write("table", "2");
     let error = rig.bring(&scan).unwrap_err().to_string();
-    assert!(error.contains("own/table: it has changed"), "{error}");
+    assert!(error.contains("own/table: the file has changed"), "{error}");
 }
 
 #[test]

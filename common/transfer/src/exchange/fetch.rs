@@ -209,10 +209,17 @@ impl Fetcher {
     pub(super) fn check(&self, config: &Config) -> Result<(), Violation> {
         let wrong = |what: String| Err(Violation(what));
         if self.requests.len() > config.total_chunks_max as usize {
-            return wrong(format!("{} requests in flight", self.requests.len()));
+            return wrong(format!(
+                "{} chunk requests are in flight, which exceeds the limit",
+                self.requests.len()
+            ));
         }
         if self.order.len() != self.blobs.len() {
-            return wrong(format!("{} places for {} blobs", self.order.len(), self.blobs.len()));
+            return wrong(format!(
+                "the download queue has {} entries, but {} blobs are being fetched",
+                self.order.len(),
+                self.blobs.len()
+            ));
         }
         let mut loads: BTreeMap<Peer, (u32, u32)> = BTreeMap::new();
         let mut pieces: BTreeMap<(BlobId, BlobPiece), Request> = BTreeMap::new();
@@ -241,7 +248,10 @@ impl Fetcher {
             load.0 > config.peer_chunks_max
                 || self.loads.get(peer).is_none_or(|held| (held.requests, held.came) != **load)
         }) {
-            return wrong(format!("{peer:?} is asked for {load:?} parts"));
+            return wrong(format!(
+                "the request counts {load:?} for {peer:?} exceed the limit, or differ from the \
+                 recorded counts"
+            ));
         }
         if loads.len() != self.loads.len() {
             return wrong("a peer without pending requests is counted as busy".to_owned());

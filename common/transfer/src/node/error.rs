@@ -24,12 +24,13 @@ pub enum FetchError {
         is_cut_off: bool,
     },
     #[error(
-        "blob {blob} is {bytes} bytes long, but the handle says {expected}; use the handle that came with it"
+        "blob {blob} is {bytes} bytes long, but the handle says {expected}; use the handle that \
+         was returned when the data was stored"
     )]
     Length { blob: BlobId, expected: u64, bytes: u64 },
     #[error(
-        "{node} says that blob {blob} is {bytes} bytes long, its handle says {expected}, and no \
-         other node has it; put it again"
+        "{node} says that blob {blob} is {bytes} bytes long, but its handle says {expected}, and \
+         no other node has a copy; store the data again with `put`"
     )]
     OtherLength { node: Node, blob: BlobId, expected: u64, bytes: u64 },
     #[error("blob {blob} was not fetched in time{missing}", missing = Missing(missing))]
@@ -70,7 +71,7 @@ impl core::fmt::Display for Lost<'_> {
             [] => write!(
                 f,
                 "blob {blob} is lost: no node has its missing chunks (asked: {asked}{absent}); \
-                 put it again, or rerun the task that produced it"
+                 store the data again with `put`, or rerun the task that produced it"
             ),
             [first, rest @ ..] => {
                 write!(
@@ -78,7 +79,7 @@ impl core::fmt::Display for Lost<'_> {
                     "cannot fetch blob {blob}: {asked} may have it, but nothing answers at {first}"
                 )?;
                 rest.iter().try_for_each(|address| write!(f, ", {address}"))?;
-                write!(f, " (UDP); open that in the firewall{absent}")
+                write!(f, " (UDP); allow that traffic in the firewall{absent}")
             }
         }
     }
@@ -106,7 +107,8 @@ impl core::fmt::Display for Absent<'_> {
             [] => Ok(()),
             clients => write!(
                 f,
-                "; reported to have it, but not connected: {}; can it reach this machine's data address?",
+                "; reported to have the data, but not connected: {}; check that they can reach \
+                 this machine's data address",
                 Names(clients)
             ),
         }
@@ -119,7 +121,7 @@ impl core::fmt::Display for Missing<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self.0 {
             Some(chunks) => write!(f, ": {chunks} chunks are missing"),
-            None => f.write_str(": its manifest is missing"),
+            None => f.write_str(": the blob's list of chunks is missing"),
         }
     }
 }

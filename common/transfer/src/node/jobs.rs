@@ -152,7 +152,7 @@ pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Opt
         Ok(Some((manifest.bytes(), page.freeze())))
     });
     page.await.unwrap_or_else(|error| {
-        tracing::warn!(%blob, error = chain(&error), "cannot read a manifest");
+        tracing::warn!(%blob, error = chain(&error), "cannot read a blob's list of chunks");
         None
     })
 }

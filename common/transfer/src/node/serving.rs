@@ -69,7 +69,10 @@ pub(super) async fn connection(
                 while links.try_join_next().is_some() {}
                 if applicant.hello().purpose != Purpose::Chunks || links.len() >= LINKS_MAX {
                     let error = applicant.refuse(Refusal::Busy).await;
-                    tracing::debug!(error = chain(&error), "cannot accept a link");
+                    tracing::debug!(
+                        error = chain(&error),
+                        "cannot accept a peer's data transfer stream"
+                    );
                     continue;
                 }
                 let (counter, inputs) = (counter.clone(), inputs.clone());
@@ -77,14 +80,17 @@ pub(super) async fn connection(
                     if let Err(error) = link(peer, applicant, &counter, &inputs).await {
                         tracing::debug!(
                             error = chain(&*error),
-                            "a link from a fetching peer ended"
+                            "the connection from a peer that was fetching data ended"
                         );
                     }
                 });
             }
             Ok(None) => break,
             Err(error) if error.connection_is_gone() => break,
-            Err(error) => tracing::debug!(error = chain(&error), "cannot accept a link"),
+            Err(error) => tracing::debug!(
+                error = chain(&error),
+                "cannot accept a peer's data transfer stream"
+            ),
         }
     }
     // This closes the links' answer queues, which tells the loop that their askers are gone.

@@ -66,15 +66,18 @@ impl Functions {
             all: found.into_iter().map(|found| found.map(Callable::call)).collect(),
             begin: if any_begins { begin } else { Vec::new() },
             retry_when: common.retry_when.map(|name| find_call(name, "the retry predicate")),
-            recurs: common
-                .recurs
-                .map(|name| find_call(name, "the result check of a recurrent task")),
+            recurs: common.recurs.map(|name| {
+                find_call(name, "the function that decides whether a recurrent task runs again")
+            }),
         }
     }
 
     fn get(&self, function: u8) -> Result<CallFn, Cause> {
         self.all.get(usize::from(function)).cloned().unwrap_or_else(|| {
-            let message = format!("its batch has no function {function}: the message was damaged");
+            let message = format!(
+                "the task refers to function {function}, which is not in its batch: the message \
+                 was damaged"
+            );
             Err(Cause::Program { message })
         })
     }
@@ -148,7 +151,7 @@ pub(super) fn run(
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment
             .row(row, &mut strings)
-            .ok_or_else(|| damaged("its arguments were damaged in transit"))?;
+            .ok_or_else(|| damaged("the task's arguments were damaged in transit"))?;
         let codec = Codec::from_byte(segment.codec()).ok_or_else(|| {
             damaged("cannot decode the task's arguments: this program does not support their codec")
         })?;
@@ -288,7 +291,8 @@ fn write_arrays(
     let bad = |message| Cause::BadResult { message };
     if named.len() > NAMES_MAX {
         return Err(bad(format!(
-            "it holds handles on {} arrays, more than the {NAMES_MAX} allowed in one result: combine them",
+            "the result holds handles on {} arrays, more than the {NAMES_MAX} allowed in one \
+             result: combine them",
             named.len()
         )));
     }
@@ -376,7 +380,7 @@ fn write_failure(answer: Result<CallStatus, Cause>, identity: Identity, out: &mu
             | CallStatus::Again,
         ) => Cause::BadResult {
             message: format!(
-                "its error has {} bytes, the limit is {RESULT_BYTES_MAX}: shorten it",
+                "the task's error value has {} bytes, the limit is {RESULT_BYTES_MAX}: shorten it",
                 out.len()
             ),
         },

@@ -76,7 +76,7 @@ impl GivenOutcomes {
     fn get(&self, task: TaskId) -> Result<(u16, Codec, Bytes), Cause> {
         let damaged = || Cause::Program {
             message: format!(
-                "the task arrived without the outcome of execution {task}, which is one of its \
+                "the task arrived without the result of execution {task}, which is one of its \
                  arguments"
             ),
         };
@@ -115,7 +115,7 @@ impl Filled {
                 Some(StandIn::Blob(blob)) => Filler::Lent(mapping::lend(blob)?),
                 Some(StandIn::Outcomes(filling)) => fill(&filling, codec, outcomes, position)?,
                 None => {
-                    let message = "its arguments were damaged in transit".into();
+                    let message = "the task's arguments were damaged in transit".into();
                     return Err(Cause::Program { message });
                 }
             };

@@ -108,9 +108,9 @@ impl Load {
         batches: &Batches,
     ) -> io::Result<Self> {
         let wrong = |what: &str| io::Error::other(format!("load {}: {what}", load.attempt));
-        let batch = batches
-            .get(&load.batch)
-            .ok_or_else(|| wrong("the executor does not know the task's batch"))?;
+        let batch = batches.get(&load.batch).ok_or_else(|| {
+            wrong("the executor process received a task without the description of its batch")
+        })?;
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;
         for segment in load.segments {

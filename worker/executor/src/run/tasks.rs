@@ -200,8 +200,8 @@ pub enum TaskCallError {
     Cancelled,
     /// The task has reached its limit of calls.
     #[error(
-        "a task may make {max} calls one by one, because the coordinators keep each until the task has ended: give them \
-         to a `Parallel`, which takes any number, or let tasks that it calls make them",
+        "a task may submit at most {max} calls one by one: use `Parallel`, which has no such \
+         limit, or spread the calls over several tasks",
         max = CALLS_MAX
     )]
     TooManyCalls,

@@ -235,9 +235,10 @@ impl Executor {
             // An interpreter ends in order only on its main thread.
             Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
-            Err(error) => {
-                exit_with(crate::BROKEN, &format!("an executor lost its worker: {error}"))
-            }
+            Err(error) => exit_with(
+                crate::BROKEN,
+                &format!("an executor process lost the connection to its worker: {error}"),
+            ),
         };
         thread::Builder::new().name("allhands-read".into()).spawn(read)?;
         self.has_reader.store(true, Ordering::Relaxed);

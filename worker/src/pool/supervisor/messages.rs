@@ -32,8 +32,9 @@ impl Supervisor {
             FromExecutor::Hello { version, release } => {
                 if version < OLDEST_VERSION {
                     return Err(format!(
-                        "its program was built with allhands {release} (executor protocol {version}; \
-                         this worker speaks none before {OLDEST_VERSION}): build it with a newer release"
+                        "the program was built with allhands {release} (executor protocol \
+                         {version}; this worker needs at least {OLDEST_VERSION}): build it with a \
+                         newer release"
                     ));
                 }
                 *ready = true;
@@ -75,7 +76,9 @@ impl Supervisor {
                     self.begun(task)?;
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
-                    return Err(format!("the executor sent an invalid outcome for task {index}"));
+                    return Err(format!(
+                        "the executor process sent an invalid result for task {index}"
+                    ));
                 }
                 self.handle.begun.borrow_mut().remove(&task);
                 self.emit(self.outcomes(batch, attempt, part)).await;
@@ -95,7 +98,10 @@ impl Supervisor {
             }
             FromExecutor::Watch { task, of } => {
                 if of.len() > WATCHED_MAX {
-                    return Err(format!("a task watches too many outcomes at once: {}", of.len()));
+                    return Err(format!(
+                        "a task asked to be notified of too many results at once: {}",
+                        of.len()
+                    ));
                 }
                 // The watch of a task that has ended is ignored.
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
@@ -133,14 +139,14 @@ impl Supervisor {
                     dependencies,
                     arrays,
                 } = *submitted;
-                let StartedTask { attempt, task: parent, .. } = self
-                    .handle
-                    .find(parent)
-                    .ok_or("the executor sent a call from a task that it is not running")?;
+                let StartedTask { attempt, task: parent, .. } = self.handle.find(parent).ok_or(
+                    "the executor process submitted a call on behalf of a task that it is not \
+                         running",
+                )?;
                 let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
                 if tasks == 0 || parsed != Ok(tasks) {
                     return Err(format!(
-                        "the executor sent a call of {tasks} tasks without their arguments"
+                        "the executor process submitted {tasks} tasks without their arguments"
                     ));
                 }
                 let spec = Arc::new(spec);
@@ -172,7 +178,7 @@ impl Supervisor {
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
         if on.len() > BLOCKED_ON_MAX {
-            return Err(format!("a task waits for too many outcomes at once: {}", on.len()));
+            return Err(format!("a task waits for too many results at once: {}", on.len()));
         }
         let why = || format!("the executor reported on task {}, which it does not run", task.place);
         let running = self.handle.find(task).ok_or_else(why)?;
@@ -209,14 +215,14 @@ impl Supervisor {
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
         let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
-            format!("the executor sent outcomes for the unknown work unit {sequence}")
+            format!("the executor process sent results for the unknown work unit {sequence}")
         })?;
         let load = &mut loads[at];
         for Part { range, segment, .. } in parts {
             let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
             let fresh = load.ended.intersection(*range).next().is_none();
             if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
-                return Err(format!("the executor sent invalid outcomes for tasks {range}"));
+                return Err(format!("the executor process sent invalid results for tasks {range}"));
             }
             load.ended.insert(*range);
         }
@@ -227,7 +233,7 @@ impl Supervisor {
             let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
             if taken != limit || !load.ended.covers(whole) {
                 return Err(format!(
-                    "the executor finished tasks {whole}, but some outcomes are missing"
+                    "the executor process finished tasks {whole}, but some results are missing"
                 ));
             }
             returned = TaskRange::new(whole.end, load.range.start + load.window.get().max(limit));

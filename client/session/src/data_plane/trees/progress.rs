@@ -37,7 +37,10 @@ impl Progress {
 
 fn begin(name: &str, bytes: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
-        notice(format_args!("sending {name} to the workers, once: {}", HumanBytes(bytes)));
+        notice(format_args!(
+            "sending {name} to the workers (needed only once): {}",
+            HumanBytes(bytes)
+        ));
     }
     let template = "allhands: sending {msg} {bar:20} {bytes}/{total_bytes}";
     let style =

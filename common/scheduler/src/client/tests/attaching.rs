@@ -148,7 +148,7 @@ fn detached_job_opens_at_once_and_reports_an_expired_session() {
     let (batch, _) = bench.open();
     let expired = bench.hear(ToClient::SessionExpired);
     let ended = expired.iter().any(|a| matches!(a, Action::End { batch: id, .. } if *id == batch));
-    let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 continues"));
+    let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 accepts no"));
     assert!(ended && expired.iter().filter(lost).count() == 1, "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     assert_eq!(sent_messages(&attach).iter().filter(opens).count(), 0, "no second one");

@@ -61,7 +61,7 @@ impl AttemptHandler<'_> {
         let batch = origin.batch;
         let whole = Segment::parse(bytes).ok().filter(|seg| seg.tasks() == range.len());
         let Some(segment) = whole else {
-            let message = "the worker sent invalid outcomes: upgrade it".into();
+            let message = "the worker sent invalid task results: upgrade the worker".into();
             self.unsettle(origin, range);
             return self.fail(origin, range, Cause::Program { message }, out);
         };

@@ -120,7 +120,10 @@ impl ChunkLocations {
         for (worker, blobs) in &self.seen {
             let empty = |seen: &Seen| seen.here.is_empty() && seen.coming.is_empty();
             if blobs.is_empty() || blobs.len() > SEEN_BLOBS_MAX || blobs.values().any(empty) {
-                return Some(format!("worker {worker} has chunks of {} blobs", blobs.len()));
+                return Some(format!(
+                    "worker {worker} is recorded as holding chunks of {} blobs",
+                    blobs.len()
+                ));
             }
         }
         let mut end = None;

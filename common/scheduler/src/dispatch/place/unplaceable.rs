@@ -98,11 +98,11 @@ fn obstacle(worker: &Worker, program: &Program, need: &Resources) -> String {
     }
     match need.missing(&worker.total) {
         Some((what, need, has)) => format!("needs {need} {what}, has {has}"),
-        None if worker.draining => "it is draining".into(),
-        None if !worker.present => "it is not connected".into(),
+        None if worker.draining => "the worker is draining (it accepts no new tasks)".into(),
+        None if !worker.present => "the worker is not connected".into(),
         None => match worker.refused.get(&program.id) {
             Some(refusal) => refusal.cause.to_string(),
-            None => "it has no room".into(),
+            None => "the worker has no free capacity for the task".into(),
         },
     }
 }

@@ -124,9 +124,12 @@ impl Dispatcher {
             Fate::Fault(FaultKind::Failed { message, .. }) => {
                 Ending::Failed { reason: message.clone() }
             }
-            Fate::Fault(FaultKind::Cycle) => {
-                Ending::Failed { reason: "it returned an execution that leads to itself".into() }
-            }
+            Fate::Fault(FaultKind::Cycle) => Ending::Failed {
+                reason:
+                    "the task returned an execution whose result is this task's own result, which \
+                     is a cycle"
+                        .into(),
+            },
             Fate::Stopped(rest) => Ending::Failed { reason: format!("{}", rest.cause) },
             Fate::Forwarded(to) => Ending::Forwarded { to },
             Fate::Unknown | Fate::Unfinished => Ending::Told,

@@ -250,13 +250,13 @@ impl Blob {
             return wrong("the blob's request count is wrong");
         }
         if self.waiters.is_empty() {
-            return wrong("a blob is being fetched without a waiter");
+            return wrong("a blob is being fetched although nothing waits for it");
         }
         if self.holders.len() > config.holders_max {
-            return wrong("too many holders");
+            return wrong("too many peers are recorded as sources of one blob");
         }
         if self.holders.keys().any(|peer| self.quarantined.contains(peer)) {
-            return wrong("a holder is quarantined");
+            return wrong("a quarantined peer is still listed as a source of the blob");
         }
         if self.open.iter().any(|run| self.here.intersection(run).next().is_some()) {
             return wrong("a chunk is both stored and still to be requested");
@@ -271,7 +271,10 @@ impl Blob {
             waiter.left != self.here.gaps(waiter.chunks).map(ChunkRange::len).sum::<u32>()
                 || (waiter.reserved && waiter.left == 0)
         }) {
-            return wrong("a waiter's count is wrong, or it waits for nothing");
+            return wrong(
+                "a pending download has a wrong count of missing chunks, or still waits although \
+                 none is missing",
+            );
         }
         Ok(())
     }
