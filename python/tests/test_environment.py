@@ -189,7 +189,7 @@ def test_file_modified_while_being_sent_fails_one_call_but_not_the_next(laptop):
         allhands._native.name_files = name_files
         print(allhands.task(table.read_text)())
     """)
-    assert "table.txt: it has changed since the call" in printed
+    assert "table.txt: the file has changed since the call" in printed
     assert printed.endswith("\nsecond\n")
 
 

@@ -166,5 +166,5 @@ async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_prog
     assert_eq!(question(&mut programs).await, Piece::Chunk(0));
     programs.hear(wanted.id, Heard::Unknown);
     let Step::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
-    assert!(message.contains("no coordinator has it"), "{message}");
+    assert!(message.contains("no coordinator has the program"), "{message}");
 }

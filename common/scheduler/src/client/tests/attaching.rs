@@ -148,7 +148,7 @@ fn client_opens_a_detached_job_at_once_and_fails_its_calls_if_the_session_expire
     let (batch, _) = bench.open();
     let expired = bench.hear(ToClient::SessionExpired);
     let ended = expired.iter().any(|a| matches!(a, Action::End { batch: id, .. } if *id == batch));
-    let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 continues"));
+    let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 accepts no"));
     assert!(ended && expired.iter().filter(lost).count() == 1, "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     assert_eq!(sent_messages(&attach).iter().filter(opens).count(), 0, "no second one");
