@@ -51,11 +51,11 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create the certificate authority and identities of a new cluster
+    /// Create the certificate authority and the identities (certificates and keys) of a new cluster
     Init(Init),
-    /// Run a coordinator until SIGTERM or Ctrl-C
+    /// Run a coordinator, which schedules the cluster's tasks, until SIGTERM or Ctrl-C
     Coordinator(Coordinator),
-    /// Run this machine's worker until SIGTERM or Ctrl-C, which drain it
+    /// Run this machine's worker; on SIGTERM or Ctrl-C it finishes its running tasks and exits
     Worker(Worker),
     /// Run a whole cluster on this machine, as separate processes, until SIGTERM or Ctrl-C
     Dev(Dev),
@@ -76,7 +76,7 @@ pub(crate) enum Command {
     /// List running and finished jobs
     #[command(mut_arg("cluster", optional))]
     Jobs(Query),
-    /// Show a job and its batches
+    /// Show a job (one run of a program) and its batches (tasks submitted together)
     #[command(mut_arg("cluster", optional))]
     Job(QueryJob),
     /// Print the stack traces of a job's running tasks
@@ -98,7 +98,7 @@ pub(crate) enum Command {
     /// Create, list and revoke join tokens, which give machines and programs their identities
     #[command(subcommand)]
     Token(Token),
-    /// List or revoke identities
+    /// List or revoke identities, the certificates with which machines and users connect
     #[command(subcommand)]
     Identity(Identity),
     /// Add, remove or replace a coordinator while the cluster runs
@@ -121,7 +121,7 @@ pub(crate) enum Command {
 pub(crate) enum Cache {
     /// List each version of each cached function, with its size and the time it has saved
     Ls(QueryCache),
-    /// Show totals by owner and namespace
+    /// Show the cache's totals by owner and namespace
     Stat(QueryCache),
     /// Remove results: all of them, or the least recently used down to a limit
     ///
@@ -171,7 +171,7 @@ impl Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// The directory to create; it must be new or empty, unless identities are added
+    /// The directory to create; it must be new or empty, unless --add is given
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5
     #[arg(long, value_name = "N", default_value = "3", value_parser = voters)]
@@ -185,11 +185,11 @@ pub(crate) struct Init {
         conflicts_with = "coordinators"
     )]
     pub(crate) at: Vec<String>,
-    /// How many workers: worker-1, worker-2, …
+    /// How many worker identities to create: worker-1, worker-2, …
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) workers: u32,
-    /// Add an identity to the existing authority in DIR, as in `worker:rack-7`, or the `issuer` that coordinators need to
-    /// accept tokens; repeatable
+    /// Add an identity to the existing cluster in DIR, as in `worker:rack-7`; repeatable. `issuer` adds the signing key that
+    /// coordinators need to accept join tokens
     #[arg(long, value_name = "ROLE:NAME|issuer", conflicts_with_all = ["coordinators", "at", "workers"])]
     pub(crate) add: Vec<String>,
     /// How many days the identities are valid
@@ -214,14 +214,15 @@ pub(crate) struct Coordinator {
     /// The data directory, for the Raft log, task data and programs
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// All coordinators, including this one. New ones form a cluster together, or wait for `allhands member add`
+    /// All coordinators, including this one. If all are new, they form a cluster; a newcomer to an existing cluster waits for
+    /// `allhands member add`
     #[arg(
         long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true,
         value_parser = member
     )]
     pub(crate) members: Vec<(CoordinatorId, String)>,
-    /// The UDP address at which it relays data between programs and workers that cannot reach each other [default: the next
-    /// port after --listen]
+    /// The UDP address at which this coordinator relays data between programs and workers that cannot reach each other
+    /// [default: the next port after --listen]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
     /// This coordinator's data is lost for good: start with an empty DIR, and copy from the other coordinators
@@ -233,7 +234,8 @@ pub(crate) struct Coordinator {
     /// The maximum cache space for one namespace [default: all of it]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
-    /// When a write is acknowledged: once a majority has it on disk (`disk`), or in the kernel (`process`)
+    /// When a write is acknowledged: once a majority of the coordinators has it on disk (`disk`), or in the page cache
+    /// (`process`)
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// How long finished jobs are kept; `0` keeps none
@@ -278,29 +280,30 @@ pub(crate) struct Worker {
     /// A token from `allhands token create`, used to get the identity if there is none yet
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<JoinToken>,
-    /// The data directory, for programs and the chunk store
+    /// The data directory, for programs and stored data (shared arrays and large values)
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// The UDP address on which it exchanges chunks with workers and clients [default: the address from which it reaches the
-    /// coordinators, any port]
+    /// The UDP address on which this worker exchanges arrays and large values with other workers and programs [default: the
+    /// address from which it reaches the coordinators, any port]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
-    /// The data address to announce to others, if it differs, for example behind NAT; repeatable
+    /// The address at which others reach --data-listen, if it differs, for example behind NAT; repeatable
     #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = address)]
     pub(crate) data_addresses: Vec<String>,
-    /// Disk space for its chunk store, as in `40GiB` [default: half of the free space, counting the store's own as free]
+    /// Disk space for this worker's store of arrays and large values, as in `40GiB` [default: half of the free space, counting
+    /// what the store already uses as free]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) store_bytes: Option<u64>,
     /// Share no files with programs and workers on this machine; transfer everything over the network
     #[arg(long)]
     pub(crate) apart: bool,
-    /// How many tasks run at once [default: the cores that it may use]
+    /// How many tasks run at once [default: the cores that the worker may use]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// The worker's name [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// A resource that it offers besides slots, as in `gpu=1` or `memory=8GiB`; repeatable
+    /// A resource that this worker offers to tasks besides cores, as in `gpu=1` or `memory=8GiB`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT")]
     pub(crate) resources: Vec<Resource>,
     /// The user that tasks run as, if the worker runs as root; that user must be able to reach --dir
@@ -309,10 +312,10 @@ pub(crate) struct Worker {
     /// Instead of --user: give each client identity a user and a group of its own, with an unused id of this range
     #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
-    /// When asked to stop while no coordinator is reachable, how long it keeps trying to deliver its results
+    /// How long a stopping worker keeps trying to deliver its results while no coordinator is reachable
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
     pub(crate) leave_after: Duration,
-    /// Exit after this long without a task, once its arrays and results have copies elsewhere [default: never]
+    /// Exit after this long without a task, once the worker's arrays and results have copies elsewhere [default: never]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
     /// The worker's time limit. It stops taking tasks when a tenth is left, or ten minutes if that is less [default: with --idle-timeout, the limit of its
@@ -344,17 +347,18 @@ pub(crate) struct Dev {
     /// How many workers [default: 2, or as many as last time]
     #[arg(long, value_name = "N")]
     pub(crate) workers: Option<u32>,
-    /// Slots of each worker [default: its share of the cores]
+    /// How many tasks each worker runs at once [default: its share of the cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// Workers share no files, as if each had its own machine
     #[arg(long)]
     pub(crate) apart: bool,
-    /// When a write is acknowledged: once a majority has it on disk (`disk`), or in the kernel (`process`)
+    /// When a write is acknowledged: once a majority of the coordinators has it on disk (`disk`), or in the page cache
+    /// (`process`)
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// Print where each coordinator serves /metrics (Prometheus), and fail if one cannot; each uses its own port number, over
-    /// TCP
+    /// Print where each coordinator serves /metrics (Prometheus), and fail if one cannot; each uses the TCP port with the same
+    /// number as its UDP port
     #[arg(long)]
     pub(crate) http: bool,
     #[command(flatten)]
@@ -364,18 +368,18 @@ pub(crate) struct Dev {
 /// The flags of every command that queries a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Query {
-    /// The coordinators' addresses, `exec:` and a command that prints them, or the directory that `allhands init` or `allhands
-    /// dev` made
+    /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them, or the directory that
+    /// `allhands init` or `allhands dev` made
     #[arg(
         long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
-    /// The folder of an identity: an admin's, or a client's for its own jobs [default: `admin` in the cluster's directory or
-    /// beside ALLHANDS_IDENTITY, else the identity that a program would use]
+    /// The folder with the certificate and key to connect with; an admin's gives access to all jobs, a client's only to its own
+    /// [default: `admin` in the cluster's directory or beside ALLHANDS_IDENTITY, else the identity that a program would use]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
-    /// How long to keep trying, in seconds; electing a leader takes up to 2
+    /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2 seconds
     #[arg(long, value_name = "SECONDS", default_value = PATIENCE, value_parser = seconds)]
     pub(crate) patience: Duration,
     /// Print JSON
@@ -400,19 +404,19 @@ impl Query {
 pub(crate) struct QueryJob {
     /// The job's number, as `allhands jobs` lists it
     pub(crate) job: JobId,
-    /// Draw a timeline of its tasks, also for a finished job; with --json, print the whole record
+    /// Draw a timeline of the job's tasks, also for a finished job; with --json, print the whole record
     #[arg(long)]
     pub(crate) timeline: bool,
-    /// Print its tasks and their dependencies for Graphviz: `allhands job 3 --graph | dot -Tsvg`
+    /// Print the job's tasks and their dependencies for Graphviz: `allhands job 3 --graph | dot -Tsvg`
     #[arg(long, conflicts_with = "timeline")]
     pub(crate) graph: bool,
-    /// Print the latest log lines of its tasks, also for a finished job
+    /// Print the latest log lines of the job's tasks, also for a finished job
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
-    /// Print all recorded errors of its tasks, grouped by cause, also for a finished job
+    /// Print all recorded errors of the job's tasks, grouped by cause, also for a finished job
     #[arg(long, conflicts_with_all = ["timeline", "graph", "logs"])]
     pub(crate) errors: bool,
-    /// Write all its attempts to a file for Perfetto (ui.perfetto.dev)
+    /// Write a trace of the job's tasks, retries included, to a file for Perfetto (ui.perfetto.dev)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["timeline", "graph", "logs", "errors"])]
     pub(crate) trace: Option<PathBuf>,
     /// Show the last N rows of the timeline
@@ -440,7 +444,7 @@ pub(crate) struct QueryTask {
 
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
-    /// A job, a batch that `allhands job` lists, one task, or tasks as the timeline prints them
+    /// What to cancel: a job, a batch that `allhands job` lists, one task, or tasks as the timeline prints them
     #[arg(value_name = "JOB|BATCH|BATCH:INDEX|BATCH:START..END")]
     pub(crate) target: Target,
     /// Cancel only the job's tasks in this group, which `allhands job` shows
@@ -455,7 +459,9 @@ fn user_ids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
     let is_valid = |ids: &RangeInclusive<u32>| {
         !(ids.is_empty() || ids.contains(&0) || ids.contains(&u32::MAX))
     };
-    range.filter(is_valid).ok_or("expected two rising user ids above 0, as in 70000-79999")
+    range
+        .filter(is_valid)
+        .ok_or("expected a range of user ids above 0, lowest first, as in 70000-79999")
 }
 
 /// The user that tasks run as.

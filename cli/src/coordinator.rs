@@ -45,7 +45,8 @@ pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
 
 fn config(command: &Coordinator) -> anyhow::Result<Config> {
     check(&command.members)?;
-    let identity = Identity::load(&command.identity).context("cannot use the identity")?;
+    let identity = Identity::load(&command.identity)
+        .context("cannot load the identity (certificate and key)")?;
     let members = command
         .members
         .iter()
@@ -144,7 +145,7 @@ async fn serve(
         )),
         error = coordinator.stopped() => return Err(error.into()),
         failed = announced => failed,
-        ended = watched => ended.context("--http: the server failed"),
+        ended = watched => ended.context("--http: the HTTP server failed"),
     };
     coordinator.stop().await;
     ended
@@ -165,11 +166,11 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
         }
         match now {
             Admission::Waits { answering, of } if answering < of => output::line(format_args!(
-                "coordinator {own} has an empty directory and is waiting for all coordinators: {answering} of {of} \
-                 answer"
+                "coordinator {own} has an empty data directory and is waiting for all \
+                 coordinators: {answering} of {of} answer"
             ))?,
             Admission::Waits { .. } => output::line(format_args!(
-                "coordinator {own} has an empty directory and is waiting for a leader among the others"
+                "coordinator {own} has an empty data directory and is waiting for a leader among the others"
             ))?,
             Admission::NotAdded => output::line(format_args!(
                 "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
@@ -200,8 +201,8 @@ async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
         member_ids == given || members.since.1 > FOUNDING,
-        "--members names coordinators {}, but the cluster of {} has {}: --members only creates a \
-         cluster; use `allhands member` to change it",
+        "--members names coordinators {}, but the cluster stored in {} has {}: --members only \
+         creates a cluster; use `allhands member` to change it",
         Ids(&given),
         config.dir.display(),
         Ids(&member_ids)
@@ -241,7 +242,7 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
                 waits = true;
                 let (answer, of) = answering(config, coordinator).await?;
                 output::line(format_args!(
-                    "coordinator {own} is waiting for a majority: {answer} of {of} answer"
+                    "coordinator {own} is waiting for a majority of the coordinators: {answer} of {of} answer"
                 ))?;
             }
             Some(_) | None => leadership.changed().await.context("the coordinator has stopped")?,

@@ -76,7 +76,8 @@ async fn serve(
 }
 
 async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
-    let identity = Identity::load(&dev_dir.dir().join(ADMIN)).context("cannot use the identity")?;
+    let identity = Identity::load(&dev_dir.dir().join(ADMIN))
+        .context("cannot load the identity (certificate and key)")?;
     let coordinators = place::resolve(&dev_dir.addresses().join(","))?;
     let operator = Operator::new(identity, coordinators, READY_DEADLINE)?;
     let names: BTreeSet<String> = dev_dir.worker_names().collect();

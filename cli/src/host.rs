@@ -174,7 +174,9 @@ fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()
         }
         directory::write_private(&dir.join(PLAN), &serde_json::to_vec(plan)?)
     };
-    write().map_err(|error| anyhow::anyhow!("{error:#}; make room, or give another --host-dir"))
+    write().map_err(|error| {
+        anyhow::anyhow!("{error:#}; free some disk space, or give another --host-dir")
+    })
 }
 
 /// Starts the keeper, and waits until it has its lock.
@@ -184,9 +186,10 @@ fn start(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
         fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
     launcher.args(["host", "keep"]).arg(dir).current_dir("/");
     launcher.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-    let mut keeper = launcher.spawn().context("cannot start a process")?;
-    let said = keeper.stdout.take().and_then(|out| BufReader::new(out).lines().next());
-    ensure!(said.is_some(), "{}", fs::read_to_string(&path)?.trim().replace('\n', " "));
+    let mut keeper =
+        launcher.spawn().context("cannot start the process that supervises this host's daemons")?;
+    let first_line = keeper.stdout.take().and_then(|out| BufReader::new(out).lines().next());
+    ensure!(first_line.is_some(), "{}", fs::read_to_string(&path)?.trim().replace('\n', " "));
     Ok(keeper)
 }
 
@@ -212,6 +215,6 @@ fn own_address() -> anyhow::Result<String> {
     match sources.into_iter().flat_map(|source| source()).find(is_usable) {
         Some(IpAddr::V4(ip)) => Ok(ip.to_string()),
         Some(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
-        None => anyhow::bail!("cannot determine its address; name it as HOST=ADDRESS"),
+        None => anyhow::bail!("cannot determine the host's address; name the host as HOST=ADDRESS"),
     }
 }

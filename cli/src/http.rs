@@ -98,7 +98,11 @@ impl Metrics {
         }
         if let Some(Answer::Blobs(blobs)) = observer.ask(Question::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.more;
-            metrics.number("blobs", "Blobs that workers hold or programs offer", all);
+            metrics.number(
+                "blobs",
+                "Shared arrays and large values held by workers or programs",
+                all,
+            );
         }
         let question = Question::Cache(CacheQuestion::Functions);
         if let Some(Answer::Cache(CacheAnswer::Functions { namespaces, .. })) =
@@ -121,7 +125,7 @@ impl Metrics {
         self.number("workers_refusing", help, refuse as u64);
         let there = status.workers.iter().filter(|worker| worker.present);
         let slots = there.map(|worker| u64::from(worker.resources.cpus)).sum();
-        self.number("slots", "Slots of connected workers", slots);
+        self.number("slots", "Tasks that the connected workers can run at once", slots);
         let help = "Idle slots of workers that accept tasks";
         self.number("slots_idle", help, status.idle_slots.into());
         let tasks = [("waiting", status.pending), ("running", status.running)];
@@ -149,7 +153,7 @@ impl Metrics {
             help,
             workers().map(|(of, load)| (of, load.cpu_percent.into())),
         );
-        let help = "Private memory of a worker's executors";
+        let help = "Private memory of the processes that run a worker's tasks";
         self.gauge(
             "worker_memory_bytes",
             help,

@@ -249,7 +249,8 @@ impl Display for InitReport {
         if let Some(folder) = &self.issuer {
             writeln!(
                 f,
-                "{}/issuer.pem, issuer.key  copy both into the folder of each coordinator's identity, and start it again",
+                "{}/issuer.pem, issuer.key  copy both into the folder of each coordinator's \
+                 identity, and restart the coordinators",
                 folder.display()
             )?;
         }
@@ -297,7 +298,7 @@ impl Display for InitReport {
         writeln!(f, "  export ALLHANDS_CLUSTER={dir}")?;
         writeln!(
             f,
-            "  (programs need {ADDRESSES_FILE} and {CLIENT}/ from it; operators need {ADMIN}/)"
+            "  (programs need {ADDRESSES_FILE} and {CLIENT}/ from that directory; operators need {ADMIN}/)"
         )?;
         writeln!(
             f,

@@ -92,7 +92,7 @@ fn obtain_identity(
     mode: u32,
 ) -> anyhow::Result<()> {
     let places = place::parse(coordinators)?;
-    let above = folder.parent().context("an identity cannot be the root directory")?;
+    let above = folder.parent().context("cannot use the root directory as an identity's folder")?;
     let is_new = !above.exists();
     directory::make(above, mode)?;
     let new = folder.with_added_extension("new");

@@ -51,10 +51,11 @@ impl Query {
         let folder =
             self.identity.clone().or_else(|| usual_identity(in_directory.then_some(directory)));
         let folder = folder.context(
-            "no identity is given: use --identity DIR with the folder of one, or name the \
-             cluster's directory as --cluster or ALLHANDS_CLUSTER",
+            "no identity is given: use --identity DIR with an identity's folder (certificate and \
+             key), or name the cluster's directory as --cluster or ALLHANDS_CLUSTER",
         )?;
-        let identity = Identity::load(&folder).context("cannot use the identity")?;
+        let identity =
+            Identity::load(&folder).context("cannot load the identity (certificate and key)")?;
         let own = identity.own();
         ensure!(
             [Role::Admin, role].contains(&own.role),

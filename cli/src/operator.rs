@@ -54,7 +54,9 @@ pub(crate) enum AskError {
     Refused { why: String },
     #[error("not now: {why}")]
     NotSafe { why: String },
-    #[error("unexpected reply from the leader; run the same release on both sides")]
+    #[error(
+        "unexpected reply from the leader; use the same release of allhands for this command and the coordinators"
+    )]
     Unexpected,
 }
 
@@ -81,13 +83,14 @@ impl fmt::Display for Waited {
 enum OneError {
     #[error(transparent)]
     Down(#[from] Down),
-    #[error("it did not answer in time")]
+    #[error("the coordinator did not answer in time")]
     Silent,
-    #[error("it is not the leader{}", Leads(*leader))]
+    #[error("the coordinator is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
     #[error(
-        "the coordinator's release does not support pools, stacks, short ids or ranges: upgrade \
-         it, or give one task with its full id, as --json prints it"
+        "the coordinator's release does not support this request (worker pools, stack traces, \
+         short ids or task ranges): upgrade it, or name one task with its full id, as --json \
+         prints it"
     )]
     Older,
 }
@@ -100,7 +103,7 @@ impl fmt::Display for Leads {
             Some(id) => {
                 write!(
                     f,
-                    ": it reports coordinator {id} as the leader; is that address in the list?"
+                    ": it reports coordinator {id} as the leader; is that coordinator's address in --cluster?"
                 )
             }
             None => f.write_str(

@@ -18,14 +18,15 @@ use crate::{directory, operator, output};
 
 pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
     let (from, identity_dir) = (&command.from, &command.identity);
-    let identity = Identity::load(identity_dir).context("cannot use the identity")?;
+    let identity =
+        Identity::load(identity_dir).context("cannot load the identity (certificate and key)")?;
     check_owner(from)?;
     let _lock = directory::lock(from, "lock", "a coordinator")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let survivor = Survivor::open(from, identity_dir, &identity).await?;
         let (own, (term, index)) = (survivor.id(), survivor.last());
         let others = survivor.others();
-        ensure!(!others.is_empty(), "coordinator {own} is the whole cluster already: start it");
+        ensure!(!others.is_empty(), "coordinator {own} is already the cluster's only coordinator, so there is nothing to recover: start it");
 
         let places: Vec<_> =
             others.iter().filter_map(|(id, at)| Some((*id, Place::new(at).ok()?))).collect();
@@ -34,8 +35,9 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         let there = operator::answering(&endpoint, places).await;
         ensure!(
             1 + there.len() < survivor.majority(),
-            "coordinator {} can be reached, and with coordinator {own} there is a majority: \
-             start it normally, and nothing is lost. If the others' data is lost, stop them first",
+            "coordinator {} can be reached, and with coordinator {own} there is a majority: start \
+             coordinator {own} normally, and nothing is lost. If the others' data is lost, stop \
+             them first",
             list(&there, " and ")
         );
 
@@ -48,8 +50,8 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         if !there.is_empty() {
             write!(
                 missing,
-                ". Coordinator {} can be reached as well: the one with the later term, or else \
-                 the later entry, has more data",
+                ". Coordinator {} can be reached as well: the coordinator whose log ends with the \
+                 higher term (if equal, the higher entry) has more data",
                 list(&there, " and ")
             )?;
         }

@@ -47,7 +47,8 @@ const ALONE_MAX: Duration = Duration::from_secs(600);
 const IDENTITY_DAYS: u32 = 2;
 
 pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
-    let scripts = Directory::temporary().context("cannot make a directory for scripts")?;
+    let scripts =
+        Directory::temporary().context("cannot make a directory for the workers' start scripts")?;
     with_operator(&command.query, async |operator| {
         let shutdown = shutdown::on_signals()?;
         let pool = Pool {
@@ -95,7 +96,9 @@ impl Pool<'_> {
             match self.look().await {
                 Ok(ControlFlow::Continue(())) => alone_since = None,
                 Ok(ControlFlow::Break(())) => {
-                    say(format_args!("pool {pool} ends with its cluster"));
+                    say(format_args!(
+                        "pool {pool} is stopping because its cluster is shutting down"
+                    ));
                     return Ok(());
                 }
                 Err(error) if !matches!(error.downcast_ref(), Some(AskError::NoLeader { .. })) => {
@@ -138,11 +141,16 @@ impl Pool<'_> {
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
             }
             let within = format_duration(self.command.start_timeout());
-            let what =
-                if *was_used { "has used its token, but was not seen" } else { "has not joined" };
+            let what = if *was_used {
+                "has used its join token, but has not connected"
+            } else {
+                "has not joined"
+            };
             self.fail(
                 name,
-                &format!("it {what} within {within}; read its log, or raise --start-timeout"),
+                &format!(
+                    "the worker {what} within {within}; read its log, or raise --start-timeout"
+                ),
             );
         }
         self.reap().await?;
@@ -157,7 +165,8 @@ impl Pool<'_> {
         let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
             say(format_args!(
-                "no worker starts for tasks that need {need} {what}: those of this pool have {has}; give --resource or --slots, or run another pool"
+                "no worker starts for tasks that need {need} {what}: this pool's workers have \
+                 {has}; give --resource or --slots, or run another pool"
             ));
         }
         // One command at a time, so that one failure stops the rest.
@@ -212,7 +221,7 @@ impl Pool<'_> {
 
     fn fail(&mut self, name: &str, cause: &str) {
         say(format_args!(
-            "cannot start {name}: {cause}. The next start waits {}",
+            "cannot start {name}: {cause}. Trying another worker in {}",
             format_duration(self.pause)
         ));
         self.paused_until = Instant::now() + self.pause;

@@ -211,7 +211,7 @@ impl Exited {
         let log = self.log_tail();
         let last = log.rsplit_once("error: ").or_else(|| log.rsplit_once('\n'));
         let words: Vec<_> = last.map_or(&*log, |(_, last)| last).split_whitespace().collect();
-        Some(format!("its {} has failed: {}", self.process.daemon.name, words.join(" ")))
+        Some(format!("the host's {} has failed: {}", self.process.daemon.name, words.join(" ")))
     }
 
     pub(crate) fn into_daemon(self) -> Daemon {

@@ -69,7 +69,7 @@ fn check(worker_flags: &[String]) -> anyhow::Result<()> {
 
 fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     folder.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
-    let known = folder.saved.numbers;
+    let last_saved_number = folder.saved.numbers;
     let named = enrol(command, folder)?;
     ensure!(
         !folder.saved.hosts.is_empty(),
@@ -85,7 +85,7 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
             .ok()
     });
     let mut met: Vec<Met> = met.into_iter().flatten().collect();
-    let wanted = settle(command, folder, &mut met, &named, known);
+    let wanted = settle(command, folder, &mut met, &named, last_saved_number);
     folder.save()?;
     let wanted = wanted?;
     write_gateways(folder, &met)?;
@@ -99,7 +99,7 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     let joined = ready::wait(folder, started.into_iter().flatten().collect())?;
     side_by_side(met, drop);
     output::say(format_args!(
-        "ready. It ends at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
+        "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
         humantime::format_duration(folder.saved.idle_timeout)
     ));
     output::line(format_args!("export {CLUSTER_VARIABLE}={}", output::quoted(&folder.dir)))?;
@@ -149,14 +149,14 @@ fn meet(folder: &Folder, host: &Host, executable: &[u8], hash: &str) -> anyhow::
     Ok(Met { host: host.clone(), facts: login.hear(executable)?, login })
 }
 
-/// Decides which hosts belong to the cluster, and founds it unless it still exists. Hosts with numbers above `known` are
-/// new. Returns how many hosts should be up, including those that have failed.
+/// Decides which hosts belong to the cluster, and founds it unless it still exists. Hosts with numbers above
+/// `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
 fn settle(
     command: &Up,
     folder: &mut Folder,
     met: &mut Vec<Met>,
     named: &[u32],
-    known: u32,
+    last_saved_number: u32,
 ) -> anyhow::Result<usize> {
     let saved = &mut folder.saved;
     // A host that does not answer may still have its coordinator.
@@ -176,13 +176,13 @@ fn settle(
         met.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
     }
     let wanted = saved.hosts.len();
-    drop_aliases(met, known);
+    drop_aliases(met, last_saved_number);
     saved.hosts.retain_mut(|host| {
         let found = met.iter().find(|one| one.host.number == host.number);
         if let Some(base) = found.and_then(|one| one.facts.dir.parent()) {
             host.base = Some(base.to_string_lossy().into_owned());
         }
-        found.is_some() || host.number <= known
+        found.is_some() || host.number <= last_saved_number
     });
     let asked = command.coordinators.map(|asked| asked as usize);
     if exists && asked.is_none_or(|asked| asked == had) {
@@ -191,12 +191,12 @@ fn settle(
     }
     let count = asked.unwrap_or_else(|| if named.is_empty() { had.max(1) } else { 1 });
     if exists || met.len() < count {
-        saved.hosts.retain(|host| host.number <= known);
+        saved.hosts.retain(|host| host.number <= last_saved_number);
         ensure!(
             !exists,
             "cannot change the number of coordinators, which is {had}: run `allhands down` first"
         );
-        ensure!(!met.is_empty(), "cannot start the cluster: no host can be used");
+        ensure!(!met.is_empty(), "cannot start the cluster: none of the hosts is usable");
         bail!(
             "cannot start {count} coordinators: each needs a host, and {} can be used",
             met.len()
@@ -210,8 +210,8 @@ fn settle(
 }
 
 /// Refuses new hosts that are other names of a machine: its cores would count twice, and its coordinators fail together.
-fn drop_aliases(met: &mut Vec<Met>, known: u32) {
-    let is_known = |one: &Met| one.host.number <= known;
+fn drop_aliases(met: &mut Vec<Met>, last_saved_number: u32) {
+    let is_known = |one: &Met| one.host.number <= last_saved_number;
     let named = |one: &Met| (one.login.machine.clone(), one.host.name.clone());
     let mut names: BTreeMap<_, _> = met.iter().filter(|one| is_known(one)).map(named).collect();
     met.retain(|one| {
@@ -219,7 +219,7 @@ fn drop_aliases(met: &mut Vec<Met>, known: u32) {
         let first = names.entry(machine).or_insert(name);
         let is_alias = !is_known(one) && *first != one.host.name;
         if is_alias {
-            let cause = anyhow!("it is the same machine as {first}; name each machine once");
+            let cause = anyhow!("this host is the same machine as {first}; name each machine once");
             complain("start", &one.host, &cause);
         }
         !is_alias
@@ -258,7 +258,7 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     let dir = command.path()?;
     if !Folder::is_at(&dir) {
         output::say(format_args!(
-            "{} has no cluster of `allhands up`: nothing to do",
+            "{} has no cluster created by `allhands up`: nothing to do",
             dir.display()
         ));
         return Ok(());
@@ -282,7 +282,7 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     folder.saved.coordinators.clear();
     folder.save()?;
     bail!(
-        "cannot stop all hosts: run `allhands down` again later, or remove {} and let them end by themselves",
+        "cannot stop all hosts: run `allhands down` again later, or remove {} and let their daemons exit at the idle timeout",
         folder.dir.display()
     )
 }

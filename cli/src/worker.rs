@@ -59,7 +59,8 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     // An executor that runs as another user must reach its program and its socket.
     let mode = if changes_user(command) { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;
-    let identity = Identity::load(&folder).context("cannot use the identity")?;
+    let identity =
+        Identity::load(&folder).context("cannot load the identity (certificate and key)")?;
     let own = identity.own();
     ensure!(
         own.role == Role::Worker,
@@ -76,7 +77,8 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     let places = place::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
     let command = command.clone();
-    let chunks = node::runtime().context("cannot start the chunk transfer thread")?;
+    let chunks = node::runtime()
+        .context("cannot start the thread that transfers arrays and large values")?;
     let inside = chunks.handle().clone();
     // One loop, one thread: executors use the others.
     local::run(async move {
@@ -85,7 +87,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             tokio::select! {
                 () = signalled => {}
                 () = tokio::time::sleep(work_time.unwrap_or_default()), if work_time.is_some() => {
-                    tracing::info!("draining: the worker's wall time is nearly over");
+                    tracing::info!("draining (taking no new tasks): the worker's wall time is nearly over");
                 }
             }
         });
@@ -96,7 +98,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         let (blobs, plane) = {
             let _inside = inside.enter();
             let bulk = bulk::open(&command, &identity, local_ip, scratch.path())
-                .context("cannot serve chunks")?;
+                .context("cannot serve arrays and large values to other machines")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)
@@ -146,7 +148,8 @@ fn config(
     if !changes_user(command) && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }
-    let output = output::to_log().context("cannot start the thread that logs executors' output")?;
+    let output = output::to_log()
+        .context("cannot start the thread that logs the output of task processes")?;
     let (launch, scratch) = (Launch::Stored(stored), scratch.join("x"));
     Ok(Config {
         agent,

@@ -202,7 +202,10 @@ impl Acceptor {
             Purpose::Chunks | Purpose::Direct => Err(applicant.refuse(Refusal::Busy).await),
         };
         if let Err(error) = served {
-            tracing::info!(error = chain(&error), "cannot accept a link");
+            tracing::info!(
+                error = chain(&error),
+                "cannot accept a stream on an incoming connection"
+            );
         }
     }
 }

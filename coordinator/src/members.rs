@@ -56,7 +56,8 @@ enum Step {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
     #[error(
-        "coordinator {0} is being added: repeat that command, or run `allhands member remove {0}`"
+        "coordinator {0} is being added: repeat the `allhands member` command that adds it, or \
+         run `allhands member remove {0}`"
     )]
     OneAtATime(NodeId),
     #[error("coordinator {0} is the only one: replace it, or add another one first")]
@@ -64,8 +65,8 @@ enum Refusal {
     #[error("there is no coordinator {missing}: the coordinators are {}", list(.all))]
     Nobody { missing: NodeId, all: BTreeSet<NodeId> },
     #[error(
-        "coordinator {id} is at {at}; if it has moved, give its new address in --members of the \
-         others"
+        "coordinator {id} is already a member, at {at}; if it has moved, give its new address in \
+         --members of the others"
     )]
     Elsewhere { id: NodeId, at: String },
     #[error(
@@ -166,9 +167,9 @@ impl MembershipChanger {
                 MembershipError::Unknown | MembershipError::Stopped { .. } => {
                     Answer::NotLeader { leader: None }
                 }
-                MembershipError::Busy => {
-                    Answer::Underway("the last change is being committed".into())
-                }
+                MembershipError::Busy => Answer::Underway(
+                    "the previous membership change is still being committed".into(),
+                ),
                 MembershipError::Refused { cause } => Answer::Refused(cause),
             },
             Err(_) => Answer::Underway("a majority of the coordinators is slow to answer".into()),
@@ -213,7 +214,7 @@ impl MembershipChanger {
             }
             (Step::RemoveLearner(id), _) => {
                 self.node.remove_learner(id).await?;
-                underway(format!("coordinator {id} no longer receives the log"))
+                underway(format!("coordinator {id} no longer receives the Raft log"))
             }
             (Step::Done, _) => self.finish(operator, change, &membership).await,
         }
@@ -249,12 +250,12 @@ impl MembershipChanger {
         match self.peers.own(id.0).await {
             Err(error) => Ok(does_not_answer(id, at, &error)),
             Ok(own) if own.whole => refused(format!(
-                "coordinator {id} has a log already, of another cluster: empty its directory, and start it with --members \
-                 that name coordinators of this one"
+                "coordinator {id} already has the data of another cluster: empty its directory, \
+                 and start it with --members that name coordinators of this cluster"
             )),
             Ok(_) => {
                 self.node.add_learner(id.0, Member::at(&place).await).await?;
-                Ok(Answer::Underway(format!("coordinator {id} is receiving the log")))
+                Ok(Answer::Underway(format!("coordinator {id} is receiving the Raft log")))
             }
         }
     }
@@ -298,7 +299,8 @@ impl MembershipChanger {
 
 fn does_not_answer(id: CoordinatorId, at: &str, error: &PeerError) -> Answer {
     Answer::Awaits(format!(
-        "coordinator {id} does not answer at {at}: start it there, with --members that name it and others ({error})"
+        "coordinator {id} does not answer at {at}: start it there, with --members that list it \
+         and the existing coordinators ({error})"
     ))
 }
 

@@ -68,17 +68,17 @@ impl Observer {
     /// # Errors
     /// A description of what is wrong.
     pub async fn health(&self) -> Result<(), &'static str> {
-        const NO_LEADER: &str = "it cannot reach a leader: is a majority of the coordinators running, with their \
-             data, and can they be reached?";
+        const NO_LEADER: &str = "this coordinator cannot reach a leader: is a majority of the coordinators running, with \
+         their data, and can they be reached?";
         let is_heard = self.node.heard_leader().await.is_some();
         let leadership = *self.node.leader().borrow();
         // A leader's first entry follows everything that was committed before it.
         let applied = self.node.progress().applied.map(|entry| leader_of(entry.leader_id));
         match is_heard {
             false => Err(NO_LEADER),
-            true if applied != leadership.leader => {
-                Err("it has not yet applied the entries committed before its leader was elected")
-            }
+            true if applied != leadership.leader => Err(
+                "this coordinator has not yet applied the entries committed before its leader was elected",
+            ),
             true => Ok(()),
         }
     }

@@ -278,7 +278,7 @@ impl QuicPeers {
     fn dial(&self, node: NodeId) -> PeerConnection {
         let (endpoint, place, listen) = (self.endpoint.clone(), self.place(node), self.listen);
         let dialling = async move {
-            let place = place.ok_or("no address is known")?;
+            let place = place.ok_or("no address is known for that coordinator")?;
             let text = |error: &dyn std::error::Error| Arc::from(chain(error));
             let addresses = place.addresses().await.map_err(|error| text(&error))?;
             let addresses = place::reached_from(listen, addresses);
@@ -413,7 +413,7 @@ impl QuicPeers {
                     }
                     Ok(reply)
                 }
-                Ok(None) => Err(no_answer("it ended the link".into())),
+                Ok(None) => Err(no_answer("the peer closed the stream".into())),
                 Err(error) => Err(no_answer(chain(&error))),
             }
         };

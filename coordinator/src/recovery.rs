@@ -35,7 +35,7 @@ const TERMS_LOST_MAX: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The directory has no log, or an empty one.
-    #[error("{dir} has no log of a coordinator: name the --dir that it was started with")]
+    #[error("{dir} has no Raft log: name the --dir that the coordinator was started with")]
     Empty { dir: PathBuf },
     /// The identity is not a coordinator's.
     #[error(
@@ -62,7 +62,7 @@ pub enum RecoveryError {
     #[error("cannot use the replicated log")]
     Io(#[from] io::Error),
     /// A name in the new entries is too long.
-    #[error("cannot create the new log entries")]
+    #[error("cannot create the Raft log entries that record the recovery")]
     Encode(#[from] EncodeError),
 }
 

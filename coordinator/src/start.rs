@@ -50,7 +50,7 @@ pub enum RunError {
     Bind(#[from] BindError),
     /// The certificate is another coordinator's.
     #[error(
-        "the identity belongs to `{name}`, this is {expected}: give it the folder of {expected}"
+        "the identity belongs to `{name}`, but this is {expected}: give it the identity folder of {expected}"
     )]
     Identity {
         /// The name in the certificate.
@@ -62,10 +62,10 @@ pub enum RunError {
     #[error(transparent)]
     Server(#[from] allhands_server::StartError),
     /// The thread of its history cannot be started.
-    #[error("cannot open the history")]
+    #[error("cannot open the job history")]
     History(#[source] std::io::Error),
     /// Its second thread cannot be started.
-    #[error("cannot start the thread for links")]
+    #[error("cannot start the thread for network connections")]
     Thread(#[source] std::io::Error),
     /// The log cannot be opened or joined.
     #[error("cannot start the replicated log")]

@@ -34,7 +34,12 @@ impl Detached {
 impl Detached {
     pub(crate) fn cluster(&self) -> PyResult<Cluster> {
         let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = || refusal(format!("cannot submit to job {}: the program has left it", self.1));
+        let left = || {
+            refusal(format!(
+                "cannot submit to job {}: this program has detached from the job",
+                self.1
+            ))
+        };
         job.as_deref().cloned().ok_or_else(left)
     }
 }
@@ -62,8 +67,9 @@ impl Job {
     }
 
     fn execution(&self, id: &str) -> PyResult<Execution> {
-        let task =
-            id.parse().map_err(|_| refusal(format!("{id:?} is not the id of an execution")))?;
+        let task = id.parse().map_err(|_| {
+            refusal(format!("{id:?} is not the id of an execution (a submitted task)"))
+        })?;
         Ok(Execution::new(self.0.get()?.execution(task)))
     }
 

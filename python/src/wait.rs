@@ -74,7 +74,9 @@ pub(crate) fn apart<T: Send + 'static>(
     let wait = |time| match told.lock().map(|told| told.recv_timeout(time)) {
         Ok(Ok(done)) => done.map(Some).map_err(of_cluster),
         Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
-        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => Err(refusal("a thread has panicked")),
+        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => {
+            Err(refusal("a background thread of allhands has panicked"))
+        }
     };
     Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
 }

@@ -121,10 +121,10 @@ impl Trees {
     }
 
     /// Handles a message from the program of `job`.
-    pub(crate) fn hear(&self, job: JobId, said: FromProgram) {
-        let FromProgram::Probe { stamp } = said else {
+    pub(crate) fn hear(&self, job: JobId, message: FromProgram) {
+        let FromProgram::Probe { stamp } = message else {
             // Nobody may be waiting any more.
-            _ = self.answers.send(said);
+            _ = self.answers.send(message);
             return;
         };
         let (fetcher, user) = (self.fetcher.clone(), self.users.any());
@@ -176,8 +176,8 @@ impl Trees {
         of_job: (JobId, TreeId),
         find: impl Future<Output = Result<Place, TreeError>>,
     ) -> Result<Place, TreeError> {
-        let mut known = lease.lock().await;
-        if let Some(place) = &*known {
+        let mut leased_place = lease.lock().await;
+        if let Some(place) = &*leased_place {
             return Ok(place.clone());
         }
         self.unfit.borrow_mut().retain(|_, (since, _)| since.elapsed() < UNFIT_FOR);
@@ -188,7 +188,7 @@ impl Trees {
         if let Err(TreeError::Unfit(cause)) = &found {
             self.unfit.borrow_mut().insert(of_job, (Instant::now(), cause.clone()));
         }
-        Ok(known.insert(found?).clone())
+        Ok(leased_place.insert(found?).clone())
     }
 
     fn lease(&self, key: Key) -> Lease {

@@ -61,7 +61,7 @@ fn flags_for(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
         error.insert(ContextKind::Usage, ContextValue::None);
         let text = error.to_string();
         let why = text.trim_start_matches("error: ").trim_end();
-        let keys = format!("{why}\n\nIts keys are the flags of `allhands {daemon} --help`");
+        let keys = format!("{why}\n\nThe file's keys are the flags of `allhands {daemon} --help`");
         refused(&path, error.kind(), &keys)
     })?;
     let counts = given(command.find_subcommand(&daemon), &typed);
@@ -89,8 +89,8 @@ fn given(daemon: Option<&Command>, typed: &ArgMatches) -> BTreeSet<String> {
 }
 
 fn read(path: &Path) -> Result<Vec<Flag>, String> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read the file: {error}"))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| format!("cannot read the configuration file: {error}"))?;
     let table: Table = text.parse().map_err(|error| format!("invalid TOML: {error}"))?;
     let values = table.into_iter().flat_map(|(name, value)| {
         let values = match value {

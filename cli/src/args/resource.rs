@@ -33,7 +33,7 @@ impl FromStr for Resource {
         let none = "the count must be at least 1: omit the resource if there is none";
         let given = match name {
             "" => return Err(wrong),
-            "cpus" | "slots" => return Err("cpus are slots: use --slots"),
+            "cpus" | "slots" => return Err("cannot set cpus as a resource: use --slots"),
             "memory" => bytes(amount).map(Self::Memory),
             name => amount.parse().ok().map(|count| Self::Counted(name.into(), count)),
         };

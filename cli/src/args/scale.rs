@@ -15,7 +15,7 @@ pub(crate) struct Scale {
     /// The maximum number of workers in this pool, counting those that are starting
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max: u32,
-    /// The pool's name, which prefixes its workers' names. --max applies to each pool separately
+    /// The name of this pool of workers, used as the prefix of their names. --max applies to each pool separately
     #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
     pub(crate) pool: String,
     /// A worker exits after this long without a task
@@ -28,13 +28,14 @@ pub(crate) struct Scale {
     /// 10min]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     start_timeout: Option<Duration>,
-    /// The slots of each worker [default: its cores; the first worker starts alone, to count them]
+    /// How many tasks each worker runs at once [default: its cores; the first worker starts alone, to count them]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
-    /// A resource that each worker offers besides slots, as in `gpu=1`; repeatable
+    /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = offered)]
     pub(crate) resources: Vec<String>,
-    /// Generate the script as cloud user-data: it installs the worker as a service, and powers the machine off when the worker exits
+    /// Generate the worker's start script as cloud user-data: it installs the worker as a service, and powers the machine off
+    /// when the worker exits
     #[arg(long)]
     pub(crate) cloud: bool,
     /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
@@ -45,7 +46,8 @@ pub(crate) struct Scale {
     pub(crate) spot: Option<Spot>,
     #[command(flatten)]
     pub(crate) query: Query,
-    /// The command that starts one worker. It gets a script on its standard input, and that script's path in the place of {script}
+    /// The command that starts one worker. It gets the worker's start script on its standard input, and that script's path in
+    /// the place of {script}
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }

@@ -24,7 +24,7 @@ pub(crate) enum Token {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateToken {
-    /// The role that it grants: `worker`, or `client` for running programs
+    /// The role that the token grants: `worker`, or `client` for running programs
     #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = joining)]
     pub(crate) role: Role,
     /// The name of the new identity; a client's jobs and cached results belong to this name [default: a worker takes its host
@@ -40,7 +40,7 @@ pub(crate) struct CreateToken {
         value_parser = clap::value_parser!(u32).range(1..)
     )]
     pub(crate) uses: u32,
-    /// How many days the identities are valid
+    /// How many days the identities issued with this token are valid
     #[arg(
         long, value_name = "N", default_value_t = IDENTITY_DAYS,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS))
@@ -87,13 +87,13 @@ pub(crate) struct RevokeToken {
 pub(crate) enum Identity {
     /// List identities that are connected, have joined with a token, or are revoked
     Ls(Query),
-    /// Close an identity's connections, end its sessions, and refuse all certificates of that name from now on
+    /// Close an identity's connections, end its programs' sessions, and refuse all certificates of that name from now on
     Revoke(RevokeIdentity),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RevokeIdentity {
-    /// The name, as `allhands identity ls` lists it, or that of a folder that `allhands init` made
+    /// The identity's name, as `allhands identity ls` lists it, or that of a folder that `allhands init` made
     #[arg(value_parser = name)]
     pub(crate) name: String,
     #[command(flatten)]
@@ -102,7 +102,7 @@ pub(crate) struct RevokeIdentity {
 
 #[derive(Debug, Args)]
 pub(crate) struct Join {
-    /// The coordinators
+    /// The coordinators' addresses
     #[arg(value_name = "HOST:PORT,…", value_parser = addresses)]
     pub(crate) coordinators: String,
     /// A token from `allhands token create --role client`

@@ -58,11 +58,14 @@ impl DevDir {
         let is_new = !file.exists();
         ensure!(
             !is_new || is_vacant(&command.dir)?,
-            "{} is not empty and has no cluster of `allhands dev`: give a new directory",
+            "{} is not empty and has no cluster created by `allhands dev`: give a new directory",
             command.dir.display()
         );
         directory::make(&command.dir, directory::PRIVATE)?;
-        let dir = command.dir.canonicalize().context("cannot resolve the directory's path")?;
+        let dir = command
+            .dir
+            .canonicalize()
+            .context("cannot resolve the path of the cluster's directory")?;
         let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
         let (mut saved, claims) = if is_new {
             let ports = ports::free(

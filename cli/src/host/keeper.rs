@@ -34,11 +34,11 @@ const STOP_DEADLINE: Duration = Duration::from_secs(40);
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     let _lock = directory::lock(dir, "lock", "a keeper")?;
-    let plan = read_plan(dir).context("cannot read the plan")?;
+    let plan = read_plan(dir).context("cannot read the file that lists this host's daemons")?;
     if !plan.in_step {
         setsid().context("cannot detach from the login session")?;
     }
-    orphans::adopt().context("cannot adopt the processes of tasks")?;
+    orphans::adopt().context("cannot become the subreaper for orphaned processes of tasks")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut end = signal(SignalKind::terminate())?;
         let mut make_way = signal(SignalKind::from_raw(MAKE_WAY.as_raw()))?;
@@ -113,7 +113,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
-    bail!("the process that has locked {}/lock does not end; end it by hand", dir.display())
+    bail!("the process that has locked {}/lock does not exit; kill it by hand", dir.display())
 }
 
 /// Removes a directory, also if it has read-only ones.

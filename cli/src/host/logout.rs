@@ -13,7 +13,7 @@ pub(super) fn surviving(executable: &Path) -> anyhow::Result<Command> {
     }
     ensure!(
         printed("loginctl show-user --property=Linger --value", &user).trim() == "yes",
-        "it kills a user's processes at logout; run `loginctl enable-linger` there, or ask its administrator to"
+        "the host kills a user's processes at logout; run `loginctl enable-linger` there, or ask its administrator to"
     );
     let mut command = Command::new("systemd-run");
     command.args(["--user", "--scope", "--quiet"]).arg(executable);

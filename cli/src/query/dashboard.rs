@@ -100,7 +100,7 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
 /// Prints the link with a local address, and serves that until this process is ended.
 fn forward(coordinator: u64, link: &str, gateway: &Gateway, json: bool) -> anyhow::Result<()> {
     const READY: &str = "allhands-forwards";
-    let far = link.split('/').nth(2).context("the link has no address")?;
+    let far = link.split('/').nth(2).context("the dashboard's login link has no address")?;
     let near: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (ports, login) =
         (format!("{near}:{far}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));

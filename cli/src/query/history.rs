@@ -60,7 +60,7 @@ async fn details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AskErr
     }
     if details.iter().any(|details| details.is_cut) {
         output::say(format_args!(
-            "job {job} had more attempts or log lines than its history keeps"
+            "job {job} had more task attempts or log lines than its history keeps"
         ));
     }
     Ok(details)
@@ -235,7 +235,7 @@ impl Display for FinishedJobsView {
         write!(f, "\n{table}")?;
         match earlier as u64 + self.more_over {
             0 => Ok(()),
-            more => writeln!(f, "\nand {more} earlier ones: see --json, or `allhands dashboard`"),
+            more => writeln!(f, "\nand {more} earlier jobs: see --json, or `allhands dashboard`"),
         }
     }
 }
@@ -255,7 +255,7 @@ impl Display for FinishedJobView {
             "tasks {tasks}  done {done}  failed {failed}  cancelled {cancelled}  cache hits {cached}  retries {retries}"
         )?;
         if let Some(total) = self.total.filter(|total| *total > tasks) {
-            writeln!(f, "{} more of {total} calls were never sent", total - tasks)?;
+            writeln!(f, "{} more of {total} calls were never sent to the cluster", total - tasks)?;
         }
         self.exit_text.iter().try_for_each(|text| writeln!(f, "\n{}", hanging(text)))?;
         self.first_error.iter().try_for_each(|ErrorView { task, call, cause }| {

@@ -65,7 +65,7 @@ impl LineView {
 impl Display for LogsView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.forgotten > 0 {
-            writeln!(f, "{} lines are not shown", self.forgotten)?;
+            writeln!(f, "{} log lines are not shown", self.forgotten)?;
         }
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
             let seconds = *at_us as f64 / 1e6;
@@ -96,7 +96,7 @@ mod tests {
         let notes = NotesView { lines, forgotten: 4, ..NotesView::default() };
         let view = LogsView::new(JobId(1), notes);
         let expected = format!(
-            "4 lines are not shown\n      12.346 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"
+            "4 log lines are not shown\n      12.346 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"
         );
         assert_eq!(view.to_string(), expected);
         assert_eq!(serde_json::to_value(&view).unwrap()["lines"][0]["fields"]["rows"], "7");

@@ -31,8 +31,8 @@ pub(super) fn programs() -> anyhow::Result<Programs> {
     let directory = history_directory();
     ensure!(
         directory.is_dir(),
-        "no program has left a history in {}: run one, or name a cluster as --cluster or ALLHANDS_CLUSTER",
+        "no program has left a job history in {}: run one, or name a cluster as --cluster or ALLHANDS_CLUSTER",
         directory.display()
     );
-    Programs::open(directory).context("cannot start the thread that reads the history")
+    Programs::open(directory).context("cannot start the thread that reads the job history")
 }

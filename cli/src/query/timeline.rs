@@ -42,7 +42,7 @@ impl Display for Timeline<'_> {
             "job {job}  {WAITS} waits for others  {QUEUED} queued  {RUNS} runs  {BLOCKED} blocked"
         )?;
         if all.is_empty() {
-            return writeln!(f, "no attempts are recorded");
+            return writeln!(f, "no task attempts are recorded");
         }
         let hidden = all.len().saturating_sub(self.rows);
         let shown = &all[hidden..];

@@ -1,7 +1,7 @@
 # Ends the daemons of this host, and removes its directory.
 if [ -x "$dir/allhands" ]; then
-    said=$("$dir/allhands" host end "$dir" 2>&1) || fail "$said"
+    output=$("$dir/allhands" host end "$dir" 2>&1) || fail "$output"
 fi
-said=$(remove 2>&1)
-[ ! -e "$dir" ] || fail "$said; remove $dir by hand"
+output=$(remove 2>&1)
+[ ! -e "$dir" ] || fail "$output; remove $dir by hand"
 say ok null

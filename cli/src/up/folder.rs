@@ -73,7 +73,7 @@ impl UpDir {
         if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| Folder::is_at(dir))) {
             return Ok(dir);
         }
-        let home = std::env::home_dir().context("cannot find your home: give --dir")?;
+        let home = std::env::home_dir().context("cannot find your home directory: give --dir")?;
         let job = slurm::job().map(|job| format!("-{job}")).unwrap_or_default();
         Ok(home.join(format!(".allhands-up{job}")))
     }
@@ -88,11 +88,12 @@ impl Folder {
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
         ensure!(
             dir.join(LOCK).exists() || Self::is_at(dir) || is_vacant(dir)?,
-            "cannot use {}: it is not empty and has no cluster of `allhands up`; give another --dir",
+            "cannot use {}: it is not empty and has no cluster created by `allhands up`; give another --dir",
             dir.display()
         );
         directory::make(dir, PRIVATE)?;
-        let dir = dir.canonicalize().context("cannot resolve the directory's path")?;
+        let dir =
+            dir.canonicalize().context("cannot resolve the path of the cluster's directory")?;
         let lock = directory::lock(&dir, LOCK, "`allhands up` or `allhands down`")?;
         directory::make(&dir.join(LOGS), PRIVATE)?;
         let file = dir.join(SAVED);

@@ -32,8 +32,11 @@ const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// What to do about the last words of `ssh`.
 const ADVICE: [(&str, &str); 3] = [
     ("Could not resolve", "correct the name, or add it to ~/.ssh/config"),
-    ("Permission denied", "let your key in with `ssh-copy-id HOST`, or name the user as USER@HOST"),
-    ("Host key verification", "check its key with `ssh HOST`"),
+    (
+        "Permission denied",
+        "install your SSH key with `ssh-copy-id HOST`, or name the user as USER@HOST",
+    ),
+    ("Host key verification", "check the host's key with `ssh HOST`"),
 ];
 
 /// Held until a shell answers, so that one `ssh` at a time asks about a host key or for a password.
@@ -96,7 +99,9 @@ impl Login {
             let line = self.next_line()?;
             match line.split_once(' ').unwrap_or((&line, "")) {
                 ("send", _) => self.write(command),
-                ("ok", json) => return serde_json::from_str(json).context("its answer is garbled"),
+                ("ok", json) => {
+                    return serde_json::from_str(json).context("cannot parse the host's answer");
+                }
                 ("failed", why) => bail!("{why}"),
                 _ => {}
             }
@@ -129,7 +134,7 @@ impl Login {
                         self.failure(&format!("no answer within {} s", SILENCE_MAX.as_secs()))
                     );
                 }
-                Ok(0) | Err(_) => return Err(self.failure("its shell has ended")),
+                Ok(0) | Err(_) => return Err(self.failure("the shell on the host has exited")),
             }
             if let Some(answer) = String::from_utf8_lossy(&line).strip_prefix(MARK) {
                 return Ok(answer.trim_end().to_owned());
@@ -140,16 +145,17 @@ impl Login {
     /// Explains why no answer comes.
     fn failure(&mut self, otherwise: &str) -> anyhow::Error {
         self.end();
-        let said = String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
+        let log_text =
+            String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
         // Through a jump host, the cause is followed by a line that only says that the connection has closed.
-        let mut lines = said.lines().rev().map(|line| line.trim().trim_end_matches('.'));
-        let known = lines.clone().find_map(|line| {
+        let mut lines = log_text.lines().rev().map(|line| line.trim().trim_end_matches('.'));
+        let diagnosis = lines.clone().find_map(|line| {
             ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
         });
         let last = lines.find(|line| !line.is_empty()).unwrap_or(otherwise);
         let (cause, advice) = match self.is_step {
             true => (last, "check that `srun --overlap --nodelist=HOST sh` works"),
-            false => known.unwrap_or((last, "check that `ssh HOST sh` gives a shell")),
+            false => diagnosis.unwrap_or((last, "check that `ssh HOST sh` gives a shell")),
         };
         let advice = advice.replace(" HOST", &format!(" {}", self.name));
         anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.name)))

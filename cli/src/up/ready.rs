@@ -60,14 +60,14 @@ pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Resul
             match status {
                 Ok(_) if waiting.is_empty() => break,
                 Err(error) if is_late || waiting.is_empty() || !has_majority => {
-                    let advice = "cannot start the cluster; mend the cause and run `allhands up` again, or run `allhands down`";
+                    let advice = "cannot start the cluster; fix the cause and run `allhands up` again, or run `allhands down`";
                     return Err(anyhow!(error).context(advice));
                 }
                 Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
             }
         }
         if let Some(gateway) = operator.gateway().await {
-            output::say(format_args!("UDP gets no answer: programs go through `ssh {}`", gateway.host));
+            output::say(format_args!("the coordinators do not answer over UDP, so programs go through `ssh {}`", gateway.host));
         }
         operator.close().await;
         Ok(joined)
@@ -103,8 +103,8 @@ fn check(folder: &Folder, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
     }
     if is_late {
         bail!(
-            "it does not reach {} within {} s; let UDP pass between the hosts (--port fixes the ports), or name a \
-             coordinator's host as HOST=ADDRESS",
+            "the host did not reach {} within {} s; allow UDP between the hosts (--port sets the \
+             ports), or name a coordinator's host as HOST=ADDRESS",
             folder.addresses().join(","),
             DEADLINE.as_secs()
         );

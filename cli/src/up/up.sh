@@ -5,7 +5,7 @@ elsewhere="or give another --host-dir"
 
 [ "$(uname -sm)" = "$system" ] ||
     fail "it runs $(uname -sm), and this command is built for $system; run \`allhands up\` on a machine of its kind"
-said=$({ mkdir -p "$base" && { [ -d "$dir" ] || mkdir -m 700 "$dir"; }; } 2>&1) || fail "$said; mend that, $elsewhere"
+output=$({ mkdir -p "$base" && { [ -d "$dir" ] || mkdir -m 700 "$dir"; }; } 2>&1) || fail "$output; mend that, $elsewhere"
 
 command=$dir/allhands-$hash
 if [ ! -e "$command" ]; then
@@ -13,12 +13,12 @@ if [ ! -e "$command" ]; then
     [ "${free:-$room}" -ge "$room" ] ||
         fail "$base has $((free / 1024)) MiB free, and $((room / 1024)) are needed; make room, $elsewhere"
     say send
-    said=$(head -c "$bytes" 2>&1 >"$dir/new") || fail "$base does not take the command ($said); make room, $elsewhere"
+    output=$(head -c "$bytes" 2>&1 >"$dir/new") || fail "$base does not take the command ($output); make room, $elsewhere"
     [ "$(wc -c <"$dir/new")" -eq "$bytes" ] || fail "the copy of the command was cut short; try again"
     chmod 700 "$dir/new"
-    said=$("$dir/new" --version 2>&1) || case $? in
+    output=$("$dir/new" --version 2>&1) || case $? in
     126) fail "programs cannot run in $base, which may be mounted noexec; give another --host-dir, as in /var/tmp" ;;
-    *) fail "the command does not run there ($said); use the command of a release, which needs only glibc 2.28" ;;
+    *) fail "the command does not run there ($output); use the command of a release, which needs only glibc 2.28" ;;
     esac
     rm -f "$dir"/allhands-*
     mv "$dir/new" "$command"

@@ -79,8 +79,7 @@ fn coordinator_logs_missing_peers_and_its_leader() {
 
     let first = three.start(1);
     until_logged(&three.log(1), &format!("coordinator 1 is ready at {}", three.addresses[0]));
-    let waits =
-        "coordinator 1 has an empty directory and is waiting for all coordinators: 1 of 3 answer";
+    let waits = "coordinator 1 has an empty data directory and is waiting for all coordinators: 1 of 3 answer";
     until_logged(&three.log(1), waits);
     let others = [2, 3].map(|id| three.start(id));
     three.until_founded();
@@ -166,7 +165,7 @@ fn daemons_report_their_status_to_systemd() {
         (manager, Again::start(&mut command, &dir.join(format!("{id}.log"))))
     };
     let (of_first, _first) = start(1);
-    let heard = of_first.hears("STATUS=waits: it cannot reach a leader");
+    let heard = of_first.hears("STATUS=waits: this coordinator cannot reach a leader");
     assert!(heard.contains(&"READY=1".to_owned()), "{heard:?}");
     let _others = [2, 3].map(|id| {
         let (manager, running) = start(id);

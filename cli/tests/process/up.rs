@@ -93,8 +93,8 @@ fn up_skips_bad_hosts_adds_them_later_and_down_leaves_no_files() {
     );
     for sentence in [
         "cannot start unknown: ssh: Could not resolve hostname unknown: Name or service not known; correct the name",
-        "cannot start locked: me@locked: Permission denied (publickey); let your key in with `ssh-copy-id locked`",
-        "cannot start a.alias: it is the same machine as a",
+        "cannot start locked: me@locked: Permission denied (publickey); install your SSH key with `ssh-copy-id locked`",
+        "cannot start a.alias: this host is the same machine as a",
         "a: a coordinator and a worker",
     ] {
         assert!(stderr.contains(sentence), "{stderr}");

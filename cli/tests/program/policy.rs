@@ -123,7 +123,7 @@ pub(crate) fn an_operator_cancels_a_group() {
     let id = late_one["batch"].as_str().unwrap();
     let explained = output(&mut dev.ask(["explain", &format!("{id}:0")]));
     assert!(explained.contains("its delay is not over"), "{explained}");
-    assert!(explained.contains("it belongs to group late"), "{explained}");
+    assert!(explained.contains("the task belongs to group late"), "{explained}");
 
     let (code, _, error) = run(&mut dev.ask(["cancel", id, "--group", "late"]));
     assert!(code != Some(0) && error.contains("--group needs a job"), "{error}");

@@ -82,7 +82,7 @@ pub(crate) fn only_the_pool_with_what_a_task_needs_starts_a_worker() {
     let gpu = Resources::cpus(1).with("gpu", 1);
     let call = cluster.submit(delayed(u64::isqrt)(4).resources(gpu)).unwrap();
     let plain = Pool::start(&dev, "--max 1", &["false"]);
-    plain.await_line("no worker starts for tasks that need 1 gpu: those of this pool have 0");
+    plain.await_line("no worker starts for tasks that need 1 gpu: this pool's workers have 0");
     assert!(!plain.said().contains("starts as"), "{}", plain.said());
     plain.stop();
     let pool = Pool::start(&dev, "--max 1 --resource gpu=1 --idle-timeout 2s", &["sh"]);
@@ -123,11 +123,11 @@ pub(crate) fn a_start_that_fails_is_reported() {
     let _call = cluster.submit(delayed(u64::isqrt)(4)).unwrap();
     for (flags, command, cause) in [
         ("--max 1", "false", "`false` has failed (exit status: 1)"),
-        ("--max 1 --start-timeout 1s", "true", "it has not joined within 1s"),
+        ("--max 1 --start-timeout 1s", "true", "the worker has not joined within 1s"),
     ] {
         let pool = Pool::start(&dev, flags, &[command]);
         pool.await_line(cause);
-        pool.await_line("The next start waits 10s");
+        pool.await_line("Trying another worker in 10s");
         pool.stop();
     }
     let mut pool = Pool::start(&dev, "--max 1", &["no-such-command"]);

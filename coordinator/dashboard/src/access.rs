@@ -31,7 +31,7 @@ pub(crate) async fn check_origin(
     next: Next,
 ) -> Result<Response, Problem> {
     let host = text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
-    let host = host.ok_or_else(|| Problem::forbidden("The request names no host."))?;
+    let host = host.ok_or_else(|| Problem::forbidden("The request has no Host header."))?;
     if site.address.ip().is_loopback() {
         // DNS rebinding: any site can point its own name at loopback.
         let name = host.host().trim_matches(['[', ']']);
@@ -45,7 +45,9 @@ pub(crate) async fn check_origin(
     }
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, origin)| origin == host);
     if !request.method().is_safe() && !text(&request, &header::ORIGIN).is_none_or(is_own) {
-        return Err(Problem::forbidden("Another site has sent this request."));
+        return Err(Problem::forbidden(
+            "This request is refused because it came from another website.",
+        ));
     }
     Ok(next.run(request).await)
 }

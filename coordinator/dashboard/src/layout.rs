@@ -83,7 +83,7 @@ impl Problem {
     }
 
     pub(crate) fn no_leader() -> Self {
-        let text = "No leader answers. An election takes a few seconds, and needs a majority of the coordinators.";
+        let text = "No coordinator answers as the leader. An election takes a few seconds, and needs a majority of the coordinators.";
         Self { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
     }
 }

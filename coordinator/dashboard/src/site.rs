@@ -134,7 +134,9 @@ impl Site {
         let permit = Arc::clone(&self.readers).acquire_owned().await;
         let answer = self.ask(&viewer, Question::Live(job)).await;
         let missing = answer.as_ref().err().cloned().unwrap_or_else(|| {
-            Problem::not_found(format!("There is no job {job}, or it is older than the history."))
+            Problem::not_found(format!(
+                "There is no job {job}, or it is too old to be in the job history."
+            ))
         });
         if answer.is_ok() {
             self.catch_up().await;

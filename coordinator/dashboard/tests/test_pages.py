@@ -49,7 +49,7 @@ def test_pages_show_a_running_job_until_it_is_cancelled(cluster, page):
     page.goto(f"{cluster.url()}/jobs/{job}/errors")
     expect(page.locator(".group h2")).to_have_text(["4 ×", "2 ×", "2 ×"])
     page.get_by_role("link", name='parse("")').first.click()
-    expect(main).to_contain_text(re.compile("a line is empty.*it was started 2 times", re.DOTALL))
+    expect(main).to_contain_text(re.compile("a line is empty.*the task was started 2 times", re.DOTALL))
     page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Cancel job").click()
     expect(page.locator("h1 .badge")).to_have_text("cancelled")
@@ -61,7 +61,7 @@ def test_one_task_is_explained_and_cancelled(cluster, page):
     page.goto(cluster.ask("dashboard")["links"]["1"])
     page.goto(f"{cluster.url()}/jobs/{job}/timeline?by=calls")
     page.locator(".label a", has_text="600000").click()
-    expect(page.locator(".explanation")).to_contain_text("it runs on worker")
+    expect(page.locator(".explanation")).to_contain_text("the task runs on worker")
     page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Cancel task").click()
     assert cluster.over(job)["cancelled"] == 1

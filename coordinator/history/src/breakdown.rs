@@ -224,16 +224,17 @@ impl Cause {
         let text = match self {
             Self::Work => "Time spent on useful work.",
             Self::Failures => "See the errors page for the causes.",
-            Self::Cancelled => "Their results were no longer needed.",
-            Self::Unread => "The program has to take results before more tasks start.",
+            Self::Cancelled => "The results of these tasks were no longer needed.",
+            Self::Unread => "The program has to read the finished results before more tasks start.",
             Self::Memory => {
-                "The workers' memory holds fewer of these tasks than their slots do. Ask for less, or add memory."
+                "The workers have too little memory to run one of these tasks in every slot. \
+                 Request less memory per task, or add memory."
             }
             Self::Resource => {
                 "The workers have too little of the resource that these tasks need to fill their \
                  slots."
             }
-            Self::Cap => "The call allows fewer tasks at once than there are slots.",
+            Self::Cap => "The call's n_jobs allows fewer tasks at once than there are slots.",
             Self::OtherJobs => {
                 let most = neighbours.iter().max_by_key(|other| other.used());
                 let name = most.and_then(|other| other.name.as_deref());
@@ -248,7 +249,7 @@ impl Cause {
                     each.map(|(worker, during)| (during.end - during.start, worker)).max();
                 let (us, worker) = longest.unwrap_or_default();
                 let (worker, time) = (run.worker_name(worker), duration(us));
-                return format!("{worker} took {time} until its slots ran their first tasks.");
+                return format!("{worker} took {time} to start its first tasks.");
             }
             Self::Short => {
                 let time = duration(mean_attempt_us(run).unwrap_or(0));
@@ -271,7 +272,7 @@ impl Cause {
             Self::Program if run.has_unrecorded_tasks() => {
                 "No recorded task was ready: some tasks of this job are counted but not recorded."
             }
-            Self::Program => "The program had no calls for the cluster.",
+            Self::Program => "The program had submitted no tasks to run.",
             Self::Deaths => {
                 let killed = bars().find(|bar| bar.phase == Phase::Killed).map(|bar| bar.span);
                 let error = run.errors().find(|(error, _)| {
@@ -287,26 +288,28 @@ impl Cause {
                     *longest = fetches.map(us).sum::<u64>().max(*longest);
                 }
                 waited.retain(|_, us| *us > 0);
-                let others = if waited.len() > 1 { " Other workers fetched too." } else { "" };
+                let others =
+                    if waited.len() > 1 { " Other workers fetched arrays too." } else { "" };
                 let (worker, us) = waited.into_iter().max_by_key(|(_, us)| *us).unwrap_or_default();
                 let (worker, time) = (run.worker_name(worker), duration(us));
                 return format!(
-                    "{worker} did not have the arrays of its tasks, and fetched for {time}.{others} Give a task only the slice that it reads."
+                    "{worker} spent {time} fetching the arrays that its tasks read.{others} Give \
+                     a task only the slice that it reads."
                 );
             }
             Self::LostWorker => {
                 let (at, worker) = run.losses().next().unwrap_or_default();
                 let (worker, at) = (run.worker_name(worker), duration(at));
                 return format!(
-                    "{worker} was declared lost {at} into the job. Its tasks ran again, and its \
-                     slots were missing. Its log may say why."
+                    "{worker} was declared lost {at} into the job. Its tasks ran again, and the \
+                     job had fewer slots. Its log may say why."
                 );
             }
             Self::Tail => {
                 let Some(longest) = bars().max_by_key(|bar| us(bar)) else { return String::new() };
                 let (title, time) = (run.title(longest.span), duration(us(longest)));
                 return format!(
-                    "The longest is {title}, with {time}. Split long tasks, or start them first."
+                    "The longest task is {title}, with {time}. Split long tasks, or start them first."
                 );
             }
         };

@@ -350,7 +350,9 @@ impl Journal {
         let disk = rustix::fs::statvfs(&self.dir)?;
         match disk.f_bavail.saturating_mul(disk.f_frsize) > DISK_BYTES_SPARED {
             true => Ok(()),
-            false => Err(io::Error::other("its disk is nearly full: free some space there")),
+            false => Err(io::Error::other(
+                "the job history's disk is nearly full: free some space there",
+            )),
         }
     }
 

@@ -108,7 +108,9 @@ impl Programs {
                     None => Answer::Unknown(format!("task {task} is over, or was never submitted")),
                 }
             }
-            _ => Answer::Refused("only a cluster can answer this: name one with --cluster".into()),
+            _ => Answer::Refused(
+                "only a cluster can answer this request: name one with --cluster".into(),
+            ),
         }
     }
 

@@ -19,7 +19,8 @@ pub fn exit_text(job: &Summary) -> Option<String> {
         Exit::Failed(why) => format!("The program has failed: {why}"),
         Exit::Interrupted => "The program was interrupted.".into(),
         Exit::Lost if job.ended_ms.is_none() => {
-            "The program is not connected. The job ends unless it is back within its lease.".into()
+            "The program is not connected. The job ends unless the program reconnects in time."
+                .into()
         }
         Exit::Lost => {
             "The program disconnected without notice: it may have been killed or cut off.".into()

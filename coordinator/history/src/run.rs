@@ -217,35 +217,46 @@ impl Run {
             _ => None,
         });
         let how = match (end, error) {
-            (None, _) => "it has not ended".into(),
-            (Some(End::Ran), _) if failed == 0 => "it has ended, with a value".into(),
-            (_, Some(error)) => format!("it has ended without a value: {}", error.cause),
+            (None, _) => "the task has not ended".into(),
+            (Some(End::Ran), _) if failed == 0 => "the task has ended and returned a value".into(),
+            (_, Some(error)) => format!("the task has ended without a value: {}", error.cause),
             (Some(End::Ran), None) => {
-                format!("it has ended, as one of {} tasks of which {failed} failed", range.len())
+                format!(
+                    "the task has ended; it is recorded only as one of {} tasks, of which {failed} failed",
+                    range.len()
+                )
             }
             _ if last.queued_for == QueuedFor::Cache => {
-                "it has ended with the outcome of an identical call".into()
+                "the task has ended, reusing the result of an identical call".into()
             }
-            (Some(End::Hopeless), None) => "it did not run: a task that it needs failed".into(),
-            (Some(_), None) => "it was stopped before it had a value".into(),
+            (Some(End::Hopeless), None) => {
+                "the task did not run: a task that it needs failed".into()
+            }
+            (Some(_), None) => "the task was stopped before it returned a value".into(),
         };
         let Summary { job, name, .. } = &self.summary;
         let mut lines = vec![how];
         if self.is_cut && (failed > 0 || end != Some(End::Ran)) {
-            lines.push("a later try may be missing: not all of its job is recorded".into());
+            lines.push(
+                "a later attempt of the task may be missing: the job is only partly recorded"
+                    .into(),
+            );
         }
         let workers: Vec<_> =
             tries.iter().filter_map(|span| Some(span.stretch.attempt?.1)).collect();
         lines.extend(workers.last().map(|worker| {
             match (workers.len(), self.worker_name(*worker)) {
-                (1, worker) => format!("it was started once, on worker {worker}"),
-                (times, worker) => format!("it was started {times} times, last on worker {worker}"),
+                (1, worker) => format!("the task was started once, on worker {worker}"),
+                (times, worker) => {
+                    format!("the task was started {times} times, last on worker {worker}")
+                }
             }
         }));
         lines.extend(
-            (range.len() == 1 && run_us > 0).then(|| format!("it ran for {}", duration(run_us))),
+            (range.len() == 1 && run_us > 0)
+                .then(|| format!("the task ran for {}", duration(run_us))),
         );
-        lines.push(format!("it is {}, of job {job} ({name})", self.task_title(task)));
+        lines.push(format!("the task is {}, of job {job} ({name})", self.task_title(task)));
         Some(lines)
     }
 
@@ -322,7 +333,10 @@ mod tests {
         let explanation = run.explain(task(7)).unwrap();
         assert_eq!(
             explanation[..2],
-            ["it has ended, with a value", "it was started 2 times, last on worker w2"]
+            [
+                "the task has ended and returned a value",
+                "the task was started 2 times, last on worker w2"
+            ]
         );
     }
 

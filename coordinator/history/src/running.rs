@@ -16,8 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
 /// Stands for a stack that has not come.
-pub const NO_STACK: &str =
-    "no stack: the task has just begun, blocks the signal, or its program is of an earlier release";
+pub const NO_STACK: &str = "no stack: the task has just begun, or blocks the signal that requests stack traces, or its program uses an older allhands";
 
 /// Has the stacks of a job's running tasks taken, and waits for them. `ask` asks the leader.
 ///

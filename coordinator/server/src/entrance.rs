@@ -117,7 +117,7 @@ impl ServerHandle {
             {
                 tracing::warn!(
                     cause = chain(&down),
-                    "a link ended: cannot decode the peer's message"
+                    "closing a stream: cannot decode the peer's message"
                 );
             }
             _ => tracing::debug!(cause = chain(&down), "a link ended"),

@@ -136,18 +136,18 @@ impl Segments {
         if state.latched {
             return Err(AppendError::Latched);
         }
-        if let Some(known) = state.index.get(id) {
+        if let Some(location) = state.index.get(id) {
             // A copy found by the scan at start may be torn. Keep it only if it is intact.
-            let stored = match known.proven {
-                true => self.head(&state, id, known).map(|place| place.head),
-                false => self.read_known(&state, id, known).map(|(head, _)| head),
+            let stored = match location.proven {
+                true => self.head(&state, id, location).map(|place| place.head),
+                false => self.read_located(&state, id, location).map(|(head, _)| head),
             };
             match stored {
                 Ok(stored) if stored == head => {
                     state.index.prove(id);
                     return Ok(());
                 }
-                Ok(_) if known.proven => return Err(AppendError::Conflict { id }),
+                Ok(_) if location.proven => return Err(AppendError::Conflict { id }),
                 _ => {}
             }
             self.take_out(&mut state, id);
@@ -176,15 +176,15 @@ impl Segments {
 
     /// The bytes of a segment: from RAM, else from its file, checked.
     pub fn read(&self, id: SegmentId) -> Result<Bytes, ReadError> {
-        let (known, source) = {
+        let (location, source) = {
             let mut state = self.lock().ok_or(ReadError::Unknown { id })?;
             if let Some(bytes) = state.unwritten.get(id).or_else(|| state.cache.get(id)) {
                 return Ok(bytes);
             }
-            let known = state.index.get(id).ok_or(ReadError::Unknown { id })?;
-            (known, state.index.source(known).ok_or(ReadError::Unknown { id })?)
+            let location = state.index.get(id).ok_or(ReadError::Unknown { id })?;
+            (location, state.index.source(location).ok_or(ReadError::Unknown { id })?)
         };
-        let (_, bytes) = source.read(&self.shared.dir, id, known)?;
+        let (_, bytes) = source.read(&self.shared.dir, id, location)?;
         if Cache::keeps(bytes.len())
             && let Some(mut state) = self.lock()
             && state.index.get(id).is_some()
@@ -220,7 +220,7 @@ impl Segments {
         // A file that cannot be removed wastes space until the next start finds it empty.
         let path = format::file_path(&self.shared.dir, empty);
         if let Err(error) = self.shared.disk.remove(&path) {
-            tracing::warn!(?path, %error, "cannot remove an empty segment file");
+            tracing::warn!(?path, %error, "cannot remove an empty task data file");
         }
     }
 
@@ -228,20 +228,20 @@ impl Segments {
         &self,
         state: &State,
         id: SegmentId,
-        known: Location,
+        location: Location,
     ) -> Result<SegmentPlace, ReadError> {
-        let source = state.index.source(known).ok_or(ReadError::Unknown { id })?;
-        source.head(&self.shared.dir, id, known)
+        let source = state.index.source(location).ok_or(ReadError::Unknown { id })?;
+        source.head(&self.shared.dir, id, location)
     }
 
-    fn read_known(
+    fn read_located(
         &self,
         state: &State,
         id: SegmentId,
-        known: Location,
+        location: Location,
     ) -> Result<(SegmentHead, Bytes), ReadError> {
-        let source = state.index.source(known).ok_or(ReadError::Unknown { id })?;
-        source.read(&self.shared.dir, id, known)
+        let source = state.index.source(location).ok_or(ReadError::Unknown { id })?;
+        source.read(&self.shared.dir, id, location)
     }
 
     /// `None` after a panic under the lock: the contents of the files are then unknown.

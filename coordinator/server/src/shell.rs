@@ -375,7 +375,7 @@ impl Shell {
                     let encoded = match proposals::encode(entry) {
                         Ok(encoded) => encoded,
                         Err(error) => {
-                            tracing::error!(%error, "cannot encode a log entry; dropping it");
+                            tracing::error!(%error, "cannot encode a Raft log entry; dropping it");
                             continue;
                         }
                     };
@@ -392,7 +392,7 @@ impl Shell {
     /// longer leads, and peers repeat their requests to the next leader.
     fn decided(&mut self, outcome: Result<(), ProposalError>) {
         if let Err(error) = outcome {
-            tracing::debug!(%error, "a proposal was not accepted");
+            tracing::debug!(%error, "cannot append to the Raft log; stepping down as leader");
             self.step_down();
         }
     }
@@ -533,12 +533,12 @@ impl Shell {
                     }
                     Err(error) => {
                         let error = chain(&error);
-                        tracing::error!(%error, "cannot store a segment; coordinator stopping");
+                        tracing::error!(%error, "cannot store task data; coordinator stopping");
                         Err(())
                     }
                 },
                 Err(error) => {
-                    tracing::error!(%error, index = index.0, "cannot decode a log entry; coordinator stopping");
+                    tracing::error!(%error, index = index.0, "cannot decode a Raft log entry; coordinator stopping");
                     Err(())
                 }
             },

@@ -27,10 +27,10 @@ use crate::shell::{Channels, LINK_EVENTS_MAX, Log, Shell};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Its segment files cannot be opened.
-    #[error("cannot open the segment files")]
+    #[error("cannot open the task data files")]
     Segments(#[from] OpenSegmentsError),
     /// Its folder of programs cannot be read.
-    #[error("cannot open the folder of programs {dir}")]
+    #[error("cannot open the folder of stored executables {dir}")]
     Programs { dir: PathBuf, source: std::io::Error },
     /// A segment of an entry was not stored.
     #[error("the coordinator failed")]

@@ -13,7 +13,7 @@ impl<'a> BytesIn<'a> {
         let (front, rest) = self.0.split_at_checked(length).ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{length} bytes expected, {} left", self.0.len()),
+                format!("truncated record: {length} bytes expected, {} left", self.0.len()),
             )
         })?;
         self.0 = rest;
@@ -46,9 +46,10 @@ impl<'a> BytesIn<'a> {
     pub(crate) fn end(&self) -> io::Result<()> {
         match self.0.len() {
             0 => Ok(()),
-            left => {
-                Err(io::Error::new(io::ErrorKind::InvalidData, format!("{left} bytes left over")))
-            }
+            left => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{left} bytes left over after decoding a record"),
+            )),
         }
     }
 }

@@ -87,7 +87,7 @@ impl Compactor {
             Ok(Err(error)) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "cannot compact segment files; disabled until the next start"
+                    "cannot compact task data files; compaction is disabled until the next start"
                 );
                 false
             }

@@ -15,10 +15,10 @@ pub enum StartError {
     #[error("cannot use the data directory")]
     Claim(#[from] ClaimError),
     /// The log is damaged or cannot be opened.
-    #[error("cannot use the log")]
+    #[error("cannot open the Raft log")]
     Log(#[from] OpenLogError),
     /// The snapshots cannot be read or made.
-    #[error("cannot open the snapshots")]
+    #[error("cannot open the Raft snapshots")]
     Snapshots(#[source] io::Error),
     /// openraft refused: the settings, or a log and snapshots that do not connect.
     #[error("cannot start raft: {cause}")]
@@ -78,7 +78,7 @@ pub enum MembershipError {
     #[error("outcome unknown: the leader was deposed before the change was committed")]
     Unknown,
     /// The last change, or the leader's first entry, is not committed yet. Ask again.
-    #[error("the last change is being committed")]
+    #[error("the previous membership change is still being committed")]
     Busy,
     /// An unknown node, no voter left. See the cause.
     #[error("refused: {cause}")]

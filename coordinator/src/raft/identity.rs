@@ -24,7 +24,7 @@ pub enum ClaimError {
     InUse { dir: PathBuf },
     /// It belongs to another node or cluster.
     #[error(
-        "{dir} belongs to {found}, this is {expected}: give this coordinator a directory of its own"
+        "{dir} belongs to {found}, but this is {expected}: give this coordinator a directory of its own"
     )]
     NotOurs {
         dir: PathBuf,
@@ -37,7 +37,7 @@ pub enum ClaimError {
     #[error("{dir} is neither empty nor a coordinator's directory: refusing to use it")]
     Unknown { dir: PathBuf },
     /// An I/O error.
-    #[error("cannot claim the directory {dir}")]
+    #[error("cannot lock and initialise the data directory {dir}")]
     Io {
         dir: PathBuf,
         #[source]

@@ -76,7 +76,7 @@ impl Machine {
         request: impl FnOnce(oneshot::Sender<T>) -> CoreRequest,
     ) -> io::Result<T> {
         let (reply, answer) = oneshot::channel();
-        let stopped = || io::Error::other("the core loop has stopped");
+        let stopped = || io::Error::other("the coordinator's main loop has stopped");
         self.core.send(request(reply)).await.map_err(|_| stopped())?;
         answer.await.map_err(|_| stopped())
     }

@@ -139,7 +139,7 @@ pub enum PeerReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// Meant for another node or cluster: the sender's address book is outdated.
-    #[error("this is coordinator {node} of cluster {cluster}")]
+    #[error("the request reached the wrong node: this is coordinator {node} of cluster {cluster}")]
     NotMe {
         /// The coordinator that answers.
         node: NodeId,
@@ -155,7 +155,9 @@ pub enum Refusal {
     #[error("stopped: {cause}")]
     Stopped { cause: String },
     /// The node's log is empty, and it does not take part yet.
-    #[error("its log is empty: it takes part once it has heard from all coordinators")]
+    #[error(
+        "the coordinator's log is empty: it takes part in Raft only once it has heard from all coordinators"
+    )]
     NotAdmitted,
 }
 
@@ -207,7 +209,11 @@ pub(crate) fn unpack(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry
         };
         entries.push(Entry { log_id: id, payload });
     }
-    if bulk.is_empty() { Ok(entries) } else { Err(malformed("the payload has trailing bytes")) }
+    if bulk.is_empty() {
+        Ok(entries)
+    } else {
+        Err(malformed("the payload of a Raft message has trailing bytes"))
+    }
 }
 
 pub(crate) fn malformed(what: impl Into<String>) -> Refusal {

@@ -59,9 +59,11 @@ impl Pipelines {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { number: turn.number, request, answer };
         if pipeline.send(waiting).await.is_err() {
-            return overtaken("the append pipeline was closed");
+            return overtaken("the stream of log entries from the leader was closed");
         }
-        answered.await.unwrap_or_else(|_| overtaken("the append pipeline was closed"))
+        answered
+            .await
+            .unwrap_or_else(|_| overtaken("the stream of log entries from the leader was closed"))
     }
 
     fn find(&self, raft: &Raft, from: NodeId, turn: Turn) -> Option<mpsc::Sender<Waiting>> {
@@ -100,7 +102,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                 let (reply, ends) = match answer {
                     Some(Ok(result)) => (PeerReply::Append(result.clone()), result.is_err()),
                     Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: fatal.to_string() }), true),
-                    None => (overtaken("the append pipeline was closed"), true),
+                    None => (overtaken("the stream of log entries from the leader was closed"), true),
                 };
                 // The asker may have given up; the entries are appended all the same.
                 drop(asker.send(reply));
@@ -112,7 +114,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                 let Ok(Some(Waiting { number, request, answer })) = waiting else { return };
                 // Refuse a repeated turn, and a faulty sender that has too many appends in flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
-                    drop(answer.send(overtaken("the append is a duplicate, or too many are in flight")));
+                    drop(answer.send(overtaken("the request to append log entries is a duplicate, or too many are in flight")));
                     continue;
                 }
                 early.insert(number, (request, answer));

@@ -124,12 +124,14 @@ impl Receiver {
             for head in heads {
                 let length = head.length as usize;
                 if length > bulk.len() {
-                    return Err(malformed("the segments are longer than the message's payload"));
+                    return Err(malformed(
+                        "the snapshot's data segments are longer than the message's payload",
+                    ));
                 }
                 let bytes = bulk.split_to(length);
                 if !head.matches(&bytes) {
                     return Err(malformed(format!(
-                        "segment {} does not match its header",
+                        "task data segment {} does not match its header",
                         head.id
                     )));
                 }
@@ -138,7 +140,7 @@ impl Receiver {
             if bulk.is_empty() {
                 Ok(PeerReply::Stored)
             } else {
-                Err(malformed("the payload has trailing bytes"))
+                Err(malformed("the payload of a Raft message has trailing bytes"))
             }
         });
         let reply = stored.await.map_err(io::Error::other).map_err(stopped)?;
@@ -165,7 +167,7 @@ impl Receiver {
         });
         let (complete, meta) = checked.await?;
         if !complete {
-            return Err(malformed("segments are still missing"));
+            return Err(malformed("some of the snapshot's data segments are still missing"));
         }
         let snapshot = openraft::alias::SnapshotOf::<TypeConfig, _> { meta, snapshot: handle };
         let response = raft.install_full_snapshot(vote, snapshot).await;
@@ -189,16 +191,15 @@ impl Receiver {
             return Ok(Arc::clone(heads));
         }
         if transfer.received != transfer.file_bytes {
-            return Err(malformed("the state file is not complete"));
+            return Err(malformed("the snapshot's state file is not complete"));
         }
         let handle = SnapshotHandle { dir: transfer.scratch.clone() };
         fs::rename(transfer.scratch.join("file"), handle.state_path()).map_err(stopped)?;
         let read = spawn_blocking(move || handle.read());
-        let file: SnapshotFile = read
-            .await
-            .map_err(io::Error::other)
-            .flatten()
-            .map_err(|error| malformed(format!("the state file: {error}")))?;
+        let file: SnapshotFile =
+            read.await.map_err(io::Error::other).flatten().map_err(|error| {
+                malformed(format!("cannot read the snapshot's state file: {error}"))
+            })?;
         let heads = Arc::new(file.places.iter().map(|place| place.head).collect());
         transfer.heads = Some(Arc::clone(&heads));
         Ok(heads)

@@ -39,7 +39,9 @@ pub(crate) async fn send<T: PeerTransport>(
     let rounds_max = places.len() / message::MISSING_SEGMENTS_MAX + 2;
     for round in 1.. {
         if round > rounds_max {
-            return Err(retry("the follower still lacks segments after all were sent"));
+            return Err(retry(
+                "the follower still lacks some of the snapshot's data segments after all were sent",
+            ));
         }
         let missing =
             match ask(peer, PeerCall::SnapshotMissing { transfer }, Bytes::new(), ttl).await? {
@@ -49,9 +51,9 @@ pub(crate) async fn send<T: PeerTransport>(
         if missing.is_empty() {
             break;
         }
-        for batch in batches(&places, &missing)
-            .ok_or_else(|| retry("the follower asked for segments that are not in the snapshot"))?
-        {
+        for batch in batches(&places, &missing).ok_or_else(|| {
+            retry("the follower asked for data segments that are not in the snapshot")
+        })? {
             send_segments(peer, transfer, snapshot, batch, ttl).await?;
         }
     }

@@ -37,8 +37,10 @@ pub(crate) struct Node {
 const fn names(relation: Relation) -> [&'static str; 3] {
     match relation {
         Relation::Child => ["child", "calls", "a task submits another"],
-        Relation::Argument => ["argument", "feeds", "its result is an argument of the other"],
-        Relation::Returned => ["returned", "returns", "it returns the other's execution"],
+        Relation::Argument => ["argument", "feeds", "a task's result is an argument of another"],
+        Relation::Returned => {
+            ["returned", "returns", "a task returns another task's result as its own"]
+        }
     }
 }
 

@@ -53,10 +53,10 @@ pub(super) async fn workers(
                     td { @for (name, number) in &worker.resources.custom { (name) "=" (number) " " } }
                     td.wraps {
                         @if let Some(loss) = &worker.lost {
-                            @if loss.silent { "It stopped responding " } @else { "Its connection ended " }
+                            @if loss.silent { "The worker stopped responding " } @else { "The worker's connection ended " }
                             (duration(loss.ago_ms * 1000)) " ago."
                         }
-                        @if let Some(why) = &worker.refuses { "It cannot run a program: " (why) }
+                        @if let Some(why) = &worker.refuses { "The worker cannot run a program: " (why) }
                     }
                 }
             }
@@ -166,11 +166,12 @@ async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
 }
 
 fn check<'a>(site: &'a Site, viewer: &Viewer) -> Result<&'a Observer, Problem> {
-    let observer =
-        site.observer().ok_or_else(|| Problem::not_found("Only a cluster has this page."))?;
+    let observer = site.observer().ok_or_else(|| {
+        Problem::not_found("This page is available only on a cluster, not for local runs.")
+    })?;
     match viewer {
         Viewer::Owner(_) => Err(Problem::forbidden(
-            "This page is for operators. Your certificate shows your own jobs.",
+            "This page is for operators. Your certificate gives access only to your own jobs.",
         )),
         Viewer::Local | Viewer::Operator(_) => Ok(observer),
     }

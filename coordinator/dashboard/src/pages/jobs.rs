@@ -56,7 +56,10 @@ pub(super) async fn page(
     let (mut jobs, problem) = match site.ask(&viewer, Question::Running).await {
         Ok(Answer::Summaries(running)) => {
             site.catch_up().await;
-            (running.jobs, (running.more > 0).then(|| "The newest thousand are listed.".into()))
+            (
+                running.jobs,
+                (running.more > 0).then(|| "Only the newest thousand jobs are listed.".into()),
+            )
         }
         other => (Vec::new(), other.err().map(|problem| problem.text)),
     };
@@ -73,7 +76,7 @@ pub(super) async fn page(
         @if let Some(problem) = problem { p.notice { "Running jobs are missing here. " (problem) } }
         @if site.observer().is_none() {
             p.quiet {
-                "Your programs without a cluster keep this history, with some of their arguments, in "
+                "Programs that you run without a cluster store this history, including some task arguments, in "
                 code { (history_directory().display()) } ". " code { (HISTORY_VARIABLE) "=0" } " turns that off."
             }
         }

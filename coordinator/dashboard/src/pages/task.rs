@@ -69,7 +69,7 @@ fn details(run: &Run, task: TaskId) -> Markup {
         [("previous task", task.index.checked_sub(1)), ("next task", task.index.checked_add(1))];
     html! {
         @if run.call(task).is_none() && last.stretch.started.is_some() {
-            p.quiet { "Its arguments are not kept: they are long, or it was one of many quick tasks." }
+            p.quiet { "This task's arguments were not recorded: they are too large, or it was one of many quick tasks." }
         }
         p.facts {
             @if let Some(parent) = last.parent { span { "called by " (link(parent)) } }
@@ -126,5 +126,5 @@ pub(super) fn state(span: &Span) -> String {
 }
 
 fn unknown() -> Problem {
-    Problem::not_found("No attempt of such a task is recorded for this job.")
+    Problem::not_found("This job has no record of that task.")
 }

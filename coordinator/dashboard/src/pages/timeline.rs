@@ -177,7 +177,7 @@ impl<'a> Tree<'a> {
             span.indent { ("\u{2003}".repeat(depth)) }
             a href=(task_link(self.run.summary.job, span.stretch.first())) title=(title) { (title) }
             @if let Some(task) = caller {
-                a.more href=(with(&Params { under: Some(task.to_string()), page: 0, ..params.clone() })) title="Show its calls" {
+                a.more href=(with(&Params { under: Some(task.to_string()), page: 0, ..params.clone() })) title="Show the tasks that this task submitted" {
                     "+" (count(self.children(span).count() as u64))
                 }
             }

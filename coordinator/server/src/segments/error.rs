@@ -9,17 +9,17 @@ use allhands_common::id::SegmentId;
 #[derive(Debug, thiserror::Error)]
 pub enum AppendError {
     /// Larger than a segment may be: it should have been a blob. Trying again cannot help.
-    #[error("segment {id} has {bytes} bytes, the limit is {max}")]
+    #[error("task data segment {id} has {bytes} bytes, the limit is {max}")]
     TooLarge { id: SegmentId, bytes: usize, max: usize },
     /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot help.
-    #[error("segment {id} is already stored with different content")]
+    #[error("task data segment {id} is already stored with different content")]
     Conflict { id: SegmentId },
     /// An earlier write or sync failed; the node must stop.
-    #[error("cannot write segments after an earlier failure")]
+    #[error("cannot write task data: an earlier write to the disk failed")]
     Latched,
     /// This write failed; the node must stop.
     #[error(
-        "cannot write segment {id} to {path}: free space on that disk or fix the cause, then restart"
+        "cannot write task data segment {id} to {path}: free space on that disk or fix the cause, then restart"
     )]
     Io {
         id: SegmentId,
@@ -33,10 +33,10 @@ pub enum AppendError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// Not stored here: discarded, or never received.
-    #[error("segment {id} is not stored here")]
+    #[error("task data segment {id} is not stored here")]
     Unknown { id: SegmentId },
     /// The disk gave back other bytes than were written; another coordinator has them.
-    #[error("segment {id} is damaged: {path} at {offset}")]
+    #[error("task data segment {id} is damaged: {path} at {offset}")]
     Mismatch {
         id: SegmentId,
         path: PathBuf,
@@ -44,7 +44,7 @@ pub enum ReadError {
         offset: u64,
     },
     /// An I/O error.
-    #[error("cannot read segment {id} from {path}")]
+    #[error("cannot read task data segment {id} from {path}")]
     Io {
         id: SegmentId,
         path: PathBuf,
@@ -69,13 +69,13 @@ impl ReadError {
 #[derive(Debug, thiserror::Error)]
 pub enum MaintainError {
     /// An earlier write or sync failed.
-    #[error("cannot write segments after an earlier failure")]
+    #[error("cannot write task data: an earlier write to the disk failed")]
     Latched,
     /// The state refers to a segment that is not here.
-    #[error("segment {id} is referred to by the state but not stored here")]
+    #[error("task data segment {id} is still in use, but missing on this coordinator")]
     Missing { id: SegmentId },
     /// An I/O error.
-    #[error("segment files in {dir}: {what} failed")]
+    #[error("cannot maintain the task data files in {dir}: {what} failed")]
     Io {
         dir: PathBuf,
         /// The operation that failed.
@@ -84,9 +84,9 @@ pub enum MaintainError {
         source: io::Error,
     },
     /// A segment could not be moved.
-    #[error("cannot move a live segment")]
+    #[error("cannot move task data that is still in use")]
     Read(#[from] ReadError),
     /// A segment could not be written again.
-    #[error("cannot rewrite a live segment")]
+    #[error("cannot rewrite task data that is still in use")]
     Append(#[from] AppendError),
 }

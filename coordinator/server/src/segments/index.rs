@@ -186,15 +186,15 @@ impl Index {
     }
 
     /// The file that a segment is in.
-    pub(super) fn source(&self, known: Location) -> Option<Source> {
-        let number = known.file();
+    pub(super) fn source(&self, location: Location) -> Option<Source> {
+        let number = location.file();
         let SegmentFile { file, salt, .. } = self.files.get(&number)?;
         Some(Source { number, file: Arc::clone(file), salt: *salt })
     }
 
     pub(super) fn prove(&mut self, id: SegmentId) {
-        if let Some(known) = self.segments.get_mut(id.0) {
-            known.proven = true;
+        if let Some(location) = self.segments.get_mut(id.0) {
+            location.proven = true;
         }
     }
 
@@ -266,29 +266,29 @@ impl Index {
 
     fn insert(&mut self, id: SegmentId, number: u64, offset: u64, length: u32, proven: bool) {
         let short = |number| u32::try_from(number).unwrap_or(u32::MAX);
-        let known = Location { file: short(number), offset: short(offset), length, proven };
-        if let Some(before) = self.segments.insert(id.0, known) {
+        let location = Location { file: short(number), offset: short(offset), length, proven };
+        if let Some(before) = self.segments.insert(id.0, location) {
             self.shrink(before);
             if let Some(file) = self.files.get_mut(&before.file()) {
                 file.moved = true;
             }
         }
         if let Some(file) = self.files.get_mut(&number) {
-            file.live_bytes += known.stored_bytes();
+            file.live_bytes += location.stored_bytes();
         }
     }
 
-    fn shrink(&mut self, known: Location) {
-        if let Some(file) = self.files.get_mut(&known.file()) {
-            file.live_bytes -= known.stored_bytes();
+    fn shrink(&mut self, location: Location) {
+        if let Some(file) = self.files.get_mut(&location.file()) {
+            file.live_bytes -= location.stored_bytes();
         }
     }
 
     /// Forgets a segment. If that empties a closed file, forgets the file too and returns its number.
     pub(super) fn remove(&mut self, id: SegmentId) -> Option<u64> {
-        let known = self.segments.remove(id.0)?;
-        self.shrink(known);
-        let number = known.file();
+        let location = self.segments.remove(id.0)?;
+        self.shrink(location);
+        let number = location.file();
         let file = self.files.get(&number)?;
         if self.active == Some(number) || file.moved || file.live_bytes > 0 {
             return None;
@@ -321,7 +321,7 @@ impl Index {
     }
 
     pub(super) fn segments_of(&self, number: u64) -> Vec<SegmentId> {
-        let of_file = self.segments.iter().filter(|(_, known)| known.file() == number);
+        let of_file = self.segments.iter().filter(|(_, location)| location.file() == number);
         of_file.map(|(id, _)| SegmentId(id)).collect()
     }
 

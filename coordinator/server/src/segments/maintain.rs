@@ -32,9 +32,9 @@ pub struct Linked {
 impl Linked {
     /// The heads and locations of the segments. Reads every header, but need not run in log order.
     pub fn places(&self) -> Result<Vec<SegmentPlace>, ReadError> {
-        let place = |(id, known): &(SegmentId, Location)| {
-            let source = self.files.get(&known.file()).ok_or(ReadError::Unknown { id: *id })?;
-            source.head(&self.dir, *id, *known)
+        let place = |(id, location): &(SegmentId, Location)| {
+            let source = self.files.get(&location.file()).ok_or(ReadError::Unknown { id: *id })?;
+            source.head(&self.dir, *id, *location)
         };
         self.segments.iter().map(place).collect()
     }
@@ -78,14 +78,14 @@ impl Segments {
         let mut files = BTreeMap::new();
         for id in ids {
             let missing = || MaintainError::Missing { id: *id };
-            let known = state.index.get(*id).ok_or_else(missing)?;
-            segments.push((*id, known));
-            if let Entry::Vacant(entry) = files.entry(known.file()) {
-                let source = state.index.source(known).ok_or_else(missing)?;
+            let location = state.index.get(*id).ok_or_else(missing)?;
+            segments.push((*id, location));
+            if let Entry::Vacant(entry) = files.entry(location.file()) {
+                let source = state.index.source(location).ok_or_else(missing)?;
                 // Readers of the link do not see the buffered tail.
                 source
                     .flush()
-                    .map_err(|error| self.failed("writing a file to be linked", error))?;
+                    .map_err(|error| self.failed("flushing a file for a snapshot", error))?;
                 entry.insert(source);
             }
         }
@@ -108,12 +108,12 @@ impl Segments {
             let mut state = self.writable()?;
             let whole = match state.index.get(head.id) {
                 None => false,
-                Some(known) if known.proven || check == Check::Header => {
-                    self.head(&state, head.id, known).is_ok_and(|place| place.head == *head)
+                Some(location) if location.proven || check == Check::Header => {
+                    self.head(&state, head.id, location).is_ok_and(|place| place.head == *head)
                 }
-                Some(known) => {
-                    self.read_known(&state, head.id, known).is_ok_and(|(stored, _)| stored == *head)
-                }
+                Some(location) => self
+                    .read_located(&state, head.id, location)
+                    .is_ok_and(|(stored, _)| stored == *head),
             };
             if whole {
                 state.index.prove(head.id);
@@ -153,16 +153,17 @@ impl Segments {
         };
         for id in ids {
             let mut state = self.writable()?;
-            let Some(known) = state.index.get(id).filter(|known| known.file() == number) else {
+            let Some(location) = state.index.get(id).filter(|location| location.file() == number)
+            else {
                 continue;
             };
-            let (head, bytes) = self.read_known(&state, id, known)?;
+            let (head, bytes) = self.read_located(&state, id, location)?;
             let shared = &self.shared;
             let written =
                 state.index.write(&*shared.disk, &shared.dir, shared.file_bytes, head, &bytes);
             if let Err((_, source)) = written {
                 state.latched = true;
-                return Err(self.failed("moving a live segment", source));
+                return Err(self.failed("moving task data that is still in use", source));
             }
         }
         Ok(())

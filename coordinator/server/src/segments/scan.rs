@@ -30,7 +30,7 @@ pub(super) struct Scanned {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenSegmentsError {
     /// An I/O error. Trying again may help.
-    #[error("cannot open the segment files in {dir}")]
+    #[error("cannot open the task data files in {dir}")]
     Io {
         dir: PathBuf,
         #[source]
@@ -38,8 +38,8 @@ pub enum OpenSegmentsError {
     },
     /// Not a file of ours, or its first bytes are damaged. Trying again cannot help.
     #[error(
-        "{path} is not a segment file: move this coordinator's data directory away, and start it \
-         with --data-lost. It then copies the other coordinators' data"
+        "{path} is not a task data file: move this coordinator's data directory away, and start \
+         it with --data-lost. It then copies the other coordinators' data"
     )]
     Header { path: PathBuf },
 }
@@ -73,7 +73,12 @@ pub(super) fn scan(
             let next = next_header(&*file, salt, offset + 1, length).map_err(io)?;
             match next {
                 Some(next) => {
-                    tracing::error!(?path, from = offset, to = next, "skipping damaged segments");
+                    tracing::error!(
+                        ?path,
+                        from = offset,
+                        to = next,
+                        "skipping damaged task data segments"
+                    );
                     offset = next;
                     continue;
                 }
@@ -82,7 +87,7 @@ pub(super) fn scan(
                         ?path,
                         from = offset,
                         to = length,
-                        "truncating an incomplete write; the log has the missing data"
+                        "truncating an incomplete write of task data; the Raft log has the missing data"
                     );
                     file.truncate(offset).map_err(io)?;
                     break;

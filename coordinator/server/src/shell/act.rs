@@ -110,18 +110,18 @@ impl Shell {
     fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
         let reason = |what: &str| {
             format!(
-                "{what} take {bytes} bytes, more than the {ENTRY_BYTES_MAX} of a log entry: put \
-                 large values into files, or make the environment smaller"
+                "{what} take {bytes} bytes, more than the {ENTRY_BYTES_MAX} that fit in a Raft \
+                 log entry: put large values into files, or make the environment smaller"
             )
         };
         match *command {
             Command::OpenBatch { session, batch, .. } => {
-                let reason = reason("a call's context, environment and names");
+                let reason = reason("a call's shared context, environment variables and names");
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(session, message);
             }
             Command::Append { batch, .. } => {
-                let reason = reason("the arguments of one message");
+                let reason = reason("the task arguments sent in one message");
                 let batch_state = self.state.batches.get(&batch);
                 let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
@@ -143,7 +143,8 @@ impl Shell {
                 self.links.send_to_session(session, message);
             }
             Command::Finish { batch, attempt, worker, range, .. } => {
-                let cause = Cause::Program { message: reason("the results of one message") };
+                let cause =
+                    Cause::Program { message: reason("the task results sent in one message") };
                 let (worker, attempt) = (Some(worker), Some(attempt));
                 let failed = Failed { cause, worker, attempt, tries: 1 };
                 let fail = Command::Fail { batch, range, failed };
@@ -151,7 +152,7 @@ impl Shell {
                 _ = self.proposals.push(self.now(), fail, true);
             }
             other => {
-                tracing::error!(command = ?other, bytes, "a command is too large for the log; dropping it")
+                tracing::error!(command = ?other, bytes, "a state change is too large for the Raft log; dropping it")
             }
         }
     }
@@ -184,7 +185,9 @@ impl Shell {
                 if let Some(segment) = context {
                     match self.segments.read(segment) {
                         Ok(bytes) => shared.context = bytes.into(),
-                        Err(error) => tracing::error!(%error, "cannot read a batch's context"),
+                        Err(error) => {
+                            tracing::error!(%error, "cannot read the context data shared by a batch of tasks")
+                        }
                     }
                 }
             }
@@ -218,7 +221,8 @@ impl Shell {
     fn outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
         self.read(segment, rows).map_err(|error| {
             tracing::error!(%segment, error, "cannot read a task's outcome");
-            let message = format!("segment {segment} of its coordinator: {error}");
+            let message =
+                format!("the coordinator cannot read task data segment {segment}: {error}");
             let cause = Cause::ResultLost { message };
             Failed { cause, worker: None, attempt: None, tries: 0 }
         })

@@ -73,7 +73,7 @@ impl Shell {
             }
             Question::Dismiss => {
                 self.links.dismiss();
-                Answer::Done("the pools and their workers end".into())
+                Answer::Done("the pools of `allhands scale` and their workers are stopping".into())
             }
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
@@ -164,7 +164,7 @@ impl Shell {
                 }
                 if batch.is_none_or(Batch::over) {
                     let how = match batch.and_then(Batch::stopped) {
-                        Some(stop) => format!("it was stopped: {}", stop.rest.cause),
+                        Some(stop) => format!("the batch was stopped: {}", stop.rest.cause),
                         None => "all its tasks have ended".into(),
                     };
                     return Answer::Done(format!("batch {id} is over: {how}"));
@@ -218,13 +218,13 @@ impl Shell {
             | Question::Members
             | Question::ChangeMembers(_) => {
                 return Answer::Refused(format!(
-                    "only an admin may ask this, and {owner} is not one"
+                    "only an admin may make this request, and {owner} is not one"
                 ));
             }
         };
         if job.is_none_or(|job| job.owner != owner) {
             return Answer::Unknown(format!(
-                "{subject} is over, or does not belong to {owner}: `allhands jobs` lists the jobs that do"
+                "{subject} is over, or does not belong to {owner}: `allhands jobs` lists that owner's jobs"
             ));
         }
         self.answer(owner, question)
@@ -260,7 +260,7 @@ impl Shell {
 
     fn unknown_job(&self, id: JobId) -> Answer {
         Answer::Unknown(if self.state.job_was_opened(id) {
-            format!("job {id} is over and forgotten: its client has gone")
+            format!("job {id} is over and forgotten: its program has disconnected")
         } else {
             format!("job {id} does not exist: `allhands jobs` lists those that do")
         })
@@ -290,24 +290,28 @@ fn time(ms: u64) -> String {
 
 fn unknown_batch(id: BatchId) -> Answer {
     Answer::Unknown(format!(
-        "batch {id} is unknown: it is over and its results were read, or it was never opened"
+        "batch {id} is unknown: it is over and its results were read, or it was never submitted"
     ))
 }
 
 /// How a task has ended, in sentences.
 fn ended(fate: &Ending, attempts: u32, worker: Option<&str>) -> Vec<String> {
     let how = match fate {
-        Ending::Value => "it has ended, with a value".into(),
-        Ending::Returned => "it has ended: its function returned an error".into(),
-        Ending::Failed { reason } => format!("it has ended without a value: {reason}"),
+        Ending::Value => "the task has ended and returned a value".into(),
+        Ending::Returned => "the task has ended: its function returned an error".into(),
+        Ending::Failed { reason } => format!("the task has ended without a value: {reason}"),
         Ending::Forwarded { to } => {
-            format!("it has ended, and returned execution {to}: `allhands explain {to}`")
+            format!(
+                "the task has ended, and its result is that of task {to}: see `allhands explain {to}`"
+            )
         }
-        Ending::Told => "it has ended; its outcome was sent to its client".into(),
+        Ending::Told => {
+            "the task has ended; its outcome was sent to the program that submitted it".into()
+        }
     };
     let ran = worker.map(|worker| match attempts {
-        1 => format!("it was started once, on worker {worker}"),
-        _ => format!("it was started {attempts} times, last on worker {worker}"),
+        1 => format!("the task was started once, on worker {worker}"),
+        _ => format!("the task was started {attempts} times, last on worker {worker}"),
     });
     [how].into_iter().chain(ran).collect()
 }
@@ -325,65 +329,73 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             return Answer::Unknown(text);
         }
         Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
-        Explanation::Stopped { reason } => vec![format!("its batch was stopped: {reason}")],
+        Explanation::Stopped { reason } => vec![format!("the task's batch was stopped: {reason}")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
-            let how = if *running { "it runs" } else { "it is queued" };
+            let how = if *running { "the task runs" } else { "the task is queued" };
             vec![format!("{how} on worker {name}, attempt {attempt}, for {}", time(*since_ms))]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
-            "it has started on worker {name} and waits, without a slot, until some of its many \
-             calls have ended"
+            "the task has started on worker {name} and waits, without a slot, until some of the \
+             many tasks that it submitted have ended"
         )],
         Explanation::Blocked { name, on } => vec![format!(
-            "it has started on worker {name} and waits, without a slot, for {}",
+            "the task has started on worker {name} and waits, without a slot, for {}",
             list(on)
         )],
-        Explanation::Waits { on } => vec![format!("it starts after {}", list(on))],
+        Explanation::Waits { on } => vec![format!("the task starts after {}", list(on))],
         Explanation::Same { as_ } => {
-            vec![format!("it is the same call as {as_}: `allhands explain {as_}`")]
+            vec![format!("the task is the same call as {as_}: `allhands explain {as_}`")]
         }
         Explanation::Delayed { until, tries: 0 } => {
             vec![format!(
-                "it starts in {}: its delay is not over",
+                "the task starts in {}: its delay is not over",
                 time(until.0.saturating_sub(now_ms))
             )]
         }
         Explanation::Delayed { until, tries } => vec![format!(
-            "it was tried {tries} times and is to be tried again in {}",
+            "the task was tried {tries} times and will be tried again in {}",
             time(until.0.saturating_sub(now_ms))
         )],
-        Explanation::Deciding => vec!["a change of its state is being committed to the log".into()],
-        Explanation::LookedUp => vec!["its result is being looked up in the cache".into()],
+        Explanation::Deciding => {
+            vec!["a change of the task's state is being committed to the Raft log".into()]
+        }
+        Explanation::LookedUp => vec!["the task's result is being looked up in the cache".into()],
         Explanation::Shares { with } => {
             vec![format!(
-                "it shares the result of {with}, which computes the same: `allhands explain \
+                "the task shares the result of the identical call {with}: see `allhands explain \
                  {with}`"
             )]
         }
         Explanation::Resuming { workers } => {
-            vec![format!("the leader is new and waits for {workers} workers to report their tasks")]
+            vec![format!(
+                "a newly elected leader waits for {workers} workers to report their tasks"
+            )]
         }
         Explanation::Unread { bytes } => vec![format!(
-            "its client has {:.1} MiB of results to read first: read them, or read faster",
+            "the task's program has {:.1} MiB of results to read first: read them, or read faster",
             *bytes as f64 / f64::from(1 << 20)
         )],
         Explanation::AtCap { cap } => {
-            vec![format!("its call already runs the maximum number of tasks: n_jobs is {cap}")]
+            vec![format!(
+                "the task's `Parallel` call already runs the maximum number of tasks: n_jobs is {cap}"
+            )]
         }
         Explanation::Unplaceable { workers } if workers.is_empty() => {
             vec!["there is no worker: start one with `allhands worker`".into()]
         }
         Explanation::Unplaceable { workers } => {
             let lines = workers.iter().map(|(worker, lacks)| format!("worker {worker}: {lacks}"));
-            std::iter::once("no worker can run it".into()).chain(lines).collect()
+            std::iter::once("no worker can run the task".into()).chain(lines).collect()
         }
         Explanation::Queued { before, holders } => {
-            let own = format!("it waits for a slot; {before} tasks of its batch are before it");
-            let held =
-                holders.iter().map(|(job, owner)| format!("job {job} of {owner} holds slots"));
+            let own =
+                format!("the task waits for a slot; {before} tasks of its batch are before it");
+            let held = holders
+                .iter()
+                .map(|(job, owner)| format!("job {job} of {owner} is using worker slots"));
             std::iter::once(own).chain(held).collect()
         }
     };
-    lines.extend(group.map(|group| format!("it belongs to group {group}")));
+    lines.extend(group.map(|group| format!("the task belongs to group {group}")));
     Answer::Explanation(lines)
 }

@@ -159,8 +159,8 @@ impl Shell {
         if program.bytes > PROGRAM_BYTES_MAX {
             let bytes = program.bytes;
             let cause = format!(
-                "it has {bytes} bytes, and a program may have {PROGRAM_BYTES_MAX}: strip it of its \
-                 debug information, or read large data from files"
+                "the executable has {bytes} bytes, and the limit is {PROGRAM_BYTES_MAX}: strip it \
+                 of its debug information, or read large data from files"
             );
             return self.refuse_program(link, id, &cause);
         }
@@ -368,7 +368,7 @@ impl Shell {
                     }
                     Ok(None) => return self.unknown_program(id),
                     Err(error) => {
-                        tracing::error!(%error, program = %id, "cannot store a program");
+                        tracing::error!(%error, program = %id, "cannot store a program's executable");
                         return self.unknown_program(id);
                     }
                 }
@@ -383,7 +383,7 @@ impl Shell {
                         store.remove(id);
                     }
                     Err(error) => {
-                        tracing::error!(%error, program = %id, "cannot read a program");
+                        tracing::error!(%error, program = %id, "cannot read a program's executable");
                         store.remove(id);
                     }
                 }

@@ -180,7 +180,9 @@ impl Shell {
                             segment: segment.into(),
                         });
                     }
-                    Err(error) => tracing::error!(%error, "the cache returned an invalid segment"),
+                    Err(error) => {
+                        tracing::error!(%error, "the result cache returned malformed data")
+                    }
                 }
             }
         }
@@ -387,7 +389,7 @@ impl Shell {
     /// Proposes a command on behalf of the cache.
     fn recall(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, true).is_err() {
-            tracing::error!("a cached result is too large for a log entry");
+            tracing::error!("a cached result is too large for a Raft log entry");
         }
     }
 }

@@ -69,9 +69,9 @@ impl Drop for Threads {
 /// Why the relay cannot start.
 #[derive(Debug, thiserror::Error)]
 enum RelayError {
-    #[error("cannot start the relay's thread")]
+    #[error("cannot start the thread that relays data between programs and workers")]
     Thread(#[from] std::io::Error),
-    #[error("cannot get the relay's address")]
+    #[error("cannot get the data relay's address")]
     Bind(#[from] BindError),
 }
 
@@ -116,7 +116,7 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     Endpoint::bind_bulk(identity.clone(), listen).or_else(|error| {
         tracing::warn!(
             error = chain(&error),
-            "cannot bind the relay's port; using a random one (set it with --data-listen)"
+            "cannot bind the data relay's port; using a random one (set it with --data-listen)"
         );
         Endpoint::bind_bulk(identity, SocketAddr::new(listen.ip(), 0))
     })
@@ -141,7 +141,10 @@ impl Shell {
     /// The name and address of the relay, which this starts; `None` if it cannot run.
     pub(crate) fn relay_holder(&mut self) -> Option<Holder> {
         let running = self.relay.as_mut()?.running().inspect_err(|error| {
-            tracing::error!(error = chain(error), "cannot start the relay");
+            tracing::error!(
+                error = chain(error),
+                "cannot start relaying data between programs and workers"
+            );
         });
         Some(running.ok()?.holder.clone())
     }
@@ -173,7 +176,10 @@ impl Shell {
                 vec![(running.holder.clone(), true)]
             }
             Some(Err(error)) => {
-                tracing::error!(error = chain(&error), "cannot relay chunks");
+                tracing::error!(
+                    error = chain(&error),
+                    "cannot relay data between programs and workers"
+                );
                 Vec::new()
             }
             // An embedded cluster has no relay, and needs none.

@@ -25,7 +25,7 @@ impl Shell {
         let replace =
             move |state: &mut State| State::from_snapshot(&image.state).map(|new| *state = new);
         if let Err(error) = self.with_state_elsewhere(replace).await? {
-            tracing::error!(%error, "cannot install a snapshot");
+            tracing::error!(%error, "cannot install a Raft snapshot");
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
@@ -42,7 +42,7 @@ impl Shell {
                 ControlFlow::Continue(result)
             }
             Err(error) => {
-                tracing::error!(%error, "a snapshot task failed unexpectedly");
+                tracing::error!(%error, "background work on a Raft snapshot failed unexpectedly");
                 ControlFlow::Break(())
             }
         }

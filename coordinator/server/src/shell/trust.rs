@@ -112,7 +112,7 @@ impl Shell {
                     Some(name) => self.check_name(name).map_err(|error| error.to_string())?,
                     None if token.role == Role::Client => {
                         return Err(
-                            "jobs and cached results belong to a name: a client's token needs one"
+                            "a client's token needs --name, because jobs and cached results are owned by that name"
                                 .into(),
                         );
                     }
@@ -133,8 +133,8 @@ impl Shell {
                 if named(name).is_some_and(|id| self.members.get(id).is_some()) =>
             {
                 Err(format!(
-                    "{name} is a coordinator: the cluster would lose it, and whoever has its folder can issue identities. \
-                     If that was stolen, make a new cluster"
+                    "{name} is a coordinator, and cannot be revoked. If its identity folder was \
+                     stolen, make a new cluster: the thief can issue other identities"
                 ))
             }
             Change::Revoke { name } => {

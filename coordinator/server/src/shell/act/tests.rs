@@ -67,7 +67,7 @@ fn oversized_append_is_refused_after_acknowledging_the_batch() {
     assert_eq!(rig.client.try_recv(), Ok(ToClient::Appended(vec![appended])));
     match rig.client.try_recv() {
         Ok(ToClient::Refused { batch: Some(BATCH), request: None, reason }) => {
-            assert!(reason.contains("of a log entry"), "{reason}");
+            assert!(reason.contains("fit in a Raft log entry"), "{reason}");
         }
         other => panic!("{other:?}"),
     }
@@ -82,5 +82,5 @@ fn oversized_append_stops_a_batch_that_is_being_opened() {
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
     let Cause::Cancelled { reason } = &stop.rest.cause else { panic!("{stop:?}") };
-    assert!(reason.contains("of a log entry"), "{reason}");
+    assert!(reason.contains("fit in a Raft log entry"), "{reason}");
 }

@@ -80,7 +80,7 @@ fn answer(program: ProgramId, piece: Piece, read: io::Result<Bytes>) -> ToWorker
     match read {
         Ok(bytes) => ToWorker::ProgramPiece { program, piece, bytes: bytes.into() },
         Err(error) => {
-            tracing::error!(%error, %program, "cannot read a program");
+            tracing::error!(%error, %program, "cannot read a program's executable");
             ToWorker::ProgramUnknown { program }
         }
     }

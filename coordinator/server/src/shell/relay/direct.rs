@@ -31,7 +31,10 @@ pub(super) async fn serve(node: Transfer) {
         let node = node.clone();
         tokio::spawn(async move {
             if let Err(error) = forward(&node, applicant).await {
-                tracing::debug!(error = chain(&*error), "a relayed link ended");
+                tracing::debug!(
+                    error = chain(&*error),
+                    "a relayed stream between a program and a worker ended"
+                );
             }
         });
     }

@@ -67,7 +67,7 @@ impl PassThrough {
             Ok(fetched) => Some(fetched.manifest),
             Err(error) => {
                 let error = allhands_common::chain::chain(&error);
-                tracing::warn!(%blob, error, "cannot fetch chunks to relay");
+                tracing::warn!(%blob, error, "cannot fetch the data to relay to a program or worker");
                 None
             }
         }
@@ -116,7 +116,7 @@ impl ChunkStore for PassThrough {
 /// The error for writes to this store. Fetched chunks go to the cache instead.
 fn keeps_nothing() -> StoreError {
     StoreError {
-        what: "cannot store chunks on a relay".into(),
+        what: "cannot store relayed data on this coordinator".into(),
         retry_can_help: false,
         source: None,
     }
