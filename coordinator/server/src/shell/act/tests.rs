@@ -67,7 +67,7 @@ fn tasks_too_large_for_the_log_are_refused_after_earlier_ones_are_acknowledged()
     assert_eq!(rig.client.try_recv(), Ok(ToClient::Appended(vec![appended])));
     match rig.client.try_recv() {
         Ok(ToClient::Refused { batch: Some(BATCH), request: None, reason }) => {
-            assert!(reason.contains("of a log entry"), "{reason}");
+            assert!(reason.contains("fit in a Raft log entry"), "{reason}");
         }
         other => panic!("{other:?}"),
     }
@@ -82,5 +82,5 @@ fn tasks_too_large_for_the_log_cancel_their_uncommitted_batch() {
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
     let Cause::Cancelled { reason } = &stop.rest.cause else { panic!("{stop:?}") };
-    assert!(reason.contains("of a log entry"), "{reason}");
+    assert!(reason.contains("fit in a Raft log entry"), "{reason}");
 }
