@@ -242,3 +242,17 @@ fn worker_logs_unreachable_coordinators_once() {
     let [warning] = lines("WARN").try_into().unwrap();
     assert!(warning.contains(&address) && warning.contains("nothing answers"), "{warning}");
 }
+
+#[test]
+fn the_packaged_examples_have_each_flag_of_their_daemons() {
+    for daemon in ["coordinator", "worker"] {
+        let path = format!("{}/../packaging/examples/{daemon}.toml", env!("CARGO_MANIFEST_DIR"));
+        let example = std::fs::read_to_string(&path).unwrap().replace("\n#", "\n");
+        let help = output(&mut allhands([daemon, "--help"]));
+        let flags =
+            help.lines().filter_map(|line| line.trim().strip_prefix("--")?.split(' ').next());
+        for flag in flags.filter(|flag| *flag != "config") {
+            assert!(example.contains(&format!("\n{flag} = ")), "{path} lacks {flag}");
+        }
+    }
+}
