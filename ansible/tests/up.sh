@@ -5,7 +5,7 @@
 #     tests/up.sh BUILT DIR STEP…   takes those that `tests/machines up 5 DIR/machines` has booted; `prepare` comes once before others
 #
 # Times are printed only. node-5 is the jump host, and node-3 and node-4 get Debian's Slurm. The step `cloud` needs `moto_server` and `aws` on the
-# PATH, and powers node-1 and node-2 off.
+# PATH, and powers node-1 and node-2 off. `environment.sh` runs the steps that need a venv.
 # shellcheck disable=SC2016,SC2029 # the machines expand what is quoted
 set -euo pipefail
 readonly STEPS=(prepare quick mend idle refusals logout far speed slurm scale cloud)
@@ -96,7 +96,7 @@ step_prepare() {
     chmod +x "$dir/bin/ssh"
     for node in "${NODES[@]}" node-5; do
         root "$node" 'useradd -u 1500 -p "*" -s /bin/bash ann && install -d -o ann /home/ann && cp -r .ssh /home/ann && chown -R ann /home/ann'
-        tar -C "$dir/debs" -c . | root "$node" 'mkdir debs && tar -C debs -x && rm /usr/bin/python3*'
+        tar -C "$dir/debs" -c . | root "$node" 'mkdir debs && tar -C debs -x && rm -rf /usr/{bin,lib}/python3* /usr/lib/*/lib{python,sqlite3}*'
     done
 }
 
@@ -136,6 +136,16 @@ step_idle() {
     up --idle-timeout 1h
     [[ $(ready) == "node-1 node-2" ]] || fail "ready are $(ready)"
     down
+    echo "a coordinator that finds no leader keeps its data"
+    up --coordinators 3 --idle-timeout 20s node-1 node-2 node-3
+    begin_job
+    for node in node-2 node-3; do root "$node" 'kill -9 $(cat /home/ann/.allhands-*/pid)'; done
+    kill -9 "$job"
+    await root node-1 '! pgrep -x allhands >/dev/null'
+    root node-1 'test -d /home/ann/.allhands-*/state/coordinator-data' || fail "its data is gone"
+    up
+    await is_clean
+    down
 }
 
 step_refusals() {
@@ -150,6 +160,7 @@ step_refusals() {
     refused 'cannot start node-2: programs cannot run in /home/ann' node-2 node-3 node-4
     grep 'cannot start node-3: it runs Linux riscv64' "$dir/said" || fail "$(cat "$dir/said")"
     [[ $(ready) == node-4 ]] || fail "ready are $(ready)"
+    refused 'cannot start 10.77.0.14: it is the same machine as node-4' 10.77.0.14
     root node-2 umount -l /home/ann
     root node-3 rm /usr/local/bin/uname
     root node-4 rm /home/ann/.bashrc
@@ -243,6 +254,106 @@ step_speed_inside() {
     down
 }
 
+# program ARGUMENT…: runs the venv's Python in the project's folder.
+program() { mkdir -p "$dir/project" && env -C "$dir/project" -u PYTHONDONTWRITEBYTECODE timeout 900 "$built/python" "$@"; }
+
+write_search() {
+    mkdir -p "$dir/project"
+    cat >"$dir/project/helper.py" <<'END'
+import pandas
+from sklearn.base import BaseEstimator, TransformerMixin
+class Center(TransformerMixin, BaseEstimator):
+    def fit(self, x, y=None):
+        self.mean_ = pandas.DataFrame(x).mean()
+        return self
+    def transform(self, x):
+        return (pandas.DataFrame(x) - self.mean_).to_numpy()
+END
+    cat >"$dir/project/search.py" <<'END'
+import allhands, helper
+from sklearn import datasets, model_selection, pipeline, svm
+def search():
+    model = pipeline.make_pipeline(helper.Center(), svm.SVC())
+    grid = model_selection.GridSearchCV(model, {"svc__C": [0.1, 1, 3, 10]})
+    return list(grid.fit(*datasets.load_iris(return_X_y=True)).cv_results_["mean_test_score"])
+with allhands.joblib():
+    found = search()
+assert found == search()
+END
+}
+
+sent() { awk -v name="$1:" '$1 == name { print $10 }' /proc/net/dev; }
+has_sent() { (($(sent "$1") > $2)); }
+
+# search INTERFACE NAME: prints its time, and all that this side sends meanwhile.
+search() {
+    local before start=$EPOCHREALTIME
+    before=$(sent "$1")
+    program search.py
+    echo "$2: $(since "$start"), $((($(sent "$1") - before) / 1000)) kB sent"
+}
+
+step_search() {
+    write_search
+    # This machine compiles its bytecode.
+    program -c 'import allhands, helper, sklearn.datasets, sklearn.model_selection, sklearn.svm'
+    up node-1 node-2 node-3 -- --slots 1
+    search machines "first run"
+    search machines again
+    program -m pip install --quiet --no-index "$dir"/small/*.whl
+    search machines "after installing tabulate"
+    down
+}
+
+step_search_far() { from_afar search_far_inside; }
+step_search_far_inside() {
+    behind_jump_host
+    write_search
+    up --coordinators 3 node-1 node-2 node-3 -- --slots 1
+    local leader under_way=$(($(sent far) + 20000000))
+    leader=node-$(status 's["leader"]')
+    search far "first run" &
+    children+=($!)
+    await has_sent far "$under_way"
+    echo "the leader on $leader is killed while the environment travels"
+    root "$leader" 'kill -9 $(cat /home/ann/.allhands-*/pid)'
+    wait $!
+    down
+}
+
+step_detached() {
+    up node-1 node-2 -- --slots 1
+    program - 2>&1 <<'END' | tee "$dir/said"
+import allhands
+with allhands.detached("first") as job:
+    job.submit(allhands.task(abs), -1)
+assert next(allhands.job(job.id).results()).result() == 1
+END
+    ! grep -q 'no worker' "$dir/said" || fail "there are two"
+    down
+}
+
+step_daemons() {
+    up node-1 -- --slots 1
+    program - <<'END' &
+import allhands, os
+allhands.task(os.system)("env -i setsid -f sleep 1000; touch $TMPDIR/file; sleep 999")
+END
+    await root node-1 'pgrep -fx "sleep 999"'
+    down
+    kill -9 "$(pgrep -P "$(pgrep -P $!)")"
+}
+
+step_too_large() {
+    up node-1 -- --store-bytes 4GB
+    local weights=$built/../lib/weights
+    mkdir "$weights" && truncate --size 1GB "$weights"/{1..8}
+    program -c 'import allhands; allhands.task(abs)(1)' 2>"$dir/said" || true
+    rm -r "$weights"
+    grep 'to worker node-1: it takes .* store has 4000 MB' "$dir/said" || fail "$(cat "$dir/said")"
+    down
+}
+
 start_slurm() {
     for node in node-3 node-4; do
         tar -C "$built" -c allhands examples/steady | root "$node" 'tar -C /usr/local/bin -x'
@@ -323,9 +434,16 @@ step_scale() {
     start=$EPOCHREALTIME
     await has_workers 0
     echo "no worker after $(since "$start")"
-    kill "$pool"
+    echo "\`down\` ends the pool and its busy workers"
+    begin_job
+    await has_workers 2
+    start=$EPOCHREALTIME
+    allhands down
+    kill "$job"
+    await grep 'ends with its cluster' "$dir/scale.log"
     await root node-4 'test -z "$(squeue --noheader)"'
-    down
+    await is_clean
+    echo "nothing is left after $(since "$start")"
 }
 
 instances() { aws ec2 describe-instances --query 'Reservations[].Instances[].InstanceId' --output text; }
@@ -368,7 +486,7 @@ step_cloud() {
 }
 
 # It stands for the user's ~/.ssh/config.
-{ echo 'User ann' && cat "$dir/machines/ssh"; } >"$dir/config"
+{ printf 'User ann\nConnectTimeout 30\n' && cat "$dir/machines/ssh"; } >"$dir/config"
 for step in "${@:3}"; do
     printf '\n== %s (%s s)\n' "$step" "$SECONDS"
     "step_$step"
