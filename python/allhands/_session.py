@@ -208,7 +208,7 @@ def _exit() -> None:
     elif isinstance(error, KeyboardInterrupt):
         _end(_native.shutdown_interrupted)
     else:
-        text = f"it {error_text(error)}" if isinstance(error, BaseException) else None
+        text = f"the program {error_text(error)}" if isinstance(error, BaseException) else None
         _end(lambda: _native.shutdown_at_exit(text))
 
 

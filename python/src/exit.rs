@@ -72,7 +72,7 @@ extern "C" fn exits(status: c_int, _: *mut c_void) {
         (0, _) => Exit::Succeeded,
         (INTERRUPTED, _) => Exit::Interrupted,
         (1, Some(error)) => Exit::Failed(error),
-        (status, _) => Exit::Failed(format!("it exited with status {status}")),
+        (status, _) => Exit::Failed(format!("the program exited with status {status}")),
     };
     // This thread's locals are gone already. Without another thread, the session ends with its lease.
     if let Ok(ending) = std::thread::Builder::new().spawn(|| end(Some(exit))) {
