@@ -90,7 +90,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             }
         });
         let local_ip = tokio::select! {
-            local_ip = bulk::local_ip_towards(&places) => local_ip,
+            local_ip = bulk::local_ip_towards(&places, command.data_listen) => local_ip,
             () = &mut shutdown => return Ok(()),
         };
         let (blobs, plane) = {

@@ -54,14 +54,14 @@ pub(super) fn open(
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
 /// at boot the network and DNS may not be up yet.
-pub(super) async fn local_ip_towards(coordinators: &[Place]) -> IpAddr {
+pub(super) async fn local_ip_towards(coordinators: &[Place], listen: Option<SocketAddr>) -> IpAddr {
     let mut complaint = Complaint::default();
     loop {
         let mut cause = String::from("there is no route to any coordinator");
         for place in coordinators {
             match place.addresses().await {
                 Ok(addresses) => {
-                    if let Some(local_ip) = source_ip(&addresses) {
+                    if let Some(local_ip) = source_ip(addresses, listen) {
                         return local_ip;
                     }
                 }
@@ -75,8 +75,10 @@ pub(super) async fn local_ip_towards(coordinators: &[Place]) -> IpAddr {
     }
 }
 
-fn source_ip(addresses: &[SocketAddr]) -> Option<IpAddr> {
-    addresses.iter().copied().find_map(|address| {
+fn source_ip(mut addresses: Vec<SocketAddr>, listen: Option<SocketAddr>) -> Option<IpAddr> {
+    // A listener on 0.0.0.0 cannot be reached at an IPv6 address.
+    addresses.sort_by_key(|one| one.is_ipv6() && listen.is_some_and(|listen| listen.is_ipv4()));
+    addresses.into_iter().find_map(|address| {
         let any: IpAddr = match address {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -141,8 +143,15 @@ mod tests {
     #[test]
     fn loopback_coordinators_are_dialled_from_loopback() {
         let coordinator = (Ipv4Addr::LOCALHOST, 7100).into();
-        assert_eq!(source_ip(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(source_ip(&[]), None);
+        assert_eq!(source_ip(vec![coordinator], None), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(source_ip(vec![], None), None);
+    }
+
+    #[test]
+    fn a_listener_on_ipv4_gets_an_ipv4_address() {
+        let both = vec![(Ipv6Addr::LOCALHOST, 7100).into(), (Ipv4Addr::LOCALHOST, 7100).into()];
+        let listen = (Ipv4Addr::UNSPECIFIED, 7102).into();
+        assert_eq!(source_ip(both, Some(listen)), Some(Ipv4Addr::LOCALHOST.into()));
     }
 
     #[test]
