@@ -121,7 +121,7 @@ class Arrays:
         return Array.put(content)
 
     def put_once(self, content: bytes | memoryview) -> Array:
-        """Store a temporary buffer, or reuse an equal copy that a pending call has stored."""
+        """Store bytes as a shared array, or reuse an equal array of a pending call."""
         view = memoryview(content)
         key = (
             len(view),

@@ -204,7 +204,7 @@ class _Packer:
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
-        """Return the globals that the initializer uses and that the globals `keys` contain."""
+        """Find the initializer's globals among the objects that `pickler` has just pickled."""
         found: dict[int, Key] = {}
         prepared = self.sender.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}

@@ -535,12 +535,12 @@ class Memory:
     Parameters
     ----------
     location : str, path or None
-        A folder that identifies the results. It holds only a marker, and removing it invalidates
-        them. `None` turns caching off.
+        A folder that names this cache. The results are stored elsewhere, but deleting the folder
+        clears them. `None` turns caching off.
     backend, mmap_mode, compress, backend_options
         Ignored. They exist for compatibility with joblib.
     verbose : int
-        From 20 on, each lookup is logged to the logger "allhands".
+        At 20 or more, each lookup is logged to the logger "allhands".
     namespace : str, optional
         A name that replaces `location`, to share results between folders or machines.
 

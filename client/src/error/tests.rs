@@ -84,7 +84,7 @@ fn cluster_error_says_what_failed_and_why_and_what_to_do() {
     let text = error.to_string();
     assert!(
         text.starts_with(
-            "no cluster: 10.0.0.1:7001: nothing answers; 10.0.0.2:7001: it is reachable"
+            "no cluster: 10.0.0.1:7001: nothing answers; 10.0.0.2:7001: the coordinator is reachable"
         ),
         "{text}"
     );

@@ -201,8 +201,9 @@ fn full_disk_fails_the_run_at_once_and_the_error_says_so() {
         return;
     }
     let begun = Instant::now();
-    let texts = (0..64).map(|_| "x".repeat(256 << 10));
-    let error = Parallel::new().map(texts, |text| text.len()).unwrap_err();
+    // Long segments would stay in memory.
+    let call = |_| Parallel::new().map(["x".repeat(48 << 10)], |text| text.len()).err();
+    let error = (0..512).find_map(call).unwrap();
     let text = error.to_string();
     assert!(text.starts_with("the embedded cluster has ended") && error.retry_can_help(), "{text}");
     assert!(text.contains("cannot write") && text.contains("File too large"), "{text}");

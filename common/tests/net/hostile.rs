@@ -71,7 +71,7 @@ async fn an_oversized_frame_is_refused_from_its_header() {
     let cause = Cause::of(&soon(connection.closed()).await);
     assert_eq!(
         cause.to_string(),
-        "the peer closed the connection (protocol violation): head of a Hello frame is 4294967295 \
+        "the peer closed the connection (protocol violation): the head of a Hello frame is 4294967295 \
          bytes long, the limit is 16384"
     );
     assert!(!cause.retry_can_help());
@@ -159,7 +159,10 @@ async fn peer_sees_an_endpoint_shutdown_as_a_graceful_close() {
     soon(server.close("update")).await;
     let cause = soon(near.unwrap().closed()).await;
     assert!(cause.in_order() && cause.retry_can_help(), "{cause:?}");
-    assert_eq!(cause.to_string(), "the peer closed the connection (it is shutting down): update");
+    assert_eq!(
+        cause.to_string(),
+        "the peer closed the connection (the peer is shutting down): update"
+    );
     assert!(soon(server.accept()).await.is_none());
 }
 

@@ -160,7 +160,7 @@ async fn worker_that_acts_as_a_client_is_refused_but_stays_connected() {
             )
         );
         let told = soon(server.refusals.recv()).await.unwrap();
-        assert!(told.starts_with("a link of worker w1 at "), "{told}");
+        assert!(told.starts_with("refused a connection request from worker w1 at "), "{told}");
     }
     assert_eq!(connection.close_cause(), None);
 }

@@ -429,7 +429,8 @@ fn oversized_call_is_reported_with_its_size() {
     let error = parallel.map(["x".repeat(5 << 20)], length).unwrap_err();
     let text = error.to_string();
     assert!(
-        text.starts_with("task 0, ") && text.contains("its arguments: 5242888 bytes, the limit is"),
+        text.starts_with("the arguments of task 0, ")
+            && text.contains(": 5242888 bytes, the limit is"),
         "{text}"
     );
     let text = "x".repeat(2 << 20);
