@@ -462,6 +462,10 @@ impl Shell {
         if self.dispatcher.is_some() || self.applied_leader != Some(leader) {
             return;
         }
+        // After a lapsed lease the term goes on, and a new dispatcher would not expect the entries of the one before it.
+        if self.attempts_given.0 == term_of(leader) && !self.in_flight.is_empty() {
+            return;
+        }
         tracing::info!(term = leader.term, "became the leader");
         let mut config = CoreConfig::new(self.id, term_of(leader));
         if self.attempts_given.0 == config.term {

@@ -1,11 +1,13 @@
 //! What no entry can hold is refused, and nothing of it stays.
 
-use allhands_common::id::{JobId, LogIndex, RequestId};
+use allhands_common::id::{CoordinatorId, JobId, LogIndex, RequestId};
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::time::ClusterTime;
 use allhands_scheduler::Entry;
 
 use super::*;
+use crate::log::{Leader, Leadership};
+use crate::shell::InFlight;
 use crate::shell::programs::tests::{CLIENT, program, rig};
 
 const BATCH: BatchId = BatchId([5; 16]);
@@ -83,4 +85,20 @@ fn tasks_too_large_for_the_log_cancel_their_uncommitted_batch() {
     let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
     let Cause::Cancelled { reason } = &stop.rest.cause else { panic!("{stop:?}") };
     assert!(reason.contains("fit in a Raft log entry"), "{reason}");
+}
+
+#[test]
+fn leader_whose_lease_lapsed_resumes_only_after_its_proposals_are_decided() {
+    let mut rig = rig();
+    let (shell, leader) = (&mut rig.shell, Some(Leader { term: 7, id: CoordinatorId(1) }));
+    (shell.leadership, shell.applied_leader) = (Leadership { leader, am_leader: true }, leader);
+    shell.leadership_changed();
+    assert!(shell.leads());
+    shell.in_flight.push(InFlight(Box::pin(std::future::pending())));
+    shell.step_down();
+    shell.take_lead();
+    assert!(!shell.leads());
+    shell.in_flight.clear();
+    shell.take_lead();
+    assert!(shell.leads());
 }
