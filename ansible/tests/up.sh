@@ -160,7 +160,7 @@ step_refusals() {
     refused 'cannot start node-2: programs cannot run in /home/ann' node-2 node-3 node-4
     grep 'cannot start node-3: it runs Linux riscv64' "$dir/said" || fail "$(cat "$dir/said")"
     [[ $(ready) == node-4 ]] || fail "ready are $(ready)"
-    refused 'cannot start 10.77.0.14: it is the same machine as node-4' 10.77.0.14
+    refused 'cannot start 10.77.0.14: this host is the same machine as node-4' 10.77.0.14
     root node-2 umount -l /home/ann
     root node-3 rm /usr/local/bin/uname
     root node-4 rm /home/ann/.bashrc
@@ -172,7 +172,7 @@ step_refusals() {
 
 step_logout() {
     root node-1 'dpkg -i debs/libpam-systemd*.deb >/dev/null 2>&1 && echo KillUserProcesses=yes >>/etc/systemd/logind.conf && systemctl restart systemd-logind'
-    refused 'cannot start node-1: it kills .* at logout' node-1
+    refused 'cannot start node-1: the host kills .* at logout' node-1
     root node-1 loginctl enable-linger ann
     up node-1
     sleep 3
@@ -440,7 +440,7 @@ step_scale() {
     start=$EPOCHREALTIME
     allhands down
     kill "$job"
-    await grep 'ends with its cluster' "$dir/scale.log"
+    await grep 'its cluster is shutting down' "$dir/scale.log"
     await root node-4 'test -z "$(squeue --noheader)"'
     await is_clean
     echo "nothing is left after $(since "$start")"
