@@ -101,7 +101,8 @@ def _constraints(metadata: str) -> str:
     try:
         declared = tomllib.loads("\n".join(line[2:] for line in metadata.splitlines()[1:-1]))
     except tomllib.TOMLDecodeError as error:
-        raise ClusterError(f"invalid TOML in the `# /// script` of {name()}: {error}") from None
+        message = f"the `# /// script` block of {name()} is no TOML document: {error}"
+        raise ClusterError(message) from None
     pins = {f"allhands=={VERSION}"}
     for requirement in ["cloudpickle", "joblib", "numpy", *declared.get("dependencies", [])]:
         package = re.split(r"[^\w.-]", requirement.strip())[0]

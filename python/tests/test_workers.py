@@ -77,7 +77,7 @@ def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
 
 
 def test_pep_723_dependencies_are_found_after_a_byte_order_mark(remote):
-    with pytest.raises(AssertionError, match="invalid TOML"):
+    with pytest.raises(AssertionError, match="is no TOML"):
         remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
 
 
