@@ -101,8 +101,7 @@ def _constraints(metadata: str) -> str:
     try:
         declared = tomllib.loads("\n".join(line[2:] for line in metadata.splitlines()[1:-1]))
     except tomllib.TOMLDecodeError as error:
-        message = f"the `# /// script` block of {name()} is no TOML document: {error}"
-        raise ClusterError(message) from None
+        raise ClusterError(f"the `# /// script` block of {name()} is no TOML: {error}") from None
     pins = {f"allhands=={VERSION}"}
     for requirement in ["cloudpickle", "joblib", "numpy", *declared.get("dependencies", [])]:
         package = re.split(r"[^\w.-]", requirement.strip())[0]
