@@ -61,7 +61,7 @@ impl BlobHandler<'_> {
                 held.extend(holder.filter(is_held).map(|_| *id));
             }
             if *whole {
-                self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, &mut orders);
+                self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, new, &mut orders);
             }
             self.plan_keepers(*id, &mut orders);
         }
@@ -70,12 +70,19 @@ impl BlobHandler<'_> {
     }
 
     /// Makes a worker with the complete blob a keeper if too few keepers have it, even if the worker has not reported the
-    /// blob. Keepers that are still fetching do not count: they may find no source.
-    fn keep_where_it_is(&mut self, worker: WorkerId, blob: BlobRef, orders: &mut KeepOrders) {
+    /// blob. Keepers that are still fetching do not count: they may find no source. Unless the call is `new`, none
+    /// counts: its caller runs again, perhaps because a keeper has died unnoticed.
+    fn keep_where_it_is(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobRef,
+        new: bool,
+        orders: &mut KeepOrders,
+    ) {
         let wanted = self.blobs.wanted(&blob.id);
         let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
         let has = |(id, keeper_state): &(&WorkerId, &KeeperState)| {
-            **keeper_state == KeeperState::Has
+            new && **keeper_state == KeeperState::Has
                 && self.workers.get(id).is_some_and(|worker_state| worker_state.usable())
         };
         if kept.keepers.iter().filter(has).count() < wanted && !kept.keepers.contains_key(&worker) {

@@ -364,7 +364,9 @@ impl BlobHandler<'_> {
             self.blobs.replanned.insert(blob);
         }
         let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.stays(*id)).collect();
-        let mut spare: Vec<WorkerId> = have.iter().skip(wanted).copied().collect();
+        // Nobody can compute the array of a call again, so each copy stays: any of its keepers may have died unnoticed.
+        let staying = if wanted > 0 && kept.is_for_calls() { have.len() } else { wanted };
+        let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining keepers are released once enough others have the blob, or if none ever will.
         let is_hopeless = || !kept.keepers.keys().any(|id| self.workers.is_usable(*id));
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {

@@ -96,6 +96,16 @@ fn new_leader_has_a_blob_retained_only_while_unfinished_child_tasks_need_it() {
 }
 
 #[test]
+fn worker_that_repeats_a_call_retains_its_blob_although_the_first_holder_seems_alive() {
+    let (mut leader, parent) = with_parent(3, None);
+    let first = leader.call(1, vec![given(parent, attempt(0), 0, true)]);
+    assert_eq!(words(&leader.call(3, vec![given(parent, attempt(0), 0, true)])), [(3, true)]);
+    leader.done(1, attempt(0), parent);
+    let (worker, by) = begun(&first, child(parent, 0));
+    assert_eq!(words(&leader.done(worker, by, child(parent, 0))), [(1, false), (3, false)]);
+}
+
+#[test]
 fn draining_worker_hands_over_blobs_that_calls_need() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
