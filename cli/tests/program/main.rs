@@ -97,6 +97,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,
         memory::tasks_that_do_not_fit_in_worker_memory_together_run_one_at_a_time,
         memory::only_the_task_that_exceeds_its_control_group_fails,
+        memory::task_runs_again_if_the_kernel_kills_its_subprocess,
         operator::operator_lists_and_cancels_jobs,
         operator::worker_is_addressed_by_its_name,
         operator::operator_sees_why_a_call_failed_after_its_program_ended,
@@ -181,6 +182,7 @@ fn main() {
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),
         memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
+        memory::AS_PARENT => return memory::be_parent(),
         running::AS_CHURNER => return running::be_churner(&words[1]),
         _ => {}
     }

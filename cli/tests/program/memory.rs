@@ -13,6 +13,9 @@ use crate::support::{Dev, eventually, kill_9, output};
 /// First word of this program when it runs heavy calls on an embedded cluster. Their number and sizes follow.
 pub(crate) const AS_HEAVY: &str = "heavy";
 
+/// First word of this program when it runs a call whose subprocess the kernel kills.
+pub(crate) const AS_PARENT: &str = "parent-of-killed";
+
 #[expect(clippy::disallowed_methods, reason = "it holds its memory for a while")]
 fn take(mebibytes: usize) -> usize {
     let held: Vec<Vec<u8>> = (0..mebibytes).map(|_| black_box(vec![1; 1 << 20])).collect();
@@ -43,14 +46,21 @@ struct Group(PathBuf);
 
 impl Group {
     /// `None` without the right to make one.
-    fn limited_to(bytes: u64) -> Option<Self> {
+    fn limited_to(name: &str, bytes: u64) -> Option<Self> {
         let own = std::fs::read_to_string("/proc/self/cgroup").ok()?;
         let own = own.lines().find_map(|line| line.split_once(":memory:"))?.1;
-        let path = format!("/sys/fs/cgroup/memory{own}/allhands-test-{}", std::process::id());
+        let path = format!("/sys/fs/cgroup/memory{own}/allhands-{name}-{}", std::process::id());
         let group = std::fs::create_dir(&path).ok().map(|()| Self(path.into()))?;
         std::fs::write(group.0.join("memory.limit_in_bytes"), bytes.to_string()).ok()?;
         // With swap, the large task would come through.
         std::fs::write(group.0.join("memory.swappiness"), "0").ok().map(|()| group)
+    }
+
+    /// Runs this program in the group, and returns what it prints.
+    fn run(&self, words: &[&str]) -> String {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo $$ > \"$0/cgroup.procs\" && exec \"$@\""]).arg(&self.0);
+        output(command.arg(std::env::current_exe().unwrap()).args(words))
     }
 }
 
@@ -61,13 +71,10 @@ impl Drop for Group {
 }
 
 pub(crate) fn only_the_task_that_exceeds_its_control_group_fails() {
-    let Some(group) = Group::limited_to(400 << 20) else {
+    let Some(group) = Group::limited_to(AS_HEAVY, 400 << 20) else {
         return println!("skipped: cannot make a control group of version 1");
     };
-    let mut command = Command::new("sh");
-    command.args(["-c", "echo $$ > \"$0/cgroup.procs\" && exec \"$@\""]).arg(&group.0);
-    command.arg(std::env::current_exe().unwrap()).args([AS_HEAVY, "8", "12", "120", "1000"]);
-    let printed = output(&mut command);
+    let printed = group.run(&[AS_HEAVY, "8", "12", "120", "1000"]);
     let lines: Vec<&str> = printed.lines().collect();
     assert!(lines[0].starts_with("11 right") && lines[1].contains(" MiB"), "{printed}");
 }
@@ -81,4 +88,26 @@ pub(crate) fn be_heavy(words: &[String]) {
     let errors: Vec<_> = all.into_iter().filter_map(|one| one.result().err()).collect();
     println!("{} right", calls - errors.len());
     errors.iter().for_each(|error| println!("{error}"));
+}
+
+pub(crate) fn task_runs_again_if_the_kernel_kills_its_subprocess() {
+    let Some(group) = Group::limited_to(AS_PARENT, 200 << 20) else {
+        return println!("skipped: cannot make a control group of version 1");
+    };
+    assert_eq!(group.run(&[AS_PARENT]).trim(), "whole");
+}
+
+/// Returns the output of a script, and ignores its status. The first time, a child of the script fills the memory while
+/// the worker is stopped, so that the kernel acts first.
+fn read_script(worker: u32, mark: PathBuf) -> String {
+    let script = "mkdir \"$1\" || exec echo whole; kill -STOP $0; tail /dev/zero; kill -CONT $0";
+    let ended = Command::new("sh").args(["-c", script, &worker.to_string()]).arg(mark).output();
+    String::from_utf8(ended.unwrap().stdout).unwrap()
+}
+
+pub(crate) fn be_parent() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::embedded().slots(1).start().unwrap();
+    let call = delayed(read_script)(std::process::id(), folder.path().join("ran"));
+    println!("{}", cluster.submit(call).unwrap().result().unwrap());
 }

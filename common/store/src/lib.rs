@@ -8,13 +8,15 @@
 //!   between processes. [`stack`] has an executor write the stack of a task.
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
 //! * [`frames`] are the records of a history's files.
-//! * [`machine`] and [`open_files`] report this process's limits. [`elf`] and [`glibc`] read glibc versions.
+//! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses.
+//!   [`elf`] and [`glibc`] read glibc versions.
 //!
-//! Only `cell.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
+//! Only `cell.rs`, `children.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
 
 pub mod blobs;
 mod buffer;
 pub mod cell;
+pub mod children;
 pub mod disk;
 pub mod elf;
 mod file_system;

@@ -11,7 +11,7 @@
 //! * `collect` buffers outcomes and decides when to send them.
 //! * `panics` turns a panic into a cause, `judge` runs the user's retry predicates, `last_error` holds the text of a task's error.
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
-//! * `stacks` lets the worker see where a task is.
+//! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
 //! * `surroundings` gives the process the directory, locale and log level of the calling program.
 //!
 //! Nothing here survives a crash. The worker reads from the cell which tasks a dead executor had taken.
@@ -27,6 +27,7 @@ pub mod panics;
 pub mod program;
 mod run;
 mod stacks;
+mod subprocesses;
 pub mod surroundings;
 mod watch;
 

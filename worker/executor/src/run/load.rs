@@ -23,7 +23,7 @@ use super::stubs;
 use super::tasks::{self, Current};
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome};
-use crate::last_error;
+use crate::{last_error, watch};
 
 /// How many errors of a load are formatted if only the history wants them.
 const ERROR_TEXTS_MAX: u32 = 256;
@@ -238,6 +238,8 @@ impl Load {
     ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
         last_error::want(self.says_errors());
+        // A kill from before this load must not count against its first task.
+        self.die_with_subprocess(executor);
         executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane);
         crate::stacks::enter(&executor.cell, lane);
@@ -302,6 +304,7 @@ impl Load {
                 }
                 Err(cause) => call::fail(identity, cause.clone(), out, &mut names),
             };
+            self.die_with_subprocess(executor);
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             if current.has_waited() {
                 self.end_late(current, codec, ended, out, &names, executor);
@@ -326,6 +329,14 @@ impl Load {
             if executor.lanes.must_yield() {
                 return LoadExit::Yielded;
             }
+        }
+    }
+
+    /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its tasks run again.
+    #[inline]
+    fn die_with_subprocess(&self, executor: &Executor) {
+        if self.batch.idempotent && executor.subprocesses.may_be_killed() {
+            watch::end_group();
         }
     }
 
@@ -360,6 +371,7 @@ impl Load {
         let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
         if let Some(ended) = future.resume(&current, &mut out, &mut names) {
+            self.die_with_subprocess(executor);
             self.end_late(&current, codec, ended, &mut out, &names, executor);
         }
         tasks::leave();

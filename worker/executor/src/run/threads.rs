@@ -27,6 +27,7 @@ use super::tasks;
 use super::waiters::Waiters;
 use crate::collect::Collector;
 use crate::link::{Link, Reader};
+use crate::subprocesses::Subprocesses;
 use crate::{exit_with, panics, program, surroundings, watch};
 
 /// Spawns a task thread.
@@ -47,6 +48,7 @@ pub(super) struct Executor {
     pub(super) waiters: Waiters,
     pub(super) notes: Notes,
     pub(super) rate_limit: RateLimit,
+    pub(super) subprocesses: Subprocesses,
     /// Held by the thread that reads.
     input: Mutex<WorkerInput>,
     /// Whether a dedicated thread reads.
@@ -96,6 +98,7 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         waiters: Waiters::default(),
         notes: Notes::default(),
         rate_limit: RateLimit::default(),
+        subprocesses: Subprocesses::new(),
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
         has_reader: AtomicBool::new(lanes > 1),
         several: lanes > 1,

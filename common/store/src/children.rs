@@ -1,0 +1,21 @@
+//! What the kernel knows of this process's children, read without waiting for any.
+
+use std::mem::MaybeUninit;
+
+use rustix::process::{WaitId, WaitIdOptions, waitid};
+
+/// Whether a child runs, or has ended and was not waited for.
+pub fn exist() -> bool {
+    let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    waitid(WaitId::All, peek).is_ok()
+}
+
+/// The page faults of all children that were waited for. Each such child raises the number.
+#[expect(unsafe_code, reason = "rustix lacks getrusage")]
+pub fn page_faults() -> i64 {
+    let mut usage = MaybeUninit::<libc::rusage>::zeroed();
+    // SAFETY: the pointer is valid for writing one `rusage`.
+    unsafe { libc::getrusage(libc::RUSAGE_CHILDREN, usage.as_mut_ptr()) };
+    // SAFETY: it consists of integers, which are zero or were written by the kernel.
+    unsafe { usage.assume_init() }.ru_minflt
+}
