@@ -1,9 +1,8 @@
 //! Buffers outcomes and sends them to the worker.
 //!
-//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, after each task that must not run twice,
-//! and at the end of a load if the oldest has waited for [`HOLD`]. Otherwise a flush thread sends them after [`FLUSH_AFTER`],
-//! even while a task runs for hours. Only outcomes that wait for other tasks wake that thread, so a single task neither waits for
-//! it nor pays for it.
+//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest has
+//! waited for [`HOLD`]. Otherwise a flush thread sends them as their [`Urgency`] demands, even while a task runs for hours. Only
+//! outcomes that wait for other tasks wake that thread, so a single task neither waits for it nor pays for it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::{Awaited, Dependency, Need};
 use allhands_common::id::TaskId;
+use allhands_common::limit::RANGE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{Begun, FromExecutor, Outcomes, Part};
@@ -26,7 +26,25 @@ const FLUSH_BYTES: usize = 256 << 10;
 const HOLD: Duration = Duration::from_micros(100);
 
 /// How long an outcome may wait for others.
-const FLUSH_AFTER: Duration = Duration::from_millis(10);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// Until its range should be over. Each send wakes the worker, the leader and the program.
+    WithRange,
+    /// Other tasks, or a decision, may wait for it.
+    Soon,
+    /// A crash must not lose it.
+    AtOnce,
+}
+
+impl Urgency {
+    const fn patience(self) -> Duration {
+        Duration::from_millis(match self {
+            Self::WithRange => RANGE_MS * 5 / 4,
+            Self::Soon => 10,
+            Self::AtOnce => 0,
+        })
+    }
+}
 
 /// The outcome of one task, as the strings of its segment row.
 #[derive(Debug, Clone, Copy)]
@@ -70,15 +88,17 @@ struct State {
     ended_bytes: usize,
     /// When the oldest entry of `ended` was added.
     since: Option<Instant>,
-    /// Whether the flushing thread is about to send.
-    flushing: bool,
+    /// The highest urgency among the buffered outcomes, and when the flushing thread must send them.
+    due: Option<(Urgency, Instant)>,
+    /// When that thread wakes by itself.
+    flusher_wakes: Option<Instant>,
 }
 
 /// Outcomes of one load.
 struct LoadOutcomes {
     sequence: u32,
     first: u32,
-    has_several_tasks: bool,
+    tasks: u32,
     builder: SegmentBuilder,
     /// The tasks in `builder`, relative to the load's first task.
     open: TaskRange,
@@ -106,7 +126,8 @@ impl Collector {
             ended: Vec::new(),
             ended_bytes: 0,
             since: None,
-            flushing: false,
+            due: None,
+            flusher_wakes: None,
         };
         let shared = Arc::new(Shared(Mutex::new(state)));
         let theirs = Arc::clone(&shared);
@@ -123,13 +144,20 @@ impl Collector {
         let mut state = self.shared.lock();
         state.loads.push(LoadOutcomes::new(sequence, range, clock));
         if !state.ended.is_empty() {
-            self.flush_soon(&mut state);
+            self.flush_later(&mut state, Urgency::Soon);
         }
     }
 
     #[inline]
-    fn flush_soon(&self, state: &mut State) {
-        if !std::mem::replace(&mut state.flushing, true) {
+    fn flush_later(&self, state: &mut State, urgency: Urgency) {
+        if state.due.is_some_and(|(highest, _)| highest >= urgency) {
+            return;
+        }
+        let own = Instant::now() + urgency.patience();
+        let due = state.due.map_or(own, |(_, due)| due.min(own));
+        state.due = Some((urgency, due));
+        if state.flusher_wakes.is_none_or(|at| at > due) {
+            state.flusher_wakes = Some(due);
             self.flusher.unpark();
         }
     }
@@ -155,7 +183,7 @@ impl Collector {
         outcome: Outcome<'_>,
         named: Vec<TaskId>,
         run_us: u64,
-        at_once: bool,
+        urgency: Urgency,
     ) {
         let mut state = self.shared.lock();
         let state = &mut *state;
@@ -166,12 +194,16 @@ impl Collector {
         if !named.is_empty() {
             load.name(index, &named);
         }
-        if at_once || load.bytes + load.builder.bytes() >= FLUSH_BYTES {
+        // No other outcome would join that of a slow task, so waking the flush thread would only delay it.
+        let is_slow =
+            state.due.is_none() && index + 1 < load.tasks && load.has_taken(urgency.patience());
+        if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.bytes() >= FLUSH_BYTES
+        {
             let part = load.take(false);
             state.put(part);
             state.send();
-        } else if load.has_several_tasks {
-            self.flush_soon(state);
+        } else if load.tasks > 1 {
+            self.flush_later(state, urgency);
         }
     }
 
@@ -224,7 +256,7 @@ impl Collector {
         if !may_wait || long || state.ended_bytes >= FLUSH_BYTES {
             state.send();
         } else if !state.loads.is_empty() {
-            self.flush_soon(&mut state);
+            self.flush_later(&mut state, Urgency::Soon);
         }
     }
 
@@ -250,6 +282,9 @@ impl State {
             return;
         }
         (self.ended_bytes, self.since) = (0, None);
+        if self.loads.iter().all(|load| load.open.is_empty() && load.parts.is_empty()) {
+            self.due = None;
+        }
         let ended = std::mem::take(&mut self.ended);
         self.write(FromExecutor::Outcomes(ended));
     }
@@ -280,7 +315,7 @@ impl LoadOutcomes {
         Self {
             sequence,
             first: range.start,
-            has_several_tasks: range.len() > 1,
+            tasks: range.len(),
             builder,
             open,
             dependencies: Vec::new(),
@@ -327,6 +362,11 @@ impl LoadOutcomes {
             }
             Clock::Since(_) | Clock::Sum(_) => None,
         }
+    }
+
+    /// Whether a single lane has spent `time` on the open part.
+    fn has_taken(&self, time: Duration) -> bool {
+        matches!(self.clock, Clock::Since(before) if before.elapsed() >= time)
     }
 
     /// Ends the open part, if there is one.
@@ -388,18 +428,21 @@ fn join(neighbours: &[Part]) -> Vec<Part> {
     )
 }
 
-#[expect(clippy::disallowed_methods, reason = "the pause lets outcomes accumulate")]
 fn flush_for_ever(shared: &Shared) {
     loop {
-        while !shared.lock().flushing {
-            std::thread::park();
+        let (mut state, now) = (shared.lock(), Instant::now());
+        if state.due.take_if(|(_, due)| *due <= now).is_some() {
+            let parts: Vec<_> = state.loads.iter_mut().map(|load| load.take(false)).collect();
+            parts.into_iter().for_each(|part| state.put(part));
+            state.send();
         }
-        std::thread::sleep(FLUSH_AFTER);
-        let mut state = shared.lock();
-        state.flushing = false;
-        let parts: Vec<Outcomes> = state.loads.iter_mut().map(|load| load.take(false)).collect();
-        parts.into_iter().for_each(|part| state.put(part));
-        state.send();
+        let wakes = state.due.map(|(_, due)| due);
+        state.flusher_wakes = wakes;
+        drop(state);
+        match wakes {
+            Some(at) => std::thread::park_timeout(at - now),
+            None => std::thread::park(),
+        }
     }
 }
 

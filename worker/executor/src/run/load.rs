@@ -11,7 +11,7 @@ use allhands_common::execution::Earlier;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::stub::Stub;
-use allhands_common::segment::{ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment};
+use allhands_common::segment::{DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment};
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use bytes::Bytes;
 
@@ -22,7 +22,7 @@ use super::lanes::ActiveLoad;
 use super::stubs;
 use super::tasks::{self, Current};
 use super::threads::Executor;
-use crate::collect::{Collector, Outcome};
+use crate::collect::{Collector, Outcome, Urgency};
 use crate::{last_error, watch};
 
 /// How many errors of a load are formatted if only the history wants them.
@@ -59,6 +59,15 @@ impl Batch {
             kept: common.kept,
             recorded: common.recorded,
             env: common.env,
+        }
+    }
+
+    /// How soon the worker needs an outcome with `tag`.
+    const fn urgency(&self, tag: u16) -> Urgency {
+        match tag {
+            _ if !self.idempotent => Urgency::AtOnce,
+            DONE if !self.kept => Urgency::WithRange,
+            _ => Urgency::Soon,
         }
     }
 }
@@ -323,8 +332,8 @@ impl Load {
                 // The rest of the chain would lack its input.
                 executor.cell.lower(self.sequence, |next, _| next);
             }
-            let at_once = !self.batch.idempotent;
-            executor.outcomes.push(self.sequence, index, codec, outcome, named, run_us, at_once);
+            let urgency = self.batch.urgency(tag);
+            executor.outcomes.push(self.sequence, index, codec, outcome, named, run_us, urgency);
             call::shrink(out);
             if executor.lanes.must_yield() {
                 return LoadExit::Yielded;
