@@ -379,6 +379,7 @@ impl Shell {
                             continue;
                         }
                     };
+                    self.proposals.replicated_at = Some(self.now());
                     match log.propose(encoded, fence).await {
                         Ok(decision) => self.in_flight.push(InFlight(decision)),
                         Err(error) => self.decided(Err(error)),

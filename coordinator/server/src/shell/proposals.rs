@@ -1,7 +1,8 @@
 //! From commands to log entries: everything that arrives while entries are in flight becomes the next
 //! one, within the bounds of `common::limit`.
 //!
-//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay.
+//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. Outcomes of long
+//! tasks do that too if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -49,6 +50,12 @@ pub(crate) enum EntryError {
 /// How long a command that nobody waits for may be delayed.
 const PATIENCE: Duration = Duration::from_millis(20);
 
+/// An outcome waits for at most this part of its task's run time.
+const RUN_TIME_SHARE: u32 = 16;
+
+/// Timers are too coarse for a shorter wait.
+const SPACING_MIN: Duration = Duration::from_millis(2);
+
 /// Commands that wait for their entry.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
@@ -59,6 +66,8 @@ pub(crate) struct Proposals {
     awaited: bool,
     /// When they are proposed even if nobody waits for them.
     due: Option<Instant>,
+    /// When the last entry went to a replicated log.
+    pub(super) replicated_at: Option<Instant>,
 }
 
 impl Proposals {
@@ -77,11 +86,19 @@ impl Proposals {
         if bytes > ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES {
             return Err(Oversized { command: Box::new(command), bytes });
         }
-        self.awaited |= is_awaited;
-        self.due.get_or_insert(now + PATIENCE);
+        let deferred = self.deferred_until(&command).filter(|until| *until > now);
+        self.awaited |= is_awaited && deferred.is_none();
+        self.due = self.due.into_iter().chain(deferred).chain([now + PATIENCE]).min();
         self.waiting.push_back((command, bytes));
         self.bytes += bytes;
         Ok(())
+    }
+
+    /// Until when an outcome may wait for others to share its entry.
+    fn deferred_until(&self, command: &Command) -> Option<Instant> {
+        let Command::Finish { task_us, .. } = command else { return None };
+        let spacing = Duration::from_micros((task_us / RUN_TIME_SHARE).into()).min(PATIENCE);
+        self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
     }
 
     /// Marks the queued commands as awaited.
@@ -219,8 +236,9 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Entry, EntryError> {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::id::{BatchId, JobId, SessionId};
+    use allhands_common::id::{AttemptId, BatchId, JobId, SessionId, WorkerId};
     use allhands_common::policy::{BatchSpec, Policy};
+    use allhands_common::range::TaskRange;
 
     use super::*;
 
@@ -264,6 +282,30 @@ mod tests {
         proposals.push(Instant(0), append(1), false).unwrap();
         proposals.hurry();
         assert!(proposals.pressing(Instant(0)));
+    }
+
+    #[test]
+    fn only_outcomes_of_long_tasks_wait_to_share_an_entry_of_a_busy_log() {
+        let waits_until = |now_us, task_us| {
+            let finish = Command::Finish {
+                batch: BatchId([1; 16]),
+                attempt: AttemptId::default(),
+                worker: WorkerId(1),
+                range: TaskRange::new(0, 1),
+                segment: Bytes::new().into(),
+                dependencies: Vec::new(),
+                task_us,
+                at_ms: 0,
+                is_held: true,
+            };
+            let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
+            proposals.push(Instant(now_us), finish, true).unwrap();
+            proposals.due().filter(|_| !proposals.pressing(Instant(now_us)))
+        };
+        assert_eq!(waits_until(1, 10_000), None);
+        assert_eq!(waits_until(1, 160_000), Some(Instant(10_000)));
+        assert_eq!(waits_until(1, u32::MAX), Some(Instant(0) + PATIENCE));
+        assert_eq!(waits_until(10_000, 160_000), None, "the log is quiet");
     }
 
     #[test]
