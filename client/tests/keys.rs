@@ -202,7 +202,7 @@ mod leaning_by_number {
 
 /// joblib's `test_memory_name_collision`, `test_memory_in_memory_function_code_change`: nothing is wiped, both are there.
 #[test]
-fn versions_of_a_function_are_cached_side_by_side() {
+fn each_version_of_a_function_has_its_own_cache_keys() {
     let same = key(&first::same::delayed(1));
     assert_eq!(same, key(&again::same::delayed(1)), "comments and layout do not count");
     let others = [

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_ranges_map_to_chunks() {
+    fn blob_manifest_converts_between_byte_ranges_and_chunk_indices() {
         let manifest = Manifest::of(&alloc::vec![0; 2 * CHUNK as usize + 7]).unwrap();
         assert_eq!(manifest.range_of(2), Some(2 * CHUNK..2 * CHUNK + 7));
         assert_eq!(manifest.range_of(3), None);

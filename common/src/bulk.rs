@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn bulk_bytes_are_sent_after_the_encoded_message_and_restored_on_receipt() {
+    fn byte_payloads_are_split_from_a_message_for_sending_and_reattached_on_receipt() {
         let mut sent = Two(Bytes::from_static(b"abc").into(), 7, Bytes::from_static(b"de").into());
         let bulk = gather(&mut sent);
         let mut head = Vec::new();

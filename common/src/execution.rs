@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholder_for_results_of_other_tasks_matches_golden_bytes() {
+    fn argument_that_refers_to_task_results_encodes_to_golden_bytes() {
         let made_by = FunctionName { module: 0, offset: 0x0102 };
         let filling = Filling { made_by, plain: true, of: [task(7)].into() };
         let bytes = StandIn::Outcomes(filling).to_bytes();
@@ -226,7 +226,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn placeholder_for_a_blob_or_for_results_of_other_tasks_round_trips(
+        fn argument_that_refers_to_a_blob_or_to_task_results_round_trips(
             offset in any::<u64>(), plain in any::<bool>(), of in prop::collection::vec(any::<u8>(), 0..5),
         ) {
             let made_by = FunctionName { module: 0, offset };

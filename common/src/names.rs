@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_needed_by_a_result_are_its_arrays_and_the_blob_that_stores_it() {
+    fn blob_list_of_a_result_includes_its_arrays_and_its_separately_stored_value() {
         let blob = |n| BlobRef { id: BlobId([n; 32]), bytes: n.into() };
         let string = |contents: Vec<Content>| {
             let contents = contents.into_iter().map(|content| (content, true)).collect();

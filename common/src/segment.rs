@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn length_is_encoded_only_once_for_values_of_equal_length() {
+    fn segment_of_equally_long_values_stores_their_length_only_once() {
         let mut builder = SegmentBuilder::new(0);
         for n in 0u64..1000 {
             builder.push_with(DONE, |out| out.extend_from_slice(&n.to_le_bytes()));

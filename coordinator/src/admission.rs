@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn wiped_coordinator_copies_from_the_leader_of_the_latest_term() {
+    fn coordinator_that_lost_its_data_copies_the_log_from_the_newest_leader() {
         let founders = "1* 2* 3*";
         let copy = Step::Copy { term: 7, to: 90 };
         assert_eq!(step_of_3(&[old(7, Some(90)), old(7, None)], founders), copy);

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn coordinator_refuses_stale_handshakes_after_a_stall_and_still_paces_new_ones() {
+    async fn coordinator_refuses_handshakes_that_waited_too_long_and_rate_limits_new_ones() {
         let now = Instant::now();
         let pace = Pace::new(now - WAIT_MAX);
         assert!(!pace.turn(now - WAIT_MAX).unwrap().wait().await);

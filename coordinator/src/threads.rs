@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_on_the_raft_thread_are_limited() {
+    async fn raft_thread_serves_only_a_limited_number_of_connections() {
         let (threads, _second) = Threads::start().unwrap();
         let mut open = Vec::new();
         for before in 0..2 * FIRST_CONNECTIONS_MAX {

@@ -81,7 +81,7 @@ def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path)
     until(lambda: not os.listdir(tmp_path / "new"))
 
 
-def test_large_value_pickled_twice_is_seen_as_unchanged_with_temp_folder(tmp_path):
+def test_large_value_written_to_the_temp_folder_twice_has_the_same_fingerprint(tmp_path):
     call(abs, 1)
     arrays, table = Arrays(folder=Folder(str(tmp_path))), list(range(1000))
     first, again = (pack(table, arrays, 100)[1][0].fingerprint() for _ in range(2))
@@ -145,7 +145,7 @@ def test_read_only_memmap_reaches_tasks_without_storing_a_copy(matrix, tmp_path,
     assert call(np.sum, mapped) == matrix.sum()
 
 
-def test_memmap_writes_reach_the_file_or_raise(tmp_path, cluster):
+def test_tasks_can_write_to_a_memmap_locally_but_not_on_a_cluster(tmp_path, cluster):
     output = np.memmap(tmp_path / "out", "i4", "w+", shape=4)
     calls = [delayed(np.copyto)(output[n : n + 1], n) for n in range(4)]
     if cluster == "embedded":

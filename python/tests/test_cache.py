@@ -114,7 +114,7 @@ def test_large_cached_result_is_writable(memory):
     np.testing.assert_array_equal(first, 2 * draw())
 
 
-def test_memory_supports_coroutines_and_location_none(memory):
+def test_memory_object_caches_coroutines_unless_its_location_is_none(memory):
     async def run():
         return uuid4()
 
@@ -265,7 +265,7 @@ def test_removing_the_cache_folder_invalidates_its_results(memory):
     assert len(seen) == 3
 
 
-def test_worker_without_the_cache_folder_finds_the_programs_results(memory, cluster):
+def test_cluster_worker_gets_cache_hits_even_without_the_cache_folder(memory, cluster):
     draw = memory.cache(lambda: uuid4())
     first = draw()
     got = allhands.task(lambda: shutil.rmtree(memory.location) or draw())()

@@ -85,7 +85,9 @@ def test_task_count_of_a_job_includes_calls_not_yet_sent(start, job, text):
     assert job("over")["state"] == "interrupted"
 
 
-def test_job_shows_no_total_for_a_generator_and_disconnected_once_killed(start, job, command):
+def test_job_fed_by_a_generator_has_no_total_and_shows_as_disconnected_if_killed(
+    start, job, command
+):
     program = start("Parallel()(delayed(time.sleep)(1000) for _ in range(500))")
     assert job("jobs", lambda one: one["running"] and one["total"] is None)["tasks"] < 500
     program.kill()
@@ -104,7 +106,9 @@ def test_job_error_list_shows_the_arguments_of_each_failed_call(start, job, comm
     assert "ValueError" in command("explain", ended["first_error"]["task"])
 
 
-def test_handled_error_does_not_fail_a_program_without_a_cluster(monkeypatch, program, tmp_path):
+def test_local_job_is_recorded_as_done_if_the_program_handles_a_task_error(
+    monkeypatch, program, tmp_path
+):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     monkeypatch.setenv("ALLHANDS_CACHE", str(tmp_path / "cache"))
     program("import allhands; allhands.Executor().submit(int, 'typo').exception()")

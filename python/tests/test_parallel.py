@@ -120,7 +120,7 @@ def test_aborting_one_joblib_parallel_does_not_cancel_another(tmp_path):
         assert list(other) == [True]
 
 
-def test_joblib_limits_inner_threads():
+def test_inner_max_num_threads_option_sets_omp_num_threads_in_tasks():
     with allhands.joblib(inner_max_num_threads=3):
         assert joblib.Parallel()([delayed(os.getenv)("OMP_NUM_THREADS")]) == ["3"]
 
@@ -187,7 +187,7 @@ def test_logs_and_warnings_of_threaded_calls_reach_the_program(caplog):
     assert ("shop", logging.WARNING, "sold out") in caplog.record_tuples
 
 
-def test_pre_dispatch_limits_concurrent_calls(tmp_path):
+def test_pre_dispatch_option_limits_the_number_of_concurrent_calls(tmp_path):
     assert all(allhands.Parallel(pre_dispatch="n_jobs // 2")([delayed(alone)(tmp_path)] * 6))
 
 

@@ -58,7 +58,7 @@ def test_deeply_nested_tasks_run_in_the_processes_of_their_callers():
     assert len(set(processes[own:])) <= 2
 
 
-def test_branches_of_a_deep_recursion_are_isolated():
+def test_deeply_nested_sibling_tasks_do_not_share_random_state():
     @task
     def simulate(seed):
         random.seed(seed)
@@ -150,7 +150,7 @@ def test_task_gets_the_environment_and_directory_at_call_time(tmp_path, monkeypa
         assert [one.result() for one in sent] == wanted
 
 
-def test_a_cluster_gets_only_the_variables_that_the_program_has_set(program, cluster):
+def test_tasks_on_a_cluster_get_only_environment_variables_that_the_program_set(program, cluster):
     text = """
         import os
         os.environ.update(DATASET="full", HOME="/nowhere")

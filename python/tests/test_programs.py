@@ -55,7 +55,7 @@ def test_module_loaded_by_path_reaches_tasks(program, tmp_path):
     assert ended.stdout == "1\n"
 
 
-def test_script_classes_keep_their_identity_in_results(program):
+def test_results_are_instances_of_the_original_classes_defined_in_the_script(program):
     ended = program("""
         import allhands
         class Mine(Exception):

@@ -81,7 +81,7 @@ def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
 
 
 @each_way
-def test_call_does_not_see_another_calls_changes_to_the_function(run):
+def test_each_call_gets_a_fresh_copy_of_its_closure_or_bound_object(run):
     class Model:
         def __init__(self):
             self.seen = []
@@ -197,7 +197,7 @@ def test_later_calls_see_a_changed_global(program):
 
 
 @pytest.mark.parametrize("policy", [{}, {"priority": 1}])
-def test_calls_in_an_explicit_chunk_share_their_objects(policy):
+def test_calls_grouped_by_batch_size_or_chunksize_share_one_copy_of_an_object(policy):
     rng = np.random.default_rng(1)
     expected = (list(np.random.default_rng(1).random(4)) * 3)[:10]
     for function, item in (np.random.Generator.random, rng), (lambda _: rng.random(), 0):
@@ -247,7 +247,7 @@ def test_map_runs_even_if_its_results_are_not_read(tmp_path):
     assert len(list(tmp_path.iterdir())) == 300
 
 
-def test_an_exception_of_a_map_lets_running_calls_finish(tmp_path):
+def test_running_calls_finish_after_another_call_of_executor_map_raises(tmp_path):
     def step(n):
         if n == 0:
             until((tmp_path / "begun").exists)

@@ -18,7 +18,7 @@ def script(program):
     return lambda text: program(THERE + text)
 
 
-def test_tasks_changes_to_a_global_persist_until_the_program_changes_it(script):
+def test_global_changed_by_a_task_keeps_its_value_until_the_program_changes_it(script):
     script("""
         import functools, os
         model, seen, rate, counts = None, [], 1, {}
@@ -48,7 +48,7 @@ def test_tasks_changes_to_a_global_persist_until_the_program_changes_it(script):
     """)
 
 
-def test_globals_that_alias_one_object_still_do_in_a_task(script):
+def test_globals_that_refer_to_the_same_object_remain_aliases_in_a_task(script):
     script("""
         import dataclasses
         MISSING, rows = object(), [1]
@@ -76,7 +76,7 @@ def test_error_names_the_unpicklable_global(script):
     """)
 
 
-def test_results_use_the_programs_classes_without_changing_them(script):
+def test_unpickling_results_reuses_the_classes_of_the_program_without_altering_them(script):
     script("""
         import collections, dataclasses, enum, functools, pickle, typing
         rate, kinds = 1, []
@@ -128,7 +128,9 @@ def test_module_edit_takes_effect_after_reload(program, tmp_path, imports):
     """)
 
 
-def test_module_edit_before_importing_allhands_is_ignored(program, tmp_path):
+def test_tasks_run_a_module_as_imported_even_if_edited_before_allhands_was_imported(
+    program, tmp_path
+):
     (tmp_path / "shop.py").write_text("def price(): return 1")
     program("""
         import pathlib, shop
@@ -258,7 +260,7 @@ def test_each_parallel_begins_with_the_globals_of_the_program(program):
     """)
 
 
-def test_lazily_loaded_global_persists_until_its_inputs_change(program):
+def test_global_loaded_by_a_task_is_reused_until_a_global_it_depends_on_changes(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -279,7 +281,7 @@ def test_lazily_loaded_global_persists_until_its_inputs_change(program):
     """)
 
 
-def test_globals_derived_from_arguments_are_reset_after_a_parallel(program):
+def test_globals_that_tasks_compute_from_arguments_are_reset_between_runs(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -347,7 +349,7 @@ def test_initializer_state_survives_changes_to_other_globals(program):
     """)
 
 
-def test_classes_keep_state_set_by_hooks_and_constructors(script):
+def test_tasks_see_class_state_set_by_metaclasses_and_other_class_creation_hooks(script):
     script("""
         import dataclasses, enum, functools
         KINDS, MADE = [], []
@@ -380,7 +382,7 @@ def test_classes_keep_state_set_by_hooks_and_constructors(script):
     """)
 
 
-def test_task_gets_argv_and_globals_named_in_strings(script):
+def test_task_sees_sys_argv_and_globals_named_in_a_string_passed_to_eval(script):
     script("""
         import sys
         limit, hidden, name = 5, 1, "hidden"
@@ -453,7 +455,7 @@ def test_exceptions_with_two_builtin_bases_keep_their_class(script):
     """)
 
 
-def test_aliases_of_a_global_see_the_initializers_changes(program):
+def test_change_to_a_global_by_the_initializer_is_visible_through_its_aliases(program):
     program("""
         import types, allhands
         models = {}
@@ -468,7 +470,7 @@ def test_aliases_of_a_global_see_the_initializers_changes(program):
     """)
 
 
-def test_program_can_reset_a_global_that_tasks_filled(program):
+def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it(program):
     program("""
         import pathlib
         from allhands import Parallel, delayed
@@ -505,7 +507,7 @@ def test_rng_set_by_an_initializer_is_not_reset_when_the_program_uses_its_own(pr
     """)
 
 
-def test_script_run_by_another_script_sends_its_globals(program):
+def test_initializer_and_tasks_share_the_globals_of_a_script_run_through_exec(program):
     program("""
         import pathlib, allhands
         text = "def prepare():\\n    global size\\n    size = 2\\ndef look():\\n    return size"
@@ -583,7 +585,7 @@ def test_warning_names_the_module_global_that_cannot_be_pickled(program, tmp_pat
     assert "value of config.guard" in ended.stderr
 
 
-def test_a_name_that_was_imported_before_a_reload_keeps_its_value(program, tmp_path):
+def test_name_imported_from_a_module_keeps_its_old_value_in_tasks_after_a_reload(program, tmp_path):
     (tmp_path / "units.py").write_text("BASE = 1\ndef scale(): return 1")
     (tmp_path / "model.py").write_text("from units import *\ndef f(): return BASE, scale()")
     program("""

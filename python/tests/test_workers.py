@@ -42,7 +42,7 @@ def uv(tmp_path):
     }
 
 
-def test_each_executor_object_keeps_its_options_despite_a_shared_fork_server(remote):
+def test_successive_executors_each_use_their_own_initializer_and_task_limit(remote):
     text = """
         import os, time, allhands
         def prepare(value):
@@ -101,7 +101,9 @@ def test_call_fails_if_the_worker_has_another_python_or_allhands_version(remote,
     assert "init()" not in printed
 
 
-def test_worker_runs_without_the_programs_interpreter_and_files(remote, tmp_path):
+def test_task_runs_even_if_the_interpreter_and_source_files_of_the_program_are_gone(
+    remote, tmp_path
+):
     (tmp_path / "near.py").write_text("def f(): return 1")
     printed = remote("""
         import os, sys, allhands, near

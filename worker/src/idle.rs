@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_worker_with_the_only_copy_of_data_stays_and_can_take_new_tasks() {
+    fn idle_worker_stays_available_for_tasks_until_its_data_is_copied_elsewhere() {
         let looks = [
             (10, Tie::Data),
             (900, Tie::Data),

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_shutdown_deletes_data_only_if_a_leader_confirmed_the_idle_time() {
+    fn host_tells_an_idle_cluster_apart_from_a_cluster_without_a_leader() {
         let after = |minutes| end(Duration::from_mins(minutes), Duration::from_mins(60));
         assert_eq!([0, 50].map(after), [End::NoLeader, End::NoLeader]);
         assert_eq!([59, 60].map(after), [End::Forgotten, End::Forgotten]);

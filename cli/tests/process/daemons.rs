@@ -243,7 +243,7 @@ fn worker_logs_unreachable_coordinators_once() {
 }
 
 #[test]
-fn the_packaged_examples_have_each_flag_of_their_daemons() {
+fn example_config_files_list_every_flag_of_the_coordinator_and_the_worker() {
     for daemon in ["coordinator", "worker"] {
         let path = format!("{}/../packaging/examples/{daemon}.toml", env!("CARGO_MANIFEST_DIR"));
         let example = std::fs::read_to_string(&path).unwrap().replace("\n#", "\n");

@@ -110,7 +110,7 @@ fn error_says_why_a_revocation_or_a_request_for_a_join_token_was_refused() {
 }
 
 #[test]
-fn init_can_add_an_issuing_certificate_to_an_existing_cluster() {
+fn init_can_add_an_intermediate_certificate_authority_to_an_existing_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("x");
     output(allhands(["init", "--coordinators", "1"]).arg(&dir));

@@ -82,7 +82,7 @@ impl Drop for Laptop {
 }
 
 #[test]
-fn up_command_skips_bad_hosts_and_can_add_them_later_and_down_cleans_up() {
+fn up_command_skips_failing_hosts_and_can_be_rerun_to_add_hosts() {
     let laptop = Laptop::new();
     let (code, out, stderr) =
         laptop.up("unknown a=127.0.0.1 locked a.alias=127.0.0.1 --idle-timeout 5min");

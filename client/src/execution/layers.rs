@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn return_type_counts_as_a_task_handle_only_if_bare_or_wrapped_in_ok() {
+    fn task_handle_is_recognized_as_a_return_type_only_alone_or_as_the_ok_type() {
         assert_eq!(of::<Execution<u8>>(), Layers::Execution);
         assert_eq!(of::<Execution<Execution<u8>>>(), Layers::Execution);
         assert_eq!(of::<Result<Execution<u8>, String>>(), Layers::ResultOfExecution);

@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn result_type_mismatch_is_not_inferred_from_names_of_user_defined_types() {
+    fn result_type_check_tolerates_different_names_for_user_defined_types() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(differ("u64", "f64") && differ(vec, "alloc::vec::Vec<(u32, i8)>"));
         assert!(!differ(vec, vec));

@@ -72,7 +72,7 @@ fn sequence_of_dependent_tasks_is_submitted_without_waiting_for_results() {
 }
 
 #[test]
-fn returned_err_fails_only_dependants_that_need_the_ok_value() {
+fn task_that_returns_err_fails_only_the_dependent_tasks_that_need_its_ok_value() {
     let cluster = cluster(Manner::default());
     let good = cluster.submit(delayed(checked)(3)).unwrap();
     let bad = cluster.submit(delayed(checked)(30)).unwrap();
@@ -118,7 +118,7 @@ fn timed_wait_reports_a_timeout() {
 }
 
 #[test]
-fn task_handle_returned_by_a_task_can_be_read_or_flattened_or_passed_on() {
+fn task_handle_returned_by_another_task_gives_access_to_the_final_value() {
     fn leads(to: Execution<u64>) -> Execution<u64> {
         to
     }

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_sent_in_growing_groups_up_to_the_read_ahead_limit() {
+    fn parallel_sends_calls_in_groups_that_grow_up_to_a_maximum_size() {
         assert_eq!(ends(&Parallel::new(), true), [16, 32, 48, 72, 108, 162, 243, 364]);
         let mut groups = Groups::of(&Parallel::new().options, false);
         (0..100).for_each(|_| groups.next());

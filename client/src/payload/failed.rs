@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn reference_to_an_err_counts_as_a_failure_too() {
+    fn returned_err_counts_as_a_failure_even_behind_a_reference_or_box() {
         assert!(is_failed(&&Err::<u8, u8>(1)));
         assert!(is_failed(&Box::new(Err::<u8, u8>(1))));
     }

@@ -181,7 +181,7 @@ fn trailing_bytes_are_an_error() {
 }
 
 #[test]
-fn checked_encoder_writes_the_same_bytes_as_plain_bincode() {
+fn payload_encoder_writes_the_same_bytes_as_the_bincode_crate() {
     let value = (vec![1u32, 2, 3], Shape::Struct { a: 1, b: None }, "text");
     let mut guarded = Vec::new();
     encode(Codec::Bincode, &value, &mut guarded).unwrap();

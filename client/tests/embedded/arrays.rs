@@ -85,7 +85,7 @@ fn tasks_read_rows_of_a_memory_mapped_file() {
 }
 
 #[allhands::test]
-fn map_with_value_may_contain_shared_arrays() {
+fn value_passed_to_all_tasks_of_a_run_may_contain_shared_arrays() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let table = cluster.put(&numbers(1000)).unwrap();
     let looked_up = Parallel::new()
@@ -265,7 +265,7 @@ fn error_of_a_failed_run_includes_large_results_finished_so_far() {
 }
 
 #[allhands::test]
-fn change_to_a_file_shared_through_map_with_fails_all_later_tasks() {
+fn changing_an_array_file_that_all_tasks_of_a_run_share_fails_the_remaining_tasks() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();

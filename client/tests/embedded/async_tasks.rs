@@ -492,7 +492,7 @@ async fn hangs(gate: Execution<u64>) -> u64 {
 }
 
 #[allhands::test]
-fn timeout_applies_after_a_task_stops_awaiting_others() {
+fn async_task_that_hangs_after_awaiting_another_task_still_times_out() {
     let (cluster, (folder, _)) = (one_slot(), file());
     let gate = cluster.submit(opened::delayed(folder.path().join("never"))).unwrap();
     let error = cluster.submit(hangs::delayed(gate)).unwrap().result_timeout(PATIENCE).unwrap_err();

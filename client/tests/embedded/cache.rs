@@ -274,7 +274,7 @@ fn failure_to_clear_the_cache_is_reported() {
 }
 
 #[allhands::test]
-fn identical_cached_calls_time_out_together_except_those_with_longer_timeouts() {
+fn timeout_of_a_cached_call_fails_identical_calls_unless_their_timeout_is_longer() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
@@ -697,7 +697,7 @@ fn identical_calls_in_a_resumable_run_are_not_deduplicated() {
 }
 
 #[allhands::test]
-fn resumed_run_repeats_its_calls_if_the_map_with_value_changed() {
+fn resumed_run_repeats_its_calls_if_the_value_passed_to_all_tasks_changed() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("context");
     let divide = |by: u64| parallel.map_with(by, [1, 0], |by, n: u64| by / n).unwrap_err();

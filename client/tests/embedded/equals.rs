@@ -158,7 +158,7 @@ fn cancelling_a_named_group_also_cancels_members_submitted_by_tasks() {
 }
 
 #[allhands::test]
-fn invalid_use_of_the_memo_defer_or_group_option_is_reported() {
+fn misuse_of_the_options_memo_and_defer_and_group_is_reported() {
     let refused =
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {

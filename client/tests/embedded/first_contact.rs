@@ -99,7 +99,7 @@ fn sleeps(_: u8) {
 }
 
 #[allhands::test]
-fn dropping_a_cancel_on_drop_handle_cancels_the_task_and_frees_its_core() {
+fn handle_set_to_cancel_on_drop_stops_its_task_and_frees_the_core_when_dropped() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let page = cluster.submit(delayed(sleeps)(0)).unwrap().cancel_on_drop();
     let execution = (*page).clone();

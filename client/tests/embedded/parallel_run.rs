@@ -150,7 +150,7 @@ fn dropping_an_unfinished_run_frees_its_cores_at_once() {
 }
 
 #[allhands::test]
-fn tasks_receive_the_map_with_value_and_the_configured_environment_variables() {
+fn tasks_receive_the_shared_value_and_the_environment_variables_of_their_run() {
     let table: Vec<u64> = (0..1000).map(square).collect();
     let found =
         Parallel::new().map_with(table.clone(), 0..1000usize, |table, at| table[at]).unwrap();
@@ -163,7 +163,7 @@ fn tasks_receive_the_map_with_value_and_the_configured_environment_variables() {
 }
 
 #[allhands::test]
-fn map_with_value_may_be_of_any_size_and_type() {
+fn value_passed_to_all_tasks_of_a_run_may_be_a_large_vector_or_set() {
     let prices = vec![1.5f64; 1_000_000];
     assert_eq!(Parallel::new().map_with(prices, 0..4usize, |p, at| p[at]).unwrap(), [1.5; 4]);
     let names: BTreeSet<String> = (0..200_000).map(|n| format!("name {n}")).collect();

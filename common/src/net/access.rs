@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn non_coordinators_accept_links_only_for_data_transfer() {
+    fn workers_and_clients_accept_links_only_for_data_transfer() {
         for acceptor in [Role::Worker, Role::Client, Role::Admin] {
             for (opener, purpose) in
                 Role::ALL.into_iter().flat_map(|role| Purpose::ALL.map(|purpose| (role, purpose)))

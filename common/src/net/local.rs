@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_tasks_share_values_that_are_not_send() {
+    fn futures_on_the_single_threaded_runtime_can_share_an_rc() {
         let shared = Rc::new(5);
         let output = run(async move {
             let theirs = Rc::clone(&shared);

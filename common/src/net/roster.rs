@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_known_coordinators_follows_the_replacement_of_all_initial_ones() {
+    fn coordinator_list_stays_current_even_after_all_original_members_are_replaced() {
         let mut roster = Roster::new(&places(&["a:1", "b:1"]));
         assert_eq!(roster.met(0, CoordinatorId(1)), None);
         assert_eq!(roster.met(1, CoordinatorId(2)), None);

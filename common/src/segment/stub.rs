@@ -81,13 +81,13 @@ mod tests {
     const ORIGIN: Origin = Origin::Outcomes(AttemptId { term: Term(2), number: 3 });
 
     #[test]
-    fn placeholders_for_directly_sent_data_cannot_be_concatenated() {
+    fn placeholders_for_segments_that_bypass_the_leader_cannot_be_concatenated() {
         let stubs = [0, 5].map(|first| Stub::segment(ORIGIN, TaskRange::new(first, first + 5), 99));
         assert_eq!(Segment::concat(&stubs), None);
     }
 
     #[test]
-    fn slice_of_a_data_placeholder_has_the_same_origin_and_a_proportional_size() {
+    fn slicing_a_segment_placeholder_keeps_its_origin_and_scales_its_byte_count() {
         let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
         let stub = Stub { origin: ORIGIN, first: 10, task_bytes: 100 };
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_data_is_not_mistaken_for_a_placeholder_and_reports_its_own_length() {
+    fn ordinary_segment_is_not_mistaken_for_a_segment_placeholder() {
         let plain = SegmentBuilder::repeated(1, DONE, &[b"abc"], 5);
         assert_eq!((Stub::read(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
     }

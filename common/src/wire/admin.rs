@@ -507,7 +507,7 @@ mod tests {
     use crate::wire::report::Exit;
 
     #[test]
-    fn job_listing_omits_program_reports_for_peers_with_an_older_protocol() {
+    fn job_listing_omits_exit_status_and_task_total_for_peers_with_an_older_protocol() {
         let listing = |report| {
             let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
             Answer::Summaries(Summaries { jobs, more: 0 })

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn free_memory_follows_the_tightest_cgroup_and_includes_the_page_cache() {
+    fn free_memory_respects_the_lowest_cgroup_limit_and_counts_page_cache_as_free() {
         let text = |file: &Path| {
             String::from(match file.to_str().unwrap() {
                 "/proc/meminfo" => "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 0 kB\n",

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn socket_rejects_oversized_messages_and_reads_empty_once_closed() {
+    fn unix_socket_rejects_oversized_messages_and_returns_no_bytes_once_its_peer_closes() {
         let (one, other) = pair().unwrap();
         send(&one, &[7; 65], &[]).unwrap();
         assert!(receive(&other, 64).is_err());

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn long_temporary_directory_falls_back_to_tmp_only_for_sockets() {
+    fn sockets_go_in_tmp_if_the_path_of_the_temporary_directory_is_too_long() {
         let long = PathBuf::from(format!("/{}", "scratch/".repeat(8)));
         assert_eq!(
             (short(long.clone()), short("/var/tmp".into())),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_is_removed_when_its_owner_drops() {
+    fn temporary_directory_is_removed_when_its_handle_is_dropped() {
         let parent = tempfile::tempdir().unwrap();
         let directory = Directory::locked(parent.path()).unwrap();
         let path = directory.path().to_owned();

@@ -46,7 +46,7 @@ fn another_process_takes_tasks_from_the_same_shared_memory() {
 }
 
 #[test]
-fn reading_a_truncated_map_exits_with_an_explanation() {
+fn process_that_reads_a_truncated_memory_mapped_file_dies_with_an_explanation() {
     if is_child() {
         say_when_cut();
         let mut file = tempfile::tempfile().unwrap();
@@ -56,7 +56,9 @@ fn reading_a_truncated_map_exits_with_an_explanation() {
         File::from(range.file).set_len(0).unwrap();
         panic!("{} is there", std::hint::black_box(&map)[5000]);
     }
-    let ended = again("reading_a_truncated_map_exits_with_an_explanation").output().unwrap();
+    let ended = again("process_that_reads_a_truncated_memory_mapped_file_dies_with_an_explanation")
+        .output()
+        .unwrap();
     let words = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(libc::SIGBUS), "{words}");
     assert_eq!(words.matches("The file behind a shared array was truncated").count(), 1, "{words}");

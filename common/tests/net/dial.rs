@@ -47,7 +47,7 @@ fn deaf(ip: impl Into<std::net::IpAddr>) -> std::net::UdpSocket {
 }
 
 #[tokio::test]
-async fn reconnecting_link_sends_and_receives_until_its_handler_stops() {
+async fn dialler_exchanges_messages_until_its_event_handler_returns_false() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "coordinator-7"));
     let dialler = dialler(&authority, server.address);
@@ -93,7 +93,7 @@ async fn dial_finds_the_responding_address_of_a_host_name() {
 }
 
 #[tokio::test]
-async fn dial_error_prefers_a_refusal_over_a_timeout() {
+async fn dial_reports_the_refusal_if_one_address_refuses_and_another_times_out() {
     let server = serve_echo(identity(&authority(2), Role::Coordinator, "c1"));
     let silent = deaf(std::net::Ipv4Addr::LOCALHOST);
     let alone = silent.local_addr().unwrap();

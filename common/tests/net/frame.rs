@@ -56,7 +56,7 @@ fn lengths_beyond_the_caps_are_refused_from_the_header_alone() {
 }
 
 #[test]
-fn frame_with_an_old_version_and_an_unknown_kind_gives_the_version_error() {
+fn outdated_protocol_version_is_reported_even_if_the_frame_kind_is_also_unknown() {
     let mut bytes = GOLDEN[0].3;
     let (theirs, ours) = (OLDEST_VERSION - 1, PROTOCOL_VERSION);
     bytes[4..6].copy_from_slice(&theirs.to_le_bytes());

@@ -140,7 +140,7 @@ async fn connection_without_a_certificate_can_only_ask_to_join() {
 }
 
 #[tokio::test]
-async fn endpoint_without_join_support_rejects_joiners() {
+async fn join_request_sent_to_a_worker_instead_of_a_coordinator_is_rejected() {
     let ca = authority(1);
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
     let at = endpoint.local_address().unwrap().to_string();

@@ -35,7 +35,7 @@ def serve_on_all_addresses(cluster, *flags):
     cluster.ask("status")
 
 
-def test_loopback_without_login_can_view_but_not_cancel(cluster):
+def test_anonymous_user_on_localhost_can_view_jobs_but_not_cancel_them(cluster):
     job = cluster.run("singles", 1)
     assert status(cluster, f"GET /jobs/{job}") == 200
     assert status(cluster, f"POST /jobs/{job}/cancel") == 403

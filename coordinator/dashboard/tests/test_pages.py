@@ -104,7 +104,7 @@ def test_pages_show_what_tasks_are_waiting_for(cluster, page):
         expect(page.locator(".legend")).to_contain_text(text)
 
 
-def test_browser_tabs_share_one_event_stream_and_reopen_it_when_its_tab_closes(cluster, page):
+def test_browser_tabs_share_one_event_stream_even_after_the_first_tab_closes(cluster, page):
     streams = []
     page.context.on("request", lambda request: request.url.endswith("/changes") and streams.append(request))
     with page.expect_request("**/changes"):

@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commit_index_is_sent_alone_only_if_no_append_follows() {
+    async fn commit_index_gets_its_own_message_only_if_no_log_append_can_carry_it() {
         let requests = vec![append(0, 1, 0), append(1, 0, 1), append(1, 2, 1), append(3, 0, 3)];
         assert_eq!(heard(TrafficClass::Append, requests).await, [(1, 0), (2, 1), (0, 3)]);
     }

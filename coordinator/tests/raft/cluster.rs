@@ -345,7 +345,7 @@ async fn added_nodes_catch_up_and_carry_on_after_the_first_node_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_index_comes_from_a_leader_with_a_quorum_only() {
+async fn only_a_leader_with_a_quorum_can_serve_a_linearizable_read() {
     let cluster = Cluster::start(3).await;
     let index = cluster.write("one").await;
     let (leader, read, refused) = hang(async {

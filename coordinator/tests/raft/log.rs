@@ -175,7 +175,7 @@ async fn nothing_is_acknowledged_after_a_failed_write() {
 }
 
 #[tokio::test]
-async fn any_bit_flip_is_detected_or_harmless() {
+async fn any_bit_flip_in_the_raft_log_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     log.save_vote(&Vote { leader_id: LEADER, committed: true }).await.unwrap();

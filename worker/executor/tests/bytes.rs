@@ -111,9 +111,9 @@ fn call(
 }
 
 #[test]
-fn program_and_tasks_call_untyped_functions_with_bytes() {
+fn program_and_its_tasks_can_call_functions_that_take_and_return_raw_bytes() {
     enter_if_executor(&Functions);
-    let name = "program_and_tasks_call_untyped_functions_with_bytes";
+    let name = "program_and_its_tasks_can_call_functions_that_take_and_return_raw_bytes";
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
     let cache = tempfile::tempdir().unwrap();
     let cluster = EmbeddedConfig {

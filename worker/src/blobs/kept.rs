@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn blob_dropped_by_a_local_client_is_kept_while_calls_need_it() {
+    fn embedded_worker_retains_a_blob_for_pending_calls_after_the_program_drops_it() {
         let dir = tempfile::tempdir().unwrap();
         let (store, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let blobs = Blobs::embedded(StorePlace { dir: store, cluster, quota_bytes: 64 << 20 });

@@ -37,7 +37,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn mapped_window_covers_the_requested_bytes_and_stops_at_the_end_of_the_blob() {
+    fn byte_range_is_widened_for_memory_mapping_but_not_past_the_end_of_the_blob() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);

@@ -70,7 +70,7 @@ fn long() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn program_is_fetched_once_and_rebuilds_fetch_only_changes() {
+async fn worker_downloads_a_program_once_and_only_its_changed_chunks_after_a_rebuild() {
     let directory = tempfile::tempdir().unwrap();
     let mut bytes = long();
     let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;

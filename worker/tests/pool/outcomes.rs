@@ -65,9 +65,9 @@ fn each_result_has_the_index_of_its_task() {
 }
 
 #[test]
-fn tasks_with_arguments_in_several_buffers_run_and_so_do_later_tasks() {
+fn executor_runs_a_range_whose_arguments_span_several_segments() {
     with_pool(
-        "outcomes::tasks_with_arguments_in_several_buffers_run_and_so_do_later_tasks",
+        "outcomes::executor_runs_a_range_whose_arguments_span_several_segments",
         async |rig| {
             let executor = rig.executor(1).await;
             let (first, second) =

@@ -56,11 +56,14 @@ fn heavy_output_is_forwarded_in_whole_lines_with_bounded_buffering() {
 
 /// Nobody takes what the first executor prints; the second one's tasks do not notice.
 #[test]
-fn stalled_output_sink_blocks_only_the_printing_executor() {
-    with_pool("output::stalled_output_sink_blocks_only_the_printing_executor", async |rig| {
-        let (loud, quiet) = (rig.executor(1).await, rig.executor(2).await);
-        rig.load(loud, 1, &calls([delayed(flood)(100)]));
-        rig.load(quiet, 2, &calls((0..100).map(delayed(ends))));
-        assert_eq!(rig.finish(2).await.len(), 100);
-    });
+fn executor_whose_output_is_not_read_does_not_block_other_executors() {
+    with_pool(
+        "output::executor_whose_output_is_not_read_does_not_block_other_executors",
+        async |rig| {
+            let (loud, quiet) = (rig.executor(1).await, rig.executor(2).await);
+            rig.load(loud, 1, &calls([delayed(flood)(100)]));
+            rig.load(quiet, 2, &calls((0..100).map(delayed(ends))));
+            assert_eq!(rig.finish(2).await.len(), 100);
+        },
+    );
 }

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn separately_stored_arguments_count_toward_backpressure_until_tasks_end() {
+    fn arguments_stored_as_blobs_count_toward_backpressure_until_their_tasks_end() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
         pending.commit(2, 1);
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn raising_the_backpressure_limit_does_not_apply_to_separately_stored_arguments() {
+    fn raised_backpressure_limit_applies_to_inline_arguments_but_not_to_blobs() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from(vec![0; 40]), 100);
         assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));
     }
 
     #[test]
-    fn unacknowledged_byte_count_is_right_if_tasks_end_before_the_acknowledgement() {
+    fn count_of_uncommitted_argument_bytes_drops_when_their_tasks_finish() {
         let mut pending = three();
         pending.commit(30, 1);
         assert_eq!(pending.uncommitted_bytes(), 30);

@@ -41,7 +41,7 @@ fn submitting_a_single_task_wakes_the_sending_thread_only_once() {
 }
 
 #[test]
-fn first_task_wakes_the_sending_thread_and_later_tasks_wait_for_its_timer() {
+fn only_the_first_of_several_queued_tasks_wakes_the_sending_thread() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", false), Notify::Tell);
     assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
@@ -96,7 +96,7 @@ fn full_argument_buffer_wakes_the_sending_thread() {
 }
 
 #[test]
-fn new_argument_buffer_starts_when_the_encoding_changes_or_size_is_exceeded() {
+fn arguments_start_a_new_segment_if_the_encoding_changes_or_the_segment_is_full() {
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
     _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"b"[..]), &[]), false);

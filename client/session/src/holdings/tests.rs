@@ -266,7 +266,7 @@ fn dropped_result_frees_its_space() {
 
 /// A task may return just what it was given.
 #[test]
-fn data_that_is_both_an_input_and_a_result_stays_until_both_are_dropped() {
+fn blob_used_as_both_argument_and_result_is_kept_until_both_handles_are_dropped() {
     let (holdings, _session) = holdings();
     let bytes = vec![7; MIB];
     for result_first in [true, false] {

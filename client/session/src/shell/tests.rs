@@ -122,7 +122,7 @@ fn idle_client_uses_little_cpu() {
 
 /// An iterator of a `Parallel` may submit a call and pass on its execution, while the loop is between two looks.
 #[test]
-fn task_sent_by_the_flush_timer_never_overtakes_its_dependency() {
+fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
     let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };

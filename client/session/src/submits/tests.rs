@@ -138,7 +138,7 @@ fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
 }
 
 #[test]
-fn one_task_runs_are_batched_together_and_the_closed_batch_leaks_no_state() {
+fn single_task_runs_share_a_batch_that_is_forgotten_once_it_is_closed() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);
@@ -206,7 +206,7 @@ fn all_handles_of_a_task_receive_its_result() {
 }
 
 #[test]
-fn program_can_wait_until_the_cluster_has_acknowledged_local_cache_hits() {
+fn wait_for_cache_hits_ends_once_the_cluster_confirms_the_hits_found_locally() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));

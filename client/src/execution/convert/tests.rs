@@ -61,7 +61,7 @@ fn dependent_task_receives_the_value_of_its_dependency_unchanged() {
 }
 
 #[test]
-fn dependent_task_receives_the_ok_value_or_the_result_as_its_type_requires() {
+fn parameter_type_decides_if_a_task_gets_the_ok_value_or_the_whole_result_enum() {
     type Loaded = Result<u64, String>;
     let execution = unknown::<Loaded>(task(1));
     let (value, needs) = filling_of(&given::<u64>(&execution));
@@ -150,7 +150,7 @@ fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
 }
 
 #[test]
-fn nested_task_handle_is_flattened_when_passed_to_a_handle_parameter() {
+fn handle_of_a_task_that_returns_a_handle_can_be_passed_as_the_inner_handle() {
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.

@@ -124,7 +124,7 @@ fn timeout_of_one_call_does_not_apply_to_others_in_the_same_run() {
 }
 
 #[test]
-fn separate_one_task_runs_are_batched_together() {
+fn separate_single_task_runs_share_one_batch() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let started: Vec<_> =
@@ -153,7 +153,7 @@ fn separate_one_task_runs_are_batched_together() {
 }
 
 #[test]
-fn one_task_run_with_a_deadline_or_in_thread_mode_is_not_batched_with_others() {
+fn single_task_run_gets_its_own_batch_if_it_has_a_deadline_or_prefers_threads() {
     let (cluster, told) = watched(Manner::default());
     let parallel = || Parallel::new().on(&cluster);
     let begun = Instant::now();
@@ -175,7 +175,7 @@ fn one_task_run_with_a_deadline_or_in_thread_mode_is_not_batched_with_others() {
 }
 
 #[test]
-fn batching_one_task_runs_never_exceeds_the_message_size_limit() {
+fn batch_shared_by_single_task_runs_stays_within_the_segment_size_limit() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
@@ -190,7 +190,7 @@ fn batching_one_task_runs_never_exceeds_the_message_size_limit() {
 }
 
 #[test]
-fn n_jobs_is_preserved_when_every_task_of_a_run_has_a_different_timeout() {
+fn run_split_into_batches_by_differing_timeouts_passes_n_jobs_to_each_batch() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
@@ -240,7 +240,7 @@ fn fixed_batch_size_does_not_stall_a_run_whose_tasks_have_different_options() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "nothing tells when the cluster has heard")]
-fn dropping_a_one_task_run_does_not_cancel_others_batched_with_it() {
+fn dropping_a_single_task_run_does_not_cancel_other_runs_in_the_same_batch() {
     let (cluster, told) = watched(Manner { stuck: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let calls = [1, 2, 3].map(|n| parallel.start([delayed(square)(n)]).unwrap());
@@ -406,7 +406,7 @@ fn every_way_of_running_parallel_reports_progress() {
 }
 
 #[test]
-fn run_async_yields_to_other_futures_at_the_pre_dispatch_limit() {
+fn async_run_lets_other_futures_proceed_while_it_waits_to_submit_more_calls() {
     let cluster = cluster(Manner { delay: Duration::from_millis(1), ..Manner::default() });
     let pulled = Cell::new(0);
     let calls = (0..100).inspect(|_| pulled.set(pulled.get() + 1)).map(delayed(square));

@@ -208,7 +208,7 @@ proptest! {
 
     /// Outcomes of any lengths: none is left out, none is said twice, and they keep their order.
     #[test]
-    fn split_reports_keep_every_outcome_once_and_in_order(lengths in prop::collection::vec(0..6 * MIB, 1..12)) {
+    fn worker_reports_each_outcome_once_and_in_order_even_across_several_messages(lengths in prop::collection::vec(0..6 * MIB, 1..12)) {
         let mut agent = agent(1);
         step(&mut agent, AgentEvent::Connected { term: TERM });
         step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
@@ -229,7 +229,7 @@ proptest! {
 }
 
 #[test]
-fn worker_returns_a_task_cancelled_during_dispatch_instead_of_failing_it() {
+fn worker_hands_back_a_task_cancelled_during_dispatch_instead_of_failing_it() {
     let (mut agent, _) = owing(&[1]);
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };

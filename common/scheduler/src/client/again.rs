@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_must_not_run_twice_are_not_submitted_again() {
+    fn client_resubmits_a_non_idempotent_task_only_if_it_cannot_have_started() {
         let policy = Policy { idempotent: false, ..Policy::default() };
         assert_eq!(Again::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None), None);
         assert_eq!(Again::plan(&policy, AGE, &RangeSet::new(), Some(4)).unwrap().len(), 1);

@@ -195,7 +195,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
 }
 
 #[test]
-fn client_pins_blobs_that_tasks_need_and_reports_the_pins_to_a_new_leader() {
+fn client_retains_blobs_at_the_request_of_a_leader_and_tells_the_next_leader_so() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
@@ -330,7 +330,7 @@ fn client_stops_sending_tasks_while_too_many_bytes_are_uncommitted() {
 }
 
 #[test]
-fn shared_data_and_first_tasks_are_sent_separately_if_too_big_for_one_log_entry() {
+fn client_opens_a_batch_without_tasks_if_they_would_not_fit_in_the_same_log_entry() {
     for (context, tasks_with_it) in [(SEGMENT_BYTES_MAX / 2, 1), (SEGMENT_BYTES_MAX / 2 + 1, 0)] {
         let mut bench = Bench::attached();
         let (batch, sequence) = bench.names.next_batch();
@@ -366,7 +366,7 @@ fn shared_data_and_first_tasks_are_sent_separately_if_too_big_for_one_log_entry(
 }
 
 #[test]
-fn client_opens_no_more_batches_than_its_reconnect_message_can_list() {
+fn client_limits_its_open_batches_so_that_one_reconnect_message_can_list_them_all() {
     let mut bench = Bench::attached();
     bench.one_task();
     let opened = |actions: &[Action]| -> Vec<u32> {
@@ -400,7 +400,7 @@ fn client_opens_no_more_batches_than_its_reconnect_message_can_list() {
 }
 
 #[test]
-fn batch_times_out_without_a_leader_and_is_cancelled_later() {
+fn batch_that_timed_out_waiting_for_a_leader_is_cancelled_when_one_appears() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.step(Event::LinkDown { peer: LEADER });
@@ -423,7 +423,7 @@ fn batch_times_out_without_a_leader_and_is_cancelled_later() {
 }
 
 #[test]
-fn client_enforces_deadline_without_a_leader() {
+fn client_ends_a_batch_at_its_deadline_even_if_no_leader_is_reachable() {
     let mut bench = Bench::attached();
     let other = bench.one_task();
     let (batch, sequence) = bench.names.next_batch();
@@ -451,7 +451,7 @@ fn client_enforces_deadline_without_a_leader() {
 }
 
 #[test]
-fn finished_batch_sets_no_timer_without_a_leader() {
+fn client_starts_no_timeout_on_losing_the_leader_if_its_batches_have_finished() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
@@ -501,7 +501,7 @@ fn client_warns_once_that_the_cluster_has_no_workers() {
 }
 
 #[test]
-fn expired_session_ends_its_batches_and_starts_a_new_session() {
+fn client_ends_its_batches_and_starts_a_new_session_when_its_session_expires() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let actions = bench.hear(ToClient::SessionExpired);
@@ -634,7 +634,7 @@ proptest! {
 /// A coordinator that leads again reads what was said to it before. Had that opened a batch of executions without its
 /// first segment, the one with it would change nothing, and who names those tasks would name what nobody knows.
 #[test]
-fn replayed_message_does_not_let_a_task_be_submitted_before_its_dependency() {
+fn task_never_reaches_the_log_before_its_dependency_despite_leader_changes() {
     let hear = |who| Do::Hear(who, false);
     let read = |who| Do::Read(who, false);
     let steps = [

@@ -34,7 +34,7 @@ fn after_first_call() -> (Leader, u64) {
 }
 
 #[test]
-fn call_with_affinity_stays_on_its_busy_worker() {
+fn call_with_worker_affinity_waits_for_that_worker_even_if_another_is_idle() {
     let (mut leader, own) = after_first_call();
     let (busy, attempt, range) = runs(&leader.submit(1, 1, Policy::default()))[0];
     assert_eq!(busy, own);

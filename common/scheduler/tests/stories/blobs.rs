@@ -184,7 +184,7 @@ fn worker_that_requests_a_blob_is_directed_to_workers_that_requested_it_earlier(
 }
 
 #[test]
-fn client_is_not_asked_when_workers_have_the_whole_blob() {
+fn client_is_not_listed_as_a_blob_source_once_two_workers_have_the_whole_blob() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     have(&mut leader, 1, true);
@@ -288,7 +288,7 @@ fn deleted_or_unreachable_copy_of_a_blob_is_not_listed_as_a_source() {
 }
 
 #[test]
-fn restarted_worker_replaces_its_list_of_blobs() {
+fn leader_forgets_the_blobs_that_a_restarted_worker_no_longer_reports() {
     let mut leader = with_workers(2);
     have(&mut leader, 2, true);
     let mut new = registration(2, Resources::cpus(1), Vec::new());

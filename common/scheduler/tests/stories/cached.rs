@@ -114,7 +114,7 @@ fn equal_cached_calls_share_one_computation() {
 }
 
 #[test]
-fn waiting_duplicate_runs_when_the_original_is_cancelled() {
+fn cached_call_runs_if_the_identical_call_that_it_waited_for_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
     (0..3).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
     leader.answer(0, vec![key(7)], None);
@@ -128,7 +128,7 @@ fn waiting_duplicate_runs_when_the_original_is_cancelled() {
 }
 
 #[test]
-fn queue_timeout_excludes_the_wait_for_an_equal_call() {
+fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout() {
     let mut leader = Leader::with_workers(1, 8);
     leader.submit(0, 1, cached());
     leader.answer(0, vec![key(7)], None);
@@ -367,7 +367,7 @@ fn urgent_call_does_not_wait_for_a_low_priority_duplicate() {
 }
 
 #[test]
-fn single_call_does_not_wait_for_a_duplicate_in_a_long_batch() {
+fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     leader.submit(1, 5, cached());
@@ -383,7 +383,7 @@ fn single_call_does_not_wait_for_a_duplicate_in_a_long_batch() {
 }
 
 #[test]
-fn cached_call_does_not_wait_for_a_duplicate_that_n_jobs_holds_back() {
+fn cached_call_does_not_wait_for_an_identical_call_delayed_by_an_n_jobs_limit() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 2, Policy { n_jobs: 1, ..cached() });
     let given = runs(&leader.answer(0, vec![key(1), key(2)], None));

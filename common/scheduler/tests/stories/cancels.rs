@@ -20,7 +20,7 @@ fn is_cancelled(leader: &Leader, index: u32) -> bool {
 }
 
 #[test]
-fn a_waiting_task_is_cancelled_and_its_neighbours_run() {
+fn cancelling_a_queued_task_lets_the_rest_of_its_batch_run() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, Policy::default());
     let actions = cancel_tasks(&mut leader, 1, 2);
@@ -122,7 +122,7 @@ fn cancelled_non_idempotent_task_is_not_dispatched() {
 }
 
 #[test]
-fn non_idempotent_task_is_dispatched_without_its_cancelled_neighbour() {
+fn non_idempotent_task_is_still_dispatched_if_another_in_its_range_is_cancelled() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     let policy = Policy { idempotent: false, batch_size: Some(2), ..Policy::default() };
@@ -183,7 +183,7 @@ fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
 }
 
 #[test]
-fn cancelling_a_task_spares_a_task_whose_handle_it_only_received_and_returned() {
+fn cancel_does_not_spread_through_a_task_handle_that_was_received_as_an_argument() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);
@@ -195,7 +195,7 @@ fn cancelling_a_task_spares_a_task_whose_handle_it_only_received_and_returned() 
 }
 
 #[test]
-fn child_returned_by_a_memoized_call_is_cancelled_only_when_all_callers_cancel() {
+fn child_of_a_memoized_task_is_cancelled_only_when_all_callers_cancel_the_parent() {
     let memo = || Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() };
     for order in [[0, 1], [1, 0]] {
         let mut leader = Leader::with_workers(1, 8);
@@ -212,7 +212,7 @@ fn child_returned_by_a_memoized_call_is_cancelled_only_when_all_callers_cancel()
 }
 
 #[test]
-fn memoized_child_returned_by_two_tasks_survives_the_cancel_of_one() {
+fn memoized_child_of_two_parent_tasks_is_cancelled_only_when_both_parents_are() {
     let memo = || spec(Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() });
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 2, &[]);

@@ -84,7 +84,7 @@ fn worker_declared_lost_rejoins_on_its_next_message() {
 }
 
 #[test]
-fn retry_is_not_blocked_by_a_rejoined_worker_that_still_lists_the_failed_attempt() {
+fn task_is_retried_even_if_a_rejoined_worker_still_reports_its_failed_attempt() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..single() });
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
@@ -96,7 +96,7 @@ fn retry_is_not_blocked_by_a_rejoined_worker_that_still_lists_the_failed_attempt
 }
 
 #[test]
-fn task_missing_from_a_heartbeat_is_reassigned_only_if_the_worker_got_the_order() {
+fn task_is_reassigned_if_its_worker_received_it_but_omits_it_from_a_heartbeat() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, single());
     assert_eq!(runs(&leader.heartbeat(1, 1, 0, Vec::new())), [], "it has processed nothing yet");
@@ -232,7 +232,7 @@ fn attempt_numbers_do_not_wrap_at_32_bits() {
 }
 
 #[test]
-fn stale_reconnect_message_from_a_client_does_not_end_its_batches() {
+fn batch_keeps_running_even_if_a_reconnect_message_from_its_client_omits_it() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
     leader.attach(&[]);
@@ -379,7 +379,7 @@ fn paused_new_leader_still_waits_for_known_workers() {
 }
 
 #[test]
-fn session_can_open_more_jobs_than_the_leader_caches_replies_for() {
+fn session_can_open_more_than_a_thousand_jobs() {
     let mut leader = Leader::with_workers(0, 0);
     for job in 1..1200 {
         let actions = leader.open_job(job);

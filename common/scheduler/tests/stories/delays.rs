@@ -43,7 +43,7 @@ fn queue_timeout_starts_when_dependencies_are_ready() {
 }
 
 #[test]
-fn new_leader_restarts_queue_timeout_if_ready_time_is_unknown() {
+fn new_leader_restarts_the_queue_timeout_of_a_task_whose_time_in_queue_is_unknown() {
     let mut leader = busy();
     leader.live(&[1], 2000);
     leader.done(1, attempt(0), task(0, 0));

@@ -117,7 +117,7 @@ fn memoized_call_is_cancelled_only_when_all_its_callers_cancel() {
 }
 
 #[test]
-fn cancelled_parent_spares_a_child_shared_with_another() {
+fn cancelling_a_task_does_not_cancel_a_memoized_child_that_another_task_needs() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 2, true, &[], Policy { batch_size: Some(1), ..Policy::default() });
     let [one, other] = [0, 1].map(|index| child(task(0, index), 0));
@@ -168,7 +168,7 @@ fn debounced_call_that_has_started_is_not_superseded_by_a_newer_one() {
 }
 
 #[test]
-fn new_leader_merges_debounced_calls_once_it_knows_which_are_running() {
+fn new_leader_replaces_an_unstarted_debounced_call_with_the_newer_call() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.slow = true;
@@ -184,7 +184,7 @@ fn new_leader_merges_debounced_calls_once_it_knows_which_are_running() {
 }
 
 #[test]
-fn debounced_call_still_runs_if_the_newer_one_is_cancelled_before_superseding_it() {
+fn debounced_call_runs_if_its_replacement_is_cancelled_before_taking_effect() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.keep(1, 1, true, &[value(0, task(0, 0))], Policy::default());
@@ -209,7 +209,7 @@ fn debounced_call_still_runs_if_the_newer_one_is_cancelled_before_superseding_it
 }
 
 #[test]
-fn newest_debounced_call_is_cancelled_only_when_all_superseded_calls_are_too() {
+fn debounced_call_is_cancelled_only_if_all_calls_it_replaced_are_cancelled_too() {
     let mut leader = Leader::with_workers(1, 4);
     (0..3).for_each(|sequence| _ = leader.keep(sequence, 1, true, &[], deferred()));
     cancel(&mut leader, task(2, 0));
@@ -236,7 +236,7 @@ fn memoized_call_that_returns_its_own_handle_fails_with_a_cycle_error() {
 }
 
 #[test]
-fn calls_submitted_without_task_handles_are_not_memoized() {
+fn memo_option_has_no_effect_on_a_batch_whose_tasks_have_no_handles() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, memo());
     leader.submit(1, 1, memo());

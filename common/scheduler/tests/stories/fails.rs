@@ -35,7 +35,7 @@ fn only_the_panicked_task_is_retried_after_its_backoff() {
 }
 
 #[test]
-fn fixed_batch_size_does_not_delay_retries() {
+fn retry_is_dispatched_without_waiting_for_enough_tasks_to_fill_the_batch_size() {
     let mut leader = one_slot();
     leader.open(JobId(0), 0, retrying(1));
     let given = runs(&leader.append(0, range(0, 5)));
@@ -48,7 +48,7 @@ fn fixed_batch_size_does_not_delay_retries() {
 }
 
 #[test]
-fn task_whose_data_the_worker_cannot_provide_is_retried_three_times() {
+fn task_is_retried_three_times_if_its_worker_cannot_load_its_input_data() {
     let mut leader = one_slot();
     leader.submit(0, 1, Policy::default());
     let unlent = || {
@@ -146,7 +146,7 @@ fn non_idempotent_task_fails_without_a_retry_when_its_worker_is_lost() {
 }
 
 #[test]
-fn non_idempotent_task_fails_if_no_worker_reports_it_to_the_new_leader() {
+fn new_leader_fails_a_dispatched_non_idempotent_task_that_no_worker_reports() {
     let mut leader = one_slot();
     leader.submit(0, 2, Policy { idempotent: false, batch_size: Some(1), ..Policy::default() });
     let mut leader = leader.succeed();

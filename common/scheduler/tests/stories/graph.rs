@@ -53,7 +53,7 @@ fn dependant_of_a_failed_task_is_skipped_and_names_that_task() {
 }
 
 #[test]
-fn kind_of_dependency_decides_whether_a_task_starts_after_that_dependency_fails() {
+fn task_starts_after_its_dependency_returns_err_unless_it_needs_the_ok_value() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     let all = [Need::Value, Need::Returned, Need::End, Need::Handle];
@@ -98,7 +98,7 @@ fn task_with_an_unknown_dependency_fails_after_a_grace_period() {
 }
 
 #[test]
-fn task_fails_at_once_if_its_dependency_can_no_longer_be_submitted() {
+fn task_fails_at_once_if_it_depends_on_a_task_missing_from_a_closed_batch() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, false, &[], Policy::default());
     leader.kept(1, 1, &[value(0, task(0, 5))]);
@@ -196,7 +196,7 @@ fn new_leader_restores_waiting_dependants() {
 }
 
 #[test]
-fn stored_results_are_removed_with_their_last_reference() {
+fn result_is_deleted_once_neither_its_client_nor_a_dependent_task_needs_it() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     leader.acknowledge(0, DONE_WITH_BATCH);
@@ -278,7 +278,7 @@ fn new_leader_does_not_announce_the_end_of_a_batch_that_the_client_acknowledged(
 }
 
 #[test]
-fn fixed_batch_size_does_not_delay_tasks_with_dependencies() {
+fn ready_tasks_do_not_wait_for_tasks_with_dependencies_to_fill_the_batch_size() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 1, &[]);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };

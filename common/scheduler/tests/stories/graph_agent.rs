@@ -178,7 +178,7 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
 }
 
 #[test]
-fn same_child_call_from_two_attempts_of_a_task_is_confirmed_separately() {
+fn worker_needs_a_separate_confirmation_for_each_attempt_that_makes_a_child_call() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
@@ -317,7 +317,7 @@ fn task_is_not_blamed_when_its_process_is_killed_to_cancel_another_task() {
 }
 
 #[test]
-fn cancelled_task_gets_a_grace_period_only_if_it_can_be_notified() {
+fn worker_waits_longer_before_killing_a_task_that_can_notice_its_cancellation() {
     for (hears, killed_at) in [(false, 60_000), (true, 1_100_000)] {
         let mut worker = working(Policy::default());
         if hears {

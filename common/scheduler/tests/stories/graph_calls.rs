@@ -57,7 +57,7 @@ fn blocked_task_yields_its_slot_to_its_children() {
 }
 
 #[test]
-fn tasks_behind_a_blocked_task_are_reassigned_without_resending_shared_data() {
+fn tasks_queued_behind_a_blocked_task_are_reassigned_without_resending_batch_data() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
@@ -114,7 +114,7 @@ fn restarted_worker_gets_no_results_that_its_old_tasks_waited_for() {
 }
 
 #[test]
-fn child_tasks_survive_when_a_worker_presumed_lost_finishes_their_parent() {
+fn late_result_from_a_worker_presumed_lost_does_not_cancel_its_child_tasks() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -154,7 +154,7 @@ fn children_of_a_failed_task_keep_running() {
 }
 
 #[test]
-fn result_of_a_child_task_is_retained_while_the_client_has_its_returned_handle() {
+fn result_of_a_child_task_is_retained_while_the_client_holds_a_handle_to_it() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -241,7 +241,7 @@ fn a_call_with_a_dependency_waits_for_it() {
 }
 
 #[test]
-fn detached_child_outlives_its_cancelled_caller_but_not_its_job() {
+fn detached_child_task_is_cancelled_with_its_job_but_not_with_its_parent() {
     let (mut leader, parent) = with_parent();
     let detached = Policy { detached: true, ..Policy::default() };
     let detached = ChildCall { spec: spec(detached).into(), ..call(parent, attempt(0), 0) };
@@ -344,7 +344,7 @@ fn retried_task_is_told_which_of_its_earlier_child_calls_failed() {
 }
 
 #[test]
-fn new_tasks_start_slowly_while_many_blocked_tasks_occupy_a_process_each() {
+fn leader_throttles_new_tasks_while_many_blocked_tasks_each_occupy_a_process() {
     let mut leader = Leader::with_workers(1, 1);
     let parent = task(0, 0);
     let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;

@@ -90,7 +90,7 @@ fn sequence_of_dependent_tasks_is_retried_from_the_task_that_failed() {
 }
 
 #[test]
-fn outcome_derived_from_a_cancelled_task_is_discarded() {
+fn result_of_a_task_is_discarded_if_its_dependency_was_cancelled_meanwhile() {
     let (mut leader, first) = chained(Policy::default());
     leader.client(FromClient::CancelTasks { batch: batch(1), range: range(1, 2) });
     // It ran through all the same.
@@ -101,7 +101,7 @@ fn outcome_derived_from_a_cancelled_task_is_discarded() {
 }
 
 #[test]
-fn result_computed_from_a_superseded_result_of_its_dependency_is_discarded() {
+fn result_of_a_task_is_discarded_if_its_dependency_was_rerun_on_another_worker() {
     let (mut leader, first) = chained(Policy::default());
     let one = range(0, 1);
     // The worker falls silent, another runs the first of them, and then the worker is heard again.
@@ -130,7 +130,7 @@ fn worker_may_report_part_of_a_sequence_of_dependent_tasks() {
 }
 
 #[test]
-fn task_with_a_second_unfinished_dependency_is_not_dispatched_with_its_first() {
+fn task_is_not_dispatched_along_with_one_dependency_while_another_is_unfinished() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));

@@ -85,7 +85,7 @@ fn cycle_error_is_resent_until_the_task_resumes() {
 }
 
 #[test]
-fn wait_for_several_tasks_deadlocks_only_if_all_are_stuck() {
+fn waiting_for_any_of_several_tasks_is_a_deadlock_only_if_none_can_finish() {
     let mut leader = running(3);
     leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1), task(0, 2)]));
     leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));

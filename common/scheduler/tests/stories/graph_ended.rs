@@ -37,7 +37,7 @@ fn segment_of(leader: &Leader, task: TaskId) -> SegmentId {
 }
 
 #[test]
-fn leader_retains_only_the_result_location_of_older_finished_child_calls() {
+fn leader_compacts_the_records_of_finished_child_calls_but_keeps_their_results() {
     let (mut leader, parent, calls) = with_ended_calls();
     assert_eq!(calls.map(|call| is_whole(&leader, call)), [false, false, true]);
     for on in calls {
@@ -78,7 +78,7 @@ fn finished_child_calls_are_removed_with_their_parent_unless_referenced() {
 }
 
 #[test]
-fn finished_calls_survive_a_snapshot_and_end_with_their_session() {
+fn finished_child_calls_survive_a_snapshot_and_are_removed_when_the_session_closes() {
     let (mut leader, parent, calls) = with_ended_calls();
     assert_eq!(State::from_snapshot(&leader.state.to_snapshot()).unwrap(), leader.state);
     let successor = leader.succeed();

@@ -18,7 +18,7 @@ fn with_all(tasks: u32) -> Leader {
 }
 
 #[test]
-fn tasks_that_each_return_the_handle_of_the_next_point_straight_at_the_last() {
+fn chain_of_returned_task_handles_resolves_to_its_last_task_in_one_step() {
     const TASKS: u32 = 50;
     let mut leader = with_all(TASKS);
     let last = task(0, TASKS - 1);

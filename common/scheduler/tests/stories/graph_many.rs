@@ -112,7 +112,7 @@ fn batch_of_child_tasks_can_be_cancelled_directly_or_through_its_parent() {
 }
 
 #[test]
-fn batches_of_one_call_share_its_n_jobs_limit() {
+fn batches_of_one_nested_parallel_run_share_its_n_jobs_limit() {
     let policy = || Policy { n_jobs: 2, ..Policy::default() };
     let (mut leader, parent, given) = with_many(2, policy());
     assert_eq!(given.len(), 2);

@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn tasks_that_wait_for_each_other_at_random_all_end((tasks, named, steps) in story()) {
+    fn random_waits_between_tasks_never_leave_a_task_hanging((tasks, named, steps) in story()) {
         let leader = Leader::with_workers(WORKERS.len() as u64, 16);
         let mut world = World { leader, begun: BTreeMap::new(), heartbeats: 0 };
         let named: Vec<_> = named.into_iter().map(|(by, on, need)| names(by, task(0, on), need)).collect();

@@ -10,7 +10,7 @@ use allhands_scheduler::{Action, Event};
 use crate::support::*;
 
 #[test]
-fn each_dependant_gets_its_own_grace_period_for_an_unknown_task() {
+fn timeout_for_an_unknown_dependency_runs_separately_for_each_dependent_task() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
@@ -23,7 +23,7 @@ fn each_dependant_gets_its_own_grace_period_for_an_unknown_task() {
 }
 
 #[test]
-fn client_awaiting_an_unknown_task_gets_its_own_grace_period() {
+fn timeout_for_an_unknown_task_starts_when_the_client_begins_to_await_it() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4000);
@@ -80,7 +80,7 @@ fn bereaved() -> Leader {
 }
 
 #[test]
-fn blocked_task_resumes_if_its_worker_returns_in_the_grace_period() {
+fn task_survives_the_deletion_of_its_dependency_if_its_worker_reconnects_in_time() {
     let mut leader = bereaved();
     let held = held_blocked(attempt(1), task(1, 0), &[task(2, 0)]);
     leader.register(1, Resources::cpus(4), vec![held.clone()]);
@@ -94,7 +94,7 @@ fn blocked_task_resumes_if_its_worker_returns_in_the_grace_period() {
 }
 
 #[test]
-fn a_task_cannot_start_again_once_its_dependency_is_gone() {
+fn task_fails_instead_of_rerunning_if_the_result_of_its_dependency_was_deleted() {
     let mut leader = bereaved();
     leader.wait(4000);
     assert!(matches!(leader.cause(task(1, 0)), Some(Cause::Expired { .. })));

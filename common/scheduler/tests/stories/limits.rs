@@ -33,7 +33,7 @@ fn threads(actions: &[Action]) -> BTreeMap<u64, u16> {
 }
 
 #[test]
-fn n_jobs_threads_are_divided_exactly_among_the_workers() {
+fn thread_counts_given_to_the_workers_add_up_to_exactly_n_jobs() {
     let given = |workers, n_jobs| {
         let mut leader = Leader::with_workers(workers, 2);
         let given = threads(&leader.submit(0, 100_000, threaded(n_jobs)));
@@ -55,7 +55,7 @@ fn draining_and_disconnected_workers_get_no_share_of_the_n_jobs_threads() {
 }
 
 #[test]
-fn new_worker_gets_a_share_of_the_n_jobs_threads_only_when_another_frees_it() {
+fn new_worker_gets_no_tasks_while_other_workers_use_all_threads_that_n_jobs_allows() {
     let mut leader = Leader::with_workers(2, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     assert_eq!(given.len(), 4, "two each: one that runs and the next");
@@ -70,7 +70,7 @@ fn new_worker_gets_a_share_of_the_n_jobs_threads_only_when_another_frees_it() {
 }
 
 #[test]
-fn new_leader_stays_within_n_jobs_when_the_thread_count_of_a_worker_is_unknown() {
+fn new_leader_respects_n_jobs_without_knowing_how_many_threads_each_worker_runs() {
     let mut leader = Leader::with_workers(3, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     let mut leader = leader.succeed();
@@ -179,7 +179,7 @@ fn task_runs_on_a_worker_with_its_resources() {
 }
 
 #[test]
-fn a_free_gpu_is_found_behind_any_number_of_less_loaded_workers() {
+fn free_gpu_on_a_busy_worker_is_used_even_if_many_other_workers_are_less_loaded() {
     let mut leader = Leader::with_workers(0, 0);
     let machine = || Resources::cpus(8).with("gpu", 1);
     let policy = |resources| Policy { resources, batch_size: Some(1), ..Policy::default() };
@@ -261,7 +261,7 @@ fn queue_timeout_spares_tasks_awaiting_a_retry() {
 }
 
 #[test]
-fn queue_timeout_spares_tasks_not_yet_reported_to_a_new_leader() {
+fn new_leader_does_not_apply_the_queue_timeout_to_tasks_that_may_be_running() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 2, impatient());
     leader.live(&[1], 400);
@@ -372,7 +372,7 @@ fn n_jobs_caps_all_batches_of_a_call_together() {
 }
 
 #[test]
-fn threads_count_toward_n_jobs_even_if_it_equals_the_slot_count() {
+fn n_jobs_limits_threaded_tasks_even_when_it_equals_the_number_of_slots() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open_part(JobId(0), 0, 0, threaded(2));
     assert_eq!(threads(&leader.append(0, range(0, 2))), [(1, 2)].into());

@@ -127,7 +127,7 @@ impl Host {
 }
 
 #[test]
-fn tasks_wait_for_memory_once_similar_tasks_were_measured() {
+fn worker_delays_a_task_if_the_memory_use_of_similar_tasks_shows_it_would_not_fit() {
     let mut host = Host::new(Policy::default());
     host.run(0);
     host.sample(&[(0, 600)], 0);
@@ -179,7 +179,7 @@ fn oom_killed_task_is_retried_alone_before_it_fails() {
 }
 
 #[test]
-fn small_tasks_go_on_when_other_programs_fill_the_memory() {
+fn tasks_that_use_little_memory_keep_running_when_other_programs_fill_the_memory() {
     let mut host = Host::new(Policy::default());
     (0..2).for_each(|index| _ = host.run(index));
     assert_eq!(host.sample(&[(0, 5), (1, 5)], 1980), [0; 0]);
@@ -213,7 +213,7 @@ fn task_is_not_blamed_for_memory_that_earlier_tasks_leaked() {
 }
 
 #[test]
-fn idle_process_with_state_has_no_timeout_and_is_the_last_stopped_to_free_memory() {
+fn idle_executor_that_holds_state_is_stopped_only_as_a_last_resort_to_free_memory() {
     let env = vec![(AFFINITY.into(), "1".into()), (ISOLATION.into(), "task".into())];
     let mut host = Host::of(BatchSpec { env, ..spec(Policy::default()) });
     (0..3).for_each(|index| _ = host.run(index));

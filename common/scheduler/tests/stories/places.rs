@@ -236,7 +236,7 @@ fn task_runs_elsewhere_at_once_if_copying_its_data_is_faster_than_waiting() {
 }
 
 #[test]
-fn group_of_batch_size_tasks_goes_whole_to_the_worker_with_its_data() {
+fn scheduling_tasks_near_their_data_respects_a_fixed_batch_size() {
     let mut leader = Leader::with_workers(2, 1);
     let fixed = Policy { batch_size: Some(3), ..Policy::default() };
     say(&mut leader, 0, slices(12));
@@ -257,7 +257,7 @@ fn group_of_batch_size_tasks_goes_whole_to_the_worker_with_its_data() {
 }
 
 #[test]
-fn task_does_not_wait_for_the_worker_with_its_data_if_the_wait_is_unknown() {
+fn task_runs_elsewhere_if_the_worker_with_its_data_is_busy_for_an_unknown_time() {
     let mut leader = Leader::with_workers(1, 1);
     have(&mut leader, 1, true);
     let single = Policy { batch_size: Some(1), ..Policy::default() };
@@ -268,7 +268,7 @@ fn task_does_not_wait_for_the_worker_with_its_data_if_the_wait_is_unknown() {
 }
 
 #[test]
-fn task_queued_near_its_data_is_stolen_only_after_waiting_as_long_as_a_copy_takes() {
+fn task_leaves_the_worker_with_its_data_once_waiting_costs_more_than_copying() {
     let (mut leader, given) = busy_holder(10);
     let (id, tasks) = given[0];
     submit(&mut leader, 2, 1, whole(1, 256));

@@ -107,7 +107,7 @@ fn gpu_is_never_assigned_twice() {
 }
 
 #[test]
-fn new_leader_cancels_the_queued_task_if_a_running_one_has_the_same_gpu() {
+fn new_leader_takes_back_a_queued_task_whose_gpu_is_used_by_a_running_task() {
     let mut leader = gpus(1);
     leader.submit(0, 2, gpu());
     let mut leader = leader.succeed();
@@ -164,7 +164,7 @@ fn task_waits_for_a_resource_that_will_be_released() {
 }
 
 #[test]
-fn gpu_deadlock_fails_one_of_the_two_tasks() {
+fn one_child_task_fails_when_waiting_parents_hold_all_gpus_that_their_children_need() {
     let mut leader = gpus(2);
     let parents = [0, 1].map(|sequence| starts(&mut leader, sequence, gpu()));
     for parent in parents {
@@ -180,7 +180,7 @@ fn gpu_deadlock_fails_one_of_the_two_tasks() {
 }
 
 #[test]
-fn only_one_child_at_a_time_may_overcommit_memory_reserved_by_its_waiting_parent() {
+fn children_run_one_at_a_time_if_their_waiting_parent_holds_the_memory_they_need() {
     let mut leader = with(Resources::cpus(4).memory(10));
     let parent = starts(&mut leader, 0, memory(8));
     leader.call(1, (0..2).map(|number| called(parent, number, 1, memory(8))).collect());

@@ -112,7 +112,7 @@ fn new_leader_continues_to_rerun_a_recurrent_task() {
 }
 
 #[test]
-fn stale_report_does_not_cancel_the_current_run_of_a_non_idempotent_recurrent_task() {
+fn late_report_of_an_earlier_repetition_does_not_cancel_a_running_recurrent_task() {
     let mut leader = in_its_first_round(Policy { idempotent: false, ..recurrent() });
     leader.register(2, Resources::cpus(1), Vec::new());
     leader.tell(1, attempt(0), task(0, 0), again());
@@ -147,7 +147,7 @@ fn next_run_of_a_recurrent_task_does_not_cancel_children_of_the_previous_run() {
 }
 
 #[test]
-fn children_of_a_crashed_recurrent_task_are_cancelled_when_its_retry_ends() {
+fn children_left_by_a_crashed_attempt_of_a_recurrent_task_are_removed_after_a_retry() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);

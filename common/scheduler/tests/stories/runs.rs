@@ -74,7 +74,7 @@ fn submitting_one_task_takes_one_message_and_one_log_command() {
 }
 
 #[test]
-fn worker_gets_a_long_queue_only_of_calls_known_to_be_short() {
+fn leader_queues_many_tasks_on_a_worker_only_if_they_are_known_to_be_short() {
     let mut leader = Leader::with_workers(1, 1);
     let calls = |leader: &mut Leader, from: u32| {
         let given = (from..from + 40).map(|n| runs(&leader.submit(n, 1, Policy::default())).len());
@@ -118,7 +118,7 @@ fn idle_worker_steals_tasks_even_while_tasks_that_it_cannot_run_are_queued() {
 }
 
 #[test]
-fn idle_worker_steals_from_an_old_assignment_despite_many_newer_ones() {
+fn idle_worker_can_steal_tasks_of_an_old_attempt_among_hundreds_of_newer_ones() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 4, Policy { n_jobs: 1, ..Policy::default() });
     let here = |number, tasks| held(attempt(number), batch(0), &[tasks], &[]);

@@ -137,7 +137,7 @@ fn measured(did: &Did) -> Vec<Measurement> {
 }
 
 #[test]
-fn slot_runs_another_job_while_a_process_starts_but_never_two_tasks_at_once() {
+fn slot_shared_between_jobs_during_executor_startup_runs_one_task_at_a_time() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(machine.run(1, 1, 1).spawned, []);
@@ -169,7 +169,7 @@ fn worker_limits_how_many_processes_of_different_jobs_start_at_once() {
 }
 
 #[test]
-fn slots_are_reserved_for_a_multi_core_task_for_a_limited_time() {
+fn worker_holds_slots_free_for_a_waiting_multi_core_task_only_for_a_limited_time() {
     let mut machine = Machine::new(2);
     let wide = machine.run(0, 1, 2).spawned[0];
     machine.wait(500);
@@ -212,7 +212,7 @@ fn worker_reports_starting_processes_only_to_leaders_that_support_the_report() {
 }
 
 #[test]
-fn starting_process_waits_longer_before_yielding_its_slot_to_another_user() {
+fn slot_of_a_starting_executor_goes_to_another_user_only_after_a_longer_delay() {
     let mut machine = Machine::new(1);
     let of_ann = machine.run(0, 1, 1).spawned[0];
     machine.ready(of_ann);

@@ -51,7 +51,7 @@ impl Log {
 }
 
 #[test]
-fn join_token_has_limited_uses_and_a_repeated_request_counts_once() {
+fn join_token_has_a_use_limit_that_retried_requests_do_not_count_toward() {
     let mut log = Log::default();
     log.add(Role::Worker, 2, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
@@ -76,7 +76,7 @@ fn invalid_token_error_gives_the_reason() {
 }
 
 #[test]
-fn only_a_worker_may_get_a_certificate_for_a_name_that_is_taken() {
+fn certificate_name_in_use_can_be_issued_again_only_to_a_worker() {
     let mut log = Log::default();
     log.add(Role::Worker, 9, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();

@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn input_arriving_byte_by_byte_does_not_retain_every_packet() {
+    fn link_reader_merges_tiny_fragments_so_that_their_packets_can_be_freed() {
         let mut scattered = Scattered::default();
         let packet = |at: u32| Bytes::from(vec![at as u8; 1200]);
         (0..100_000).for_each(|at| scattered.push(packet(at).slice(7..8)));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn rediscovered_addresses_keep_their_index_whatever_order_they_are_listed_in() {
+    fn coordinator_address_keeps_its_list_position_when_discovery_reorders_the_list() {
         let mut addresses = names("a:1 b:1 c:1");
         reassign(&mut addresses, &names("c:1 d:1 a:1"));
         assert_eq!(addresses, names("a:1 d:1 c:1"));

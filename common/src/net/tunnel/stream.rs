@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tunnel_drops_stale_datagrams_but_not_control_frames() {
+    async fn tunnel_drops_datagrams_that_were_queued_too_long_but_keeps_control_frames() {
         let (outbox, mut queued) = queue();
         let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + PATIENCE);
         let lookup = || Frame::Lookup("a:1".into());

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_is_hashed_on_first_verification_and_only_checksummed_afterwards() {
+    fn chunk_is_verified_by_hash_the_first_time_and_by_a_cheaper_checksum_afterwards() {
         let (checksums, bytes) = (Checksums::unknown(2), vec![7; 5000]);
         let mut spoilt = bytes.clone();
         spoilt[4321] ^= 1;

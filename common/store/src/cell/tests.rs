@@ -59,7 +59,7 @@ fn worker_can_withdraw_a_task_only_before_the_executor_starts_it() {
 }
 
 #[test]
-fn worker_sees_the_task_each_thread_runs_and_its_start_time_if_timed() {
+fn shared_memory_shows_the_worker_the_task_and_start_time_of_each_executor_thread() {
     let (worker, executor) = twice();
     worker.arm(5, 9);
     executor.take(5, 0, false);
@@ -140,7 +140,7 @@ fn unrelated_file_is_rejected_as_memory_shared_with_the_worker() {
 #[test]
 #[ignore = "prints a figure, proves nothing"]
 #[expect(clippy::print_stderr, reason = "the figure is the point")]
-fn timing_figures_for_taking_a_task_from_shared_memory() {
+fn benchmark_prints_figures_for_taking_a_task_from_shared_memory() {
     let (worker, executor) = twice();
     const TASKS: u32 = 20_000_000;
     for timed in [false, true] {

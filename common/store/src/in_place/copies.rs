@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn array_copies_are_limited_in_number_and_deleted_with_their_last_handle() {
+    fn temporary_array_files_are_limited_in_number_and_deleted_when_dropped() {
         let parent = tempfile::tempdir().unwrap();
         let copies = Copies::within(parent.path()).unwrap();
         let long: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();

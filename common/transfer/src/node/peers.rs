@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn node_remembers_a_limited_number_of_nodes_that_peers_tell_it_about() {
+    fn node_remembers_only_a_limited_number_of_peers_learned_from_other_peers() {
         let mut peers = Peers::default();
         let familiar = peers.of_holder(holder("known".into()));
         assert!(peers.introduced(holder("x".repeat(NAME_BYTES_MAX + 1))).is_empty());

@@ -57,7 +57,7 @@ async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
 
 /// The damaged chunk is one of a node that is itself still fetching the rest.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_still_fetching_fetches_its_damaged_chunk_again() {
+async fn chunk_damaged_on_disk_during_a_download_is_downloaded_again() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(4), ..Fault::default() });
     let (half, sink) = (TestStore::new(), TestStore::new());

@@ -75,7 +75,7 @@ fn expired_jobs_are_not_restored_by_log_replay() {
 }
 
 #[test]
-fn history_replica_with_less_space_copies_only_the_newest_jobs_and_only_once() {
+fn history_replica_with_a_smaller_quota_copies_only_the_newest_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let (mut large, mut small) = (open(dir.path(), 1, 16_000), open(dir.path(), 2, 2000));
     for job in 0..1000 {
@@ -118,7 +118,7 @@ fn journal_format_is_stable() {
 }
 
 #[test]
-fn job_summary_shows_the_latest_exit_status_in_any_arrival_order() {
+fn job_summary_shows_the_latest_exit_status_even_if_reports_arrive_out_of_order() {
     use allhands_common::wire::report::Exit;
 
     let dir = tempfile::tempdir().unwrap();

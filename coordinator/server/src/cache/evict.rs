@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn most_recently_used_entries_are_kept() {
+    fn cache_eviction_keeps_the_most_recently_used_entries() {
         let there = [(3, 10), (1, 10), (2, 10), (3, 10), (2, 10)];
         let room = |results, bytes| CacheLimits { results, bytes, age_ms: None };
         assert_eq!(kept(&there, room(Some(3), None)), [(3, 10), (2, 10), (3, 10)]);
@@ -151,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn eviction_fits_the_limit_and_keeps_the_newest(
+        fn cache_eviction_removes_the_oldest_entries_until_the_cache_is_within_its_limits(
             there in prop::collection::vec((0u32..5, 1u64..20), 0..60),
             results in prop::option::of(0u64..60),
             bytes in prop::option::of(0u64..600),

@@ -171,7 +171,7 @@ fn large_lookup_is_answered_in_parts() {
 }
 
 #[test]
-fn lookup_that_skips_finished_tasks_matches_results_to_the_right_tasks() {
+fn cache_lookup_gives_each_task_its_own_result_even_if_some_tasks_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2], 1, 0);

@@ -118,7 +118,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn buffered_file_reads_like_a_fully_written_one(
+        fn reads_from_a_file_include_writes_that_are_still_buffered(
             steps in prop::collection::vec((0usize..200_000, any::<u8>(), any::<(u16, u16)>()), 1..12),
         ) {
             let folder = tempfile::tempdir().unwrap();

@@ -115,7 +115,7 @@ fn partly_written_tail_is_truncated_and_rewritten() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_bytes_is_an_error_that_names_the_segment() {
+fn reading_a_segment_with_a_flipped_bit_gives_an_error_that_names_the_segment() {
     let dir = tempfile::tempdir().unwrap();
     stored(&dir, 0..4);
     damage(&dir, header_of(1) + HEADER_BYTES + 50);
@@ -135,7 +135,7 @@ fn a_flipped_bit_in_the_bytes_is_an_error_that_names_the_segment() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_header_loses_that_segment_only() {
+fn flipped_bit_in_a_segment_header_loses_only_that_segment() {
     for at in header_of(1)..header_of(1) + HEADER_BYTES {
         let dir = tempfile::tempdir().unwrap();
         stored(&dir, 0..4);

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_sizes_follow_log_truncation_and_purge() {
+    fn byte_count_of_the_raft_log_stays_correct_after_truncation_and_purge() {
         let mut sizes = of(5, &[1, 2, 3, 4]);
         sizes.truncate(7);
         assert_eq!(sizes.between(0, 100), 3);

@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_resume_concurrently_get_distinct_run_permits() {
+    fn tasks_that_resume_at_the_same_time_never_share_a_concurrency_permit() {
         let (lanes, _) = taken();
         let all: Vec<_> = (0..LANES_BEYOND)
             .map(|_| {

@@ -204,7 +204,7 @@ fn outcome(long: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
 }
 
 #[test]
-fn arrays_that_a_task_stored_but_did_not_return_are_deleted_on_commit() {
+fn arrays_that_a_task_did_not_return_are_deleted_once_its_result_is_committed() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let put = |of, text: &[u8]| blobs.keep(of, sealed(text), text.len() as u64).unwrap();

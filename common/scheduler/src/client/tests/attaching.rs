@@ -137,7 +137,7 @@ fn reading_a_detached_job_times_out_without_a_leader() {
 }
 
 #[test]
-fn client_opens_a_detached_job_at_once_and_fails_its_calls_if_the_session_expires() {
+fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() {
     let mut bench = bench(Purpose::Detached { retention_ms: 5 });
     let asked = bench.attach();
     let opens =
@@ -158,7 +158,7 @@ fn client_opens_a_detached_job_at_once_and_fails_its_calls_if_the_session_expire
 }
 
 #[test]
-fn request_to_retain_blobs_is_resent_until_confirmed() {
+fn client_resends_unconfirmed_requests_to_retain_blobs_to_a_new_leader() {
     let mut bench = bench(Purpose::Detached { retention_ms: 5 });
     bench.attach();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });

@@ -54,7 +54,7 @@ fn client_resends_only_recent_cancels_to_a_new_leader() {
 }
 
 #[test]
-fn cancel_of_a_task_group_is_not_resent_once_the_group_has_newer_tasks() {
+fn client_does_not_resend_a_group_cancel_after_submitting_newer_tasks() {
     let mut bench = Bench::attached();
     bench.one_task();
     let (all, say_all) = group();

@@ -61,7 +61,7 @@ fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
 }
 
 #[test]
-fn arguments_go_straight_to_a_worker_only_if_large_enough_to_repay_the_latency() {
+fn arguments_bypass_the_leader_only_if_large_enough_to_justify_the_extra_latency() {
     let bypass = |round_trip_ms, tasks, task_bytes| {
         let (mut bench, batch) = opened(Some(round_trip_ms));
         stubs(&append(&mut bench, batch, tasks, task_bytes)) == [true]
@@ -92,7 +92,7 @@ fn client_declines_results_from_workers_while_its_buffer_is_full() {
 }
 
 #[test]
-fn committed_outcome_whose_bytes_never_arrived_fails_the_call() {
+fn batch_fails_if_a_result_is_committed_but_its_bytes_never_reached_the_client() {
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
     assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");

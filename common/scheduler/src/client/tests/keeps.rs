@@ -68,7 +68,7 @@ fn client_without_blob_handles_sends_no_request_to_retain_blobs() {
 }
 
 #[test]
-fn client_reports_which_results_it_has_downloaded_once_there_is_a_leader() {
+fn client_saves_its_reports_of_downloaded_results_until_a_leader_is_available() {
     let mut bench = Bench::new();
     let batch = BatchId([4; 16]);
     let fetched = |start, end| Event::Fetched { batch, tasks: TaskRange::new(start, end) };

@@ -119,7 +119,7 @@ fn client_forgets_a_batch_once_it_has_finished_and_its_handles_are_dropped() {
 }
 
 #[test]
-fn client_asks_each_leader_for_an_awaited_result_once_the_task_is_committed() {
+fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
     let mut bench = Bench::attached();
     bench.one_task();
     let own = open(&mut bench);
@@ -150,7 +150,7 @@ fn client_asks_each_leader_for_an_awaited_result_once_the_task_is_committed() {
 }
 
 #[test]
-fn outcome_of_a_finished_batch_can_always_be_requested() {
+fn client_requests_an_awaited_result_even_if_its_batch_has_already_ended() {
     for awaited_first in [false, true] {
         let mut bench = Bench::attached();
         bench.one_task();
@@ -175,7 +175,7 @@ fn outcome_of_a_finished_batch_can_always_be_requested() {
 }
 
 #[test]
-fn client_resends_its_last_acknowledgements_after_a_long_time_without_a_leader() {
+fn client_acknowledges_a_finished_batch_again_after_a_long_leader_outage() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));

@@ -7,7 +7,7 @@ use allhands_common::blob::BlobRef;
 use super::*;
 
 #[test]
-fn client_asks_each_new_leader_where_a_result_is_stored_while_it_is_awaited() {
+fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let long = |number| BlobRef { id: blob(number), bytes: 9 };

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_forgets_only_the_undelivered_chunks_of_a_cancelled_transfer() {
+    fn leader_remembers_the_chunks_that_arrived_before_a_transfer_was_cancelled() {
         let mut locations = ChunkLocations::default();
         locations.send(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));

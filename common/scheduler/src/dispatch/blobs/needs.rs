@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn grouping_tasks_by_the_chunks_they_need_covers_every_task_once() {
+    fn splitting_a_range_by_the_chunks_its_tasks_need_puts_each_task_in_one_part() {
         let needs = needs(&[5, 5, 1]);
         let all =
             [(0, 10, None), (10, 15, Some(0)), (15, 20, None), (20, 21, Some(2)), (21, 99, None)];

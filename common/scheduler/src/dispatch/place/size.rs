@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_of_a_batch_is_spread_across_workers() {
+    fn workers_get_fewer_tasks_at_a_time_as_a_batch_nears_its_end() {
         let mut cost = Cost::default();
         cost.measure(1, 1000);
         assert_eq!(

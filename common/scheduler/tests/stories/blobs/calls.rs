@@ -75,7 +75,7 @@ fn program_retains_its_blob_for_child_tasks_that_outlive_their_parent() {
 }
 
 #[test]
-fn new_leader_has_a_blob_retained_only_while_unfinished_child_tasks_need_it() {
+fn new_leader_asks_to_retain_a_blob_only_while_unfinished_child_tasks_need_it() {
     let (mut leader, parent) = with_parent(1, None);
     offer(&mut leader);
     leader.call(1, vec![given(parent, attempt(0), 0, false)]);
@@ -114,7 +114,7 @@ fn draining_worker_hands_over_blobs_that_calls_need() {
 }
 
 #[test]
-fn blob_recreated_by_a_rerun_parent_task_is_retained_on_its_new_worker() {
+fn worker_that_reruns_a_parent_task_retains_the_blob_that_its_children_need() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     leader.step(Event::WorkerGone { worker: WorkerId(1) });
@@ -126,7 +126,7 @@ fn blob_recreated_by_a_rerun_parent_task_is_retained_on_its_new_worker() {
 }
 
 #[test]
-fn worker_that_recreates_a_blob_retains_it_even_if_another_was_asked_to() {
+fn worker_that_recreates_a_lost_blob_retains_it_even_if_a_replica_is_pending() {
     let (mut leader, parent) = with_parent(3, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.
@@ -139,7 +139,7 @@ fn worker_that_recreates_a_blob_retains_it_even_if_another_was_asked_to() {
 }
 
 #[test]
-fn blob_for_child_tasks_of_a_detached_job_is_retained_by_a_worker_not_the_client() {
+fn worker_rather_than_client_retains_a_blob_for_child_tasks_of_a_detached_job() {
     let (mut leader, parent) = with_parent(1, Some(60_000));
     assert_eq!(leader.state.holder_for(JobId(0)), None);
     offer(&mut leader);

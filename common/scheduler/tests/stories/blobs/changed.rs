@@ -36,7 +36,7 @@ fn workers_that_request_a_blob_are_told_that_its_source_file_has_changed() {
 }
 
 #[test]
-fn complete_copy_is_used_even_if_the_source_file_changed() {
+fn copy_of_a_blob_on_a_worker_is_still_used_after_the_original_file_changes() {
     let mut leader = with_workers(2);
     offer(&mut leader);
     have(&mut leader, 2, true);
@@ -47,7 +47,7 @@ fn complete_copy_is_used_even_if_the_source_file_changed() {
 }
 
 #[test]
-fn blob_whose_file_changed_is_available_once_the_client_announces_it_again() {
+fn client_can_offer_a_blob_again_after_reporting_that_its_file_changed() {
     let mut leader = with_workers(1);
     change(&mut leader, "/data/cube");
     assert_eq!(told_changed(&want(&mut leader, 1)), [(1, "/data/cube")]);

@@ -76,7 +76,7 @@ fn one_replica_suffices_with_a_single_worker() {
 }
 
 #[test]
-fn client_learns_why_no_worker_keeps_its_blob() {
+fn client_is_told_why_its_blob_could_not_be_stored_on_any_worker() {
     let mut leader = opened(0);
     offer(&mut leader);
     assert_eq!(placements(&persist(&mut leader, 2)), [Placement::NoWorker]);
@@ -118,7 +118,7 @@ fn new_leader_waits_for_all_workers_before_adding_replicas() {
 }
 
 #[test]
-fn client_resends_job_blobs_to_a_new_leader() {
+fn new_leader_replicates_a_blob_of_a_job_once_the_client_offers_it_again() {
     let mut leader = opened(2);
     offer(&mut leader);
     persist(&mut leader, 2);
@@ -208,7 +208,7 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
 }
 
 #[test]
-fn only_the_client_of_a_job_can_persist_blobs_for_it_and_only_up_to_a_limit() {
+fn request_to_retain_blobs_for_a_job_fails_over_the_limit_or_from_another_client() {
     let mut leader = opened(1);
     let some = |from: usize, many: usize| {
         let one = |number| BlobRef { id: blob(number), bytes: 1 };

@@ -75,7 +75,7 @@ fn idle_worker_stays_if_no_other_worker_has_room_for_its_blob() {
 }
 
 #[test]
-fn an_idle_worker_takes_the_blob_of_a_draining_one() {
+fn blob_of_a_draining_worker_is_copied_even_to_an_idle_worker_about_to_leave() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(leave(&mut leader, 2), []);
@@ -89,7 +89,7 @@ fn asked(leader: &mut Leader) -> Vec<String> {
 }
 
 #[test]
-fn producer_keeps_a_blob_until_the_last_handle_drops() {
+fn worker_that_created_a_blob_retains_it_until_its_last_handle_is_dropped() {
     let mut leader = with_workers(2);
     // Whether it has said that it has it or not.
     assert_eq!(keep(&mut leader, 1, Some(2)), [(2, true)]);
@@ -102,7 +102,7 @@ fn producer_keeps_a_blob_until_the_last_handle_drops() {
 }
 
 #[test]
-fn second_worker_retains_its_copy_of_a_blob_while_the_first_is_disconnected() {
+fn spare_copy_of_a_blob_is_retained_while_the_worker_with_the_main_copy_is_offline() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     assert_eq!(words(&have(&mut leader, 2, true)), []);
@@ -112,7 +112,7 @@ fn second_worker_retains_its_copy_of_a_blob_while_the_first_is_disconnected() {
 }
 
 #[test]
-fn blob_of_unknown_origin_is_retained_by_the_first_worker_with_a_complete_copy() {
+fn first_worker_to_report_a_complete_copy_of_a_needed_blob_is_told_to_retain_it() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, None), [], "nobody has it");
     have(&mut leader, 3, false);
@@ -190,7 +190,7 @@ fn cached(actions: &[Action]) -> Vec<(u64, bool)> {
 }
 
 #[test]
-fn blob_needed_only_by_the_cache_is_evicted_and_recomputed() {
+fn workers_may_evict_a_blob_that_only_the_result_cache_needs() {
     let mut leader = with_workers(3);
     let cannot = |leader: &mut Leader, worker| {
         let gone = lose(leader, worker);
@@ -283,7 +283,7 @@ fn draining_worker_releases_a_blob_once_it_is_replicated() {
 }
 
 #[test]
-fn draining_worker_gives_up_a_blob_that_no_other_worker_can_store() {
+fn draining_worker_may_drop_a_blob_if_no_other_worker_can_store_it() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(drain(&mut leader, 1), [(2, true)]);

@@ -31,7 +31,7 @@ fn loss_notices(actions: &[Action]) -> usize {
 }
 
 #[test]
-fn task_waits_indefinitely_for_a_blob_being_recomputed() {
+fn task_is_retried_without_limit_while_its_lost_input_blob_can_be_recomputed() {
     let mut leader = with_a_task(Policy::default());
     keep(&mut leader, true);
     for number in 0..9 {
@@ -60,7 +60,7 @@ fn unrecoverable_blob_fails_the_task() {
 }
 
 #[test]
-fn task_fails_once_its_session_cannot_recompute_the_blob() {
+fn task_fails_once_its_client_can_no_longer_recompute_a_lost_input_blob() {
     let mut leader = with_a_task(Policy::default());
     keep(&mut leader, true);
     assert_eq!(loss_notices(&lose_it(&mut leader, 0)), 1);

@@ -107,7 +107,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_request_waits_for_an_available_blob(steps in proptest::collection::vec(step(), 1..80)) {
+    fn blob_request_is_never_left_waiting_while_the_blob_has_a_source(steps in proptest::collection::vec(step(), 1..80)) {
         let mut leader = Leader::new();
         let mut account = Account::default();
         for step in steps {

@@ -50,7 +50,7 @@ fn ended(leader: &Leader) -> [bool; 3] {
 }
 
 #[test]
-fn resuming_a_named_run_cancels_the_unstarted_calls_of_its_exited_program() {
+fn resuming_a_run_cancels_the_unstarted_calls_left_by_the_previous_program() {
     let mut leader = begun();
     leader.client(FromClient::Detach);
     begin_another(&mut leader, 101, "bob", "sweep");

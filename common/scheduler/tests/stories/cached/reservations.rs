@@ -84,7 +84,7 @@ fn only_the_caller_that_reserved_a_cache_key_can_release_it() {
 }
 
 #[test]
-fn cache_key_reservation_ends_with_its_caller() {
+fn reserved_cache_key_is_released_when_the_task_that_reserved_it_is_cancelled() {
     let mut callers = Callers::new();
     let second = callers.contend();
     let (again, actions) = callers.step(0, CacheStep::Reserve);

@@ -15,7 +15,7 @@ fn isolated() -> TestWorker {
 }
 
 #[test]
-fn the_slot_of_a_blocked_task_goes_to_another_process() {
+fn worker_starts_another_process_for_new_tasks_while_an_isolated_task_is_blocked() {
     let mut worker = isolated();
     worker.loads.clear();
     block(&mut worker, task(0, 0));
@@ -25,7 +25,7 @@ fn the_slot_of_a_blocked_task_goes_to_another_process() {
 }
 
 #[test]
-fn process_is_stopped_at_the_end_of_its_job_only_if_tasks_are_process_isolated() {
+fn worker_stops_an_executor_at_the_end_of_a_job_only_in_task_isolation_mode() {
     for (mut worker, stops) in [(isolated(), true), (working(Policy::default()), false)] {
         worker.run_one(Instant(0));
         worker.step(Instant(0), AgentEvent::Leader(ToWorker::Jobs(vec![JobId(0)])));

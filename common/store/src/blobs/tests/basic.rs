@@ -249,7 +249,7 @@ fn only_a_complete_blob_can_be_made_durable() {
 }
 
 #[test]
-fn non_caching_store_drops_a_blob_with_its_last_handle_or_pin() {
+fn store_can_be_set_to_delete_a_blob_as_soon_as_it_has_no_handle_or_pin() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), ClusterId([1; 16]), 1 << 30).unwrap();
     store.collect_what_nobody_holds();

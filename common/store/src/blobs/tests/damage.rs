@@ -79,7 +79,7 @@ fn blobs_found_at_restart_are_verified_before_mapping() {
 }
 
 #[test]
-fn several_damaged_chunks_are_healed_in_one_new_file() {
+fn repairing_one_chunk_of_a_blob_detects_its_other_damaged_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 4 * CHUNK);
@@ -157,7 +157,7 @@ impl Spy for Sealed {
 }
 
 #[test]
-fn read_only_blob_file_is_replaced_if_a_crash_left_chunks_marked_missing() {
+fn blob_left_read_only_but_incomplete_by_a_crash_is_completed_in_a_new_file() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 5);
     let id = stored(&open(dir.path()), &content).id();

@@ -108,7 +108,7 @@ fn chunks_found_at_startup_are_verified_before_reuse() {
 
 /// Manifests may come from anybody, and name a chunk where it does not fit.
 #[test]
-fn local_chunk_is_not_reused_where_a_manifest_implies_another_length() {
+fn stored_chunk_is_not_reused_for_a_blob_whose_manifest_gives_it_the_wrong_length() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let old = content(1, CHUNK + 5);

@@ -51,7 +51,7 @@ fn blob_made_from_a_file_is_not_evicted_while_a_handle_is_open() {
 
 /// Not even where this user may write to any file.
 #[test]
-fn store_with_lost_chunk_metadata_does_not_alter_a_file_another_store_shares() {
+fn store_with_damaged_metadata_does_not_modify_a_file_shared_with_another_store() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -122,7 +122,7 @@ fn store_repairs_a_corrupt_hard_linked_blob_in_a_copy_of_its_own() {
 }
 
 #[test]
-fn stores_share_only_complete_blobs_and_copy_parts_of_those_that_do_not_fit() {
+fn store_copies_only_the_needed_chunks_of_a_blob_too_large_to_share_by_hard_link() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let mut content = content(1, SIZE);

@@ -506,7 +506,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_operations_match_the_model(
+    fn blob_store_behaves_like_a_reference_model_under_random_operations(
         chunks in 2..6_u64,
         operations in prop::collection::vec(operation(), 1..60),
     ) {
@@ -530,7 +530,7 @@ fn check(chunks: u64, operations: &[Operation]) {
 }
 
 #[test]
-fn streamed_put_may_evict_an_earlier_copy_of_the_same_blob() {
+fn storing_a_blob_from_a_stream_may_evict_an_earlier_copy_of_the_same_blob() {
     check(3, &[Operation::Reserve(5), Operation::Pin(5, Owner::Cache), Operation::PutStream(5)]);
 }
 

@@ -58,7 +58,7 @@ impl Wants {
 
 /// It had the chunk, has it no more, and may be waiting for it as well: from here.
 #[test]
-fn fetch_falls_back_to_the_source_when_a_peer_stays_busy() {
+fn chunk_is_fetched_from_the_original_source_if_a_peer_keeps_answering_busy() {
     let mut wants = Wants::chunks(1);
     let mut asked = wants.fellow_has(0, 1);
     wants.hears(0, Event::Holders { blob: BLOB, holders: vec![(SOURCE, true)] });
@@ -170,7 +170,7 @@ fn manifest_requests_count_toward_the_request_limit() {
 }
 
 #[test]
-fn download_that_streams_behind_another_fetches_in_order_from_that_node_alone() {
+fn chained_download_fetches_chunks_in_order_and_only_from_its_upstream_node() {
     let exchange = Exchange::new(Config { place: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });

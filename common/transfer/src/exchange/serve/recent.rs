@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_that_asks_again_for_a_chunk_is_redirected_to_an_earlier_requester_or_served() {
+    fn repeated_chunk_request_is_redirected_only_to_a_peer_that_asked_earlier() {
         let mut recent = line_of(5);
         let without = |failed: u32| move |peer: Peer| peer.0 != failed;
         let again = recent.redirect_target(Instant(0), KEY, Peer(3), &without(2));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn requesters_of_a_chunk_stop_being_redirect_targets_soon_after_being_served() {
+    fn chunk_requests_are_redirected_only_to_peers_that_got_the_chunk_recently() {
         let mut recent = line_of(1);
         recent.served(KEY, Peer(0), Instant(10));
         recent.forget(Instant(9));

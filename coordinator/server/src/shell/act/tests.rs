@@ -60,7 +60,7 @@ fn too_long() -> Action {
 }
 
 #[test]
-fn tasks_too_large_for_the_log_are_refused_after_earlier_ones_are_acknowledged() {
+fn leader_acknowledges_earlier_tasks_before_refusing_those_too_large_for_the_log() {
     let mut rig = rig();
     let entry = Entry { at: ClusterTime(1), commands: opened() };
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
@@ -76,7 +76,7 @@ fn tasks_too_large_for_the_log_are_refused_after_earlier_ones_are_acknowledged()
 }
 
 #[test]
-fn tasks_too_large_for_the_log_cancel_their_uncommitted_batch() {
+fn uncommitted_batch_is_cancelled_if_its_tasks_do_not_fit_in_a_log_entry() {
     let mut rig = rig();
     opened().into_iter().for_each(|command| rig.shell.act(Action::Propose(command)));
     rig.shell.act(too_long());
@@ -88,7 +88,7 @@ fn tasks_too_large_for_the_log_cancel_their_uncommitted_batch() {
 }
 
 #[test]
-fn leader_whose_lease_lapsed_resumes_only_after_its_proposals_are_decided() {
+fn leader_that_stepped_down_leads_again_only_after_its_pending_proposals_finish() {
     let mut rig = rig();
     let (shell, leader) = (&mut rig.shell, Some(Leader { term: 7, id: CoordinatorId(1) }));
     (shell.leadership, shell.applied_leader) = (Leadership { leader, am_leader: true }, leader);

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_downloads_form_a_tree_and_fall_back_to_ancestors() {
+    fn worker_asks_its_parent_in_the_download_tree_for_a_program_then_its_ancestors() {
         let mut tree = Tree::default();
         let mut above = |worker| tree.above(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
         let first: Vec<_> = (10..17).map(|worker| above(worker).first().copied()).collect();

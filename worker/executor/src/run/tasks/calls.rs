@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identical_subtask_calls_get_distinct_numbers_and_total_calls_are_limited() {
+    fn task_numbers_its_identical_child_calls_and_refuses_calls_over_the_limit() {
         let mut calls = Calls { made: CALLS_MAX - 3, ..Calls::default() };
         let numbers = [[1; 32], [2; 32], [1; 32]].map(|hash| calls.add(hash));
         assert_eq!(numbers, [Ok(1), Ok(1), Ok(2)]);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn task_at_its_limit_of_pending_subtasks_finds_finished_ones_in_linear_time() {
+    fn scanning_pending_child_calls_for_finished_ones_takes_linear_time() {
         let task = TaskId { batch: BatchId::default(), index: 0 };
         let id = |number: u32| BatchId::of_task(task, &[0; 32], number);
         let mut ids = BTreeMap::new();

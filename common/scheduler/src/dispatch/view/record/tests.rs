@@ -55,7 +55,7 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
 }
 
 #[test]
-fn remaining_tasks_keep_their_ready_time_when_their_neighbours_are_assigned() {
+fn timeline_remembers_when_a_task_became_ready_even_if_adjacent_tasks_start_first() {
     let mut records = Records::default();
     records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
     records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
@@ -75,7 +75,7 @@ fn timeline_entry_is_small_in_memory() {
 }
 
 #[test]
-fn job_history_includes_a_long_attempt_despite_the_limit_on_timelines_in_memory() {
+fn job_history_records_a_long_running_attempt_even_if_newer_ones_fill_the_timeline() {
     let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
