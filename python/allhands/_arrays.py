@@ -52,7 +52,7 @@ class Folder:
         return cls(os.path.expanduser(parent) if parent else None)
 
     def put(self, content: bytes | memoryview) -> Array | None:
-        """Write an array to a file. On failure return None: the cluster must store it instead."""
+        """Write an array to a file and return a handle on it, or None if writing fails."""
         if self.parent is not None:
             os.makedirs(self.parent, exist_ok=True)
         with suppress(ClusterError, OSError):
@@ -62,14 +62,14 @@ class Folder:
 
 
 class Arrays:
-    """Stores the large arrays in the arguments or results of some calls, each array once.
+    """Stores large arrays outside the pickles of arguments or results, each array only once.
 
-    `writable`: the receiver gets copy-on-write memory maps instead of read-only ones.
-    `as_memmap`: the receiver gets an `np.memmap`, as in joblib.
-    `parts`: a view of an already stored array is sent as a reference into that array.
-    `folder`: where arrays may be written as plain files; None inside a task. With a folder,
-    read-only files and the unchanged arrays of earlier calls are not stored again.
-    `same_machine`: a writable `np.memmap` is sent by its path, so writes reach its file.
+    `writable`: arrays unpickle as copy-on-write memory maps instead of read-only ones.
+    `as_memmap`: arrays unpickle as `np.memmap`, as in joblib.
+    `parts`: a slice of an already stored array is sent as a reference, not as a copy.
+    `folder`: where arrays may be written as plain files; None inside a task. Passing one also
+    avoids copying an array that maps a read-only file, or that an earlier call has stored.
+    `same_machine`: a writable `np.memmap` is sent by its path, so a task's writes reach the file.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class Arrays:
         return Array.put(content)
 
     def put_once(self, content: bytes | memoryview) -> Array:
-        """Store bytes as a shared array, or reuse an equal array of a pending call."""
+        """Store bytes as a shared array. If an equal array is still in use, return that one."""
         view = memoryview(content)
         key = (
             len(view),
@@ -178,7 +178,10 @@ class Arrays:
         return _ndarray, (source, writable, kind, array.shape, array.dtype, 0, None, order)
 
     def _part(self, array: NDArray[Any], root: Any, kind: type) -> Any:
-        """Pickle `array`, a view of the memory-mapped `root`, by reference. None if unsuitable."""
+        """Pickle a view of the memory-mapped array `root` as a byte range, without its data.
+
+        Returns a `__reduce__` tuple, or None if the view must be copied instead.
+        """
         if not self._parts:
             return None
         reach = [(n - 1) * stride for n, stride in zip(array.shape, array.strides, strict=True)]
@@ -234,7 +237,7 @@ class Arrays:
 
 
 class Attached(Arrays):
-    """Collects a result's buffers to send with its pickle, instead of storing them."""
+    """Collects the arrays in a task's result, to send them in the same message as its pickle."""
 
     def __init__(self) -> None:
         super().__init__(PART_BYTES_MIN, writable=True)
@@ -249,7 +252,7 @@ def _address(array: NDArray[Any]) -> int:
 
 
 def _mapped_path(address: int) -> str | None:
-    """The current path of the file mapped at `address`, which may have been replaced."""
+    """Return the path of the file that is memory-mapped at `address`, or None."""
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         for line in maps:
             start, end = line.partition(" ")[0].split("-")

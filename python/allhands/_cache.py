@@ -30,9 +30,11 @@ class WrongCallError(TypeError, ValueError):
 class Caching:
     """The name and version under which a function's results are cached.
 
-    The version is by default a hash of the source. It is computed where the function is defined,
-    because workers may lack the source. `form` is "memory" or "task", so that `Memory.cache` and
-    `@task` never read each other's results.
+    The version is by default a hash of the source. It is computed in the process that defines the
+    function, because workers may lack the source.
+
+    `form` names the decorator: "memory" for `Memory.cache`, or "task" for `@task`. It is part of
+    the version, so the two decorators never read each other's results.
     """
 
     def __init__(

@@ -71,12 +71,12 @@ class Caller:
     """Pickles and submits calls that have the same settings.
 
     `may_share`: while one call waits, another may run in the same process.
-    `has_own_processes`: keep using the same processes even if the program changes a variable that
-    is read only at start-up, such as `OMP_NUM_THREADS`.
+    `has_own_processes`: do not switch to new executor processes when the program changes a variable
+    that is read only at start-up, such as `OMP_NUM_THREADS`.
     `retry_when`: takes an exception and returns whether to retry the call.
-    `is_like_fork`: also send the globals that the program has changed in its own modules before the
-    first call, which a forked process would inherit.
-    `options`: the arguments of `_native.Options`.
+    `is_like_fork`: tasks see assignments such as `config.DEBUG = True` that the program made before
+    its first call, as a forked process would.
+    `options`: scheduling options such as `priority`, passed on to `_native.Options`.
     """
 
     def __init__(
@@ -204,7 +204,7 @@ class Caller:
             raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
 
     def run_options(self) -> _native.Options:
-        """Return the scheduling options for a stream of calls, without environment variables."""
+        """Return the scheduling options, such as retries, for a whole `Parallel` or `map`."""
         self.look_around()
         return _native.Options({}, **self._given)
 
@@ -247,7 +247,7 @@ class Setup(NamedTuple):
 
 @dataclass(slots=True)
 class Packed:
-    """A pickled call, with the environment at the time it was made."""
+    """A pickled call, with the program's directory and environment variables at pickling time."""
 
     parcel: Parcel
     setup: Setup
@@ -266,7 +266,7 @@ def imported_as(function: Any) -> tuple[str, str] | None:
 
 
 def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
-    """Unpickle a call. Returns (call, retry predicate, information on the tasks that made it)."""
+    """Unpickle a call. Returns (call, retry predicate, its nesting within other tasks)."""
     if parcel[0].startswith(pickle.PROTO):
         whole: tuple[Call, Any, Any] = unpack(parcel)
         return whole
@@ -293,11 +293,10 @@ class Outcome:
 
 
 class Sent:
-    """A submitted call, which is submitted again if its result is lost with a worker.
+    """A submitted call, which is submitted again if the worker that holds its result is lost.
 
-    The cluster itself replaces a lost result only if a rerun gives identical bytes, because someone
-    may have read the first result. If this object is the only reader, a different result does no
-    harm.
+    A rerun may give a different result. The cluster refuses such a replacement, because someone may
+    have read the original. Resubmitting here is safe if nobody else can read the result.
 
     `again`: a function that resubmits the call, or None if that is not allowed.
     `may_repeat`: also resubmit if the cluster cancelled the call because the program was
@@ -352,7 +351,7 @@ class Sent:
 
 
 def read_piece(piece: Any) -> list[Any] | BaseException:
-    """Decode what the cluster returned for consecutive calls: their values, or one exception."""
+    """Decode an outcome from `_native.Run.read` into a list of results, or one exception."""
     if type(piece) is not tuple:
         return piece  # type: ignore[no-any-return]
     try:

@@ -34,9 +34,10 @@ class Chunk:
 
 
 def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
-    """Group calls into chunks of `size`. Returns the calls to send and the size actually used.
+    """Group every `size` calls into one task. Returns (tasks to send, calls per task).
 
-    If the first call holds no mutable object, the calls stay separate and the size is 1.
+    Grouping serves only to let calls share mutable objects, as in a joblib batch. So if the first
+    call contains no such object, each call remains a task of its own.
     """
     first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
     calls = chain(first, calls) if first else calls

@@ -52,7 +52,7 @@ Variables: TypeAlias = dict[bytes, bytes | None]
 
 
 class Local(NamedTuple):
-    """The program's settings that tasks get only when they run on the same machine."""
+    """Settings, such as `sys.path`, that are sent only to tasks on the program's own machine."""
 
     path: list[str]
     #: The key to multiprocessing's managers.
@@ -230,9 +230,10 @@ class Adopter:
             sys.addaudithook(guard_searches)
 
     def adopt(self, parcel: Parcel) -> Context:
-        """Apply the settings that the program has changed since its previous call.
+        """Apply the program's directory, import path and variables to this executor process.
 
-        Other settings are left alone, so a directory or variable that a task has set stays.
+        Only values that the program has changed since the last time are applied. So a task's own
+        `os.chdir`, for example, stays in effect for later tasks.
         """
         context: Context = pickle.loads(parcel[0])
         last = self._last

@@ -32,9 +32,9 @@ _has_left = False
 
 
 class Dismissal:
-    """The program's ends of the pipes that shut down an `Executor`'s local processes.
+    """Tells the local processes of an `allhands.Executor` to exit, and waits until they have.
 
-    Dropping this object also stops the processes.
+    It uses two pipes. The processes also exit if this object is garbage-collected.
     """
 
     def __init__(self) -> None:
@@ -68,13 +68,16 @@ def prepare() -> None:
 
 
 def note_end() -> None:
-    """Record that the main thread has run its last task."""
+    """Record that this executor process has stopped running tasks and is about to exit."""
     global _has_left
     _has_left = True
 
 
 def _leave() -> None:
-    """Close the shutdown pipe in a forked child, so `Executor.shutdown` ignores the child."""
+    """Keep `Executor.shutdown` from waiting for a child process that a task has forked.
+
+    `shutdown` waits until all processes have closed a certain pipe, so the child closes its copy.
+    """
     while _presence:
         os.close(_presence.pop())
 

@@ -129,7 +129,10 @@ class Entry:
 
 
 def _options() -> _native.Options:
-    """Return an ordinary call's options, so that storing a large result reuses its process."""
+    """Return the options for cache requests, with the same environment variables as normal calls.
+
+    Storing a large result runs a task, and different variables would need a new executor process.
+    """
     now = None if _session.in_task() else _session.session().surroundings()
     return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)
 

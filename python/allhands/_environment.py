@@ -148,7 +148,10 @@ def _search_path(packages: list[str]) -> str:
 
 
 def _is_target(folder: str) -> bool:
-    """Whether `folder` is a `pip install --target` folder, and not the program's own directory."""
+    """Whether `folder` appears to have been filled by `pip install --target`.
+
+    Always false for the script's folder and the working directory.
+    """
     is_project = folder in (os.path.abspath(sys.path[0]), _native.directory())
     return not is_project and any(name.endswith(".dist-info") for name in _names(folder))
 
@@ -199,7 +202,7 @@ def _editable(folder: str, names: set[str]) -> Iterator[str]:
 
 
 def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
-    """Yield the packages and modules in `folder`, so that the rest of a repository is not sent."""
+    """Yield the paths of the Python packages and modules in `folder`, skipping all other files."""
     for name in () if is_installed(f"{folder}/") else _names(folder):
         path = os.path.join(folder, name)
         if name.endswith((".py", ".so")):
@@ -275,10 +278,10 @@ def warn_of_own_python() -> None:
 
 
 def hide_libraries() -> None:
-    """Remove the shared libraries that the program sent from `LD_LIBRARY_PATH`.
+    """Make commands that a task starts use the worker's shared libraries, not the program's.
 
-    Commands that a task starts then load the worker's own libraries. Python still needs the sent
-    ones, so `sys.executable` becomes a script that restores the variable.
+    This removes the libraries copied from the program's machine from `LD_LIBRARY_PATH`. A Python
+    subprocess still needs them, so `sys.executable` becomes a script that adds them back.
     """
     ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
     if not ours or not both.startswith(ours):

@@ -44,7 +44,7 @@ class ResultLostError(TaskError):
 
 
 class TaskCancelledError(TaskError):
-    """A task was cancelled: by itself, with its group, or with its job.
+    """A task was cancelled, either individually or as part of its group or job.
 
     Examples
     --------

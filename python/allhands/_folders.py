@@ -28,7 +28,10 @@ def note(owner: object, location: str) -> None:
 
 
 def places(directory: str) -> dict[str, Place]:
-    """Read what cache keys need from each `Memory` folder, for workers that lack the folder."""
+    """Return the identity of each `Memory(location)` folder, keyed by the folder's path.
+
+    That identity is part of cache keys. It is sent to workers, which may not have the folder.
+    """
     paths = {path_of(location, directory) for location in list(_locations.values())}
     return {path: place_of(path, may_make=True) for path in paths}
 

@@ -134,7 +134,7 @@ class Executor(futures.Executor):
 
     @property
     def _max_workers(self) -> int:
-        """The concurrency limit, under the private name that dask and other libraries read."""
+        """The maximum number of calls that run at once. Libraries like dask read this attribute."""
         return self._limit or max(_session.slots(), 1)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:

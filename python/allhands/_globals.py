@@ -1,11 +1,12 @@
 """Pickles calls together with the script's globals that their functions use.
 
 Each global is pickled separately, with a version. An executor process unpickles it only if the
-version has changed. So a task's changes to a global persist until the program changes that global,
-or until its `Lifetime` ends.
+version has changed. So if a task modifies a global, later tasks in that process see the change,
+until the program sends a new version. `Lifetime` sets further limits on that.
 
-Globals that hold the same object, or depend on each other, are pickled together. Globals that share
-an object with the arguments are sent again with each call.
+Separate pickles would turn one shared object into two copies. So globals that share an object, or
+refer to each other, go into one pickle. A global that shares an object with a call's arguments is
+sent again with that call.
 """
 
 import enum
@@ -65,8 +66,9 @@ class Sender:
     ) -> tuple[Parcel, dict[int, object]]:
         """Pickle the function and globals that many calls share.
 
-        Also returns the mutable objects in the pickle, keyed by `id()`. A call with one of those as
-        an argument must be pickled together with its function, or the task would get two copies.
+        Returns the pickle, and the mutable objects in it by `id()`. If such an object is also an
+        argument of a call, that call cannot use this pickle: the task would get two separate
+        copies.
         """
         parcel, packer = self._pack(value, inline_bytes_max, False, True)
         return parcel, packer.held()
@@ -146,7 +148,10 @@ class _Packer:
         return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
 
     def need(self, key: Key, by: Key) -> None:
-        """Pickle the global `key` first: unpickling `by` (a global or the call) needs it."""
+        """Pickle the global `key` before `by`, the global or call that depends on it.
+
+        Raises `_Entangled` if the dependency is circular.
+        """
         keys = self._group(key)
         if keys in self._begun:
             raise _Entangled(key, by)
@@ -204,7 +209,10 @@ class _Packer:
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
-        """Find the initializer's globals among the objects that `pickler` has just pickled."""
+        """Return the mutable globals that `pickler` has just copied and `initializer` also uses.
+
+        The initializer may modify them on the worker, so they must be pickled by name instead.
+        """
         found: dict[int, Key] = {}
         prepared = self.sender.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
@@ -247,10 +255,11 @@ class _Packer:
         return now[0], number
 
     def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
-        """If the globals `keys` act as a cache, return the globals that their content depends on.
+        """Return the globals whose change must make workers reset the globals named in `keys`.
 
-        Examples are a `functools.cache` function, or a `model = None` that tasks fill. Workers
-        reset such a cache when one of the returned globals changes.
+        This is for globals in which tasks cache data. If tasks replace `model = None` with
+        `load(PATH)`, then `model` must be reset when `PATH` changes. Returns None for globals that
+        are not caches.
         """
         if part.has_memo:
             return self._reached([part], keys)
@@ -312,9 +321,9 @@ class _CallPickler(ArgumentPickler):
         self.held: list[Key] = []
 
     def refer(self, held: list[Key]) -> None:
-        """Pickle the globals in `held` by name, so that they resolve to the worker's objects.
+        """Pickle the globals listed in `held` as names, to be looked up in the executor process.
 
-        An initializer may have modified those objects, and a fresh copy would lack its changes.
+        The user's `initializer` may have modified them there, and a copy would lack those changes.
         """
         for key in held:
             self._packer.need(key, self._keys[0])

@@ -36,11 +36,11 @@ _opaque: dict[int, tuple[object, str]] = {}
 
 
 class Key:
-    """The cache key of a call.
+    """The cache key of a call: a hash of its function and arguments.
 
-    `by_code`: hash the function's code too, because the user gave no explicit version.
-    `is_described`: the function's source text is already hashed into its cache version, so less of
-    its bytecode needs hashing here.
+    `by_code`: include the function's code. False if the user gave `Cache(version=...)`.
+    `is_described`: the cache already detects edits by hashing the function's source text, so this
+    key can omit some details of the bytecode.
     """
 
     def __init__(
@@ -60,10 +60,11 @@ class Key:
         self.released = released if scope.notes and self.is_sound else None
 
     def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Read some state of `owner` for the key, ignoring changes that cached calls made to it.
+        """Return the state of a function or class as it was before cached calls modified it.
 
-        `read` returns the state, and `part` names it, such as "closure". Without this, a function
-        that counts its calls in its closure would never hit the cache.
+        Otherwise a function that counts its calls in its closure would get a new cache key each
+        time. `owner` is the function or class, `read()` returns its current state, and `part`
+        labels that state, such as "closure".
         """
         now = read()
         after, before = _drifts.get(owner, {}).get(part, (None, None))
@@ -72,13 +73,16 @@ class Key:
         return value
 
     def note_changes(self) -> None:
-        """Record how the finished call changed its function's state, so later keys ignore that."""
+        """Record a call's side effects on its own function, such as on a counter in its closure.
+
+        Later cache keys ignore these changes, so that repeating the call still hits the cache.
+        """
         for owner, part, read, before in self._watched[:]:
             with suppress(Exception):
                 _drifts.setdefault(owner, {})[part] = read(), before
 
     def is_own(self, function: object) -> bool:
-        """Whether `function` is the cached function, whose globals are not part of the key."""
+        """Whether this cache key is for a call of `function`, or of a partial or method of it."""
         own = self.function
         while own is not function and isinstance(own, functools.partial | MethodType):
             own = own.__func__ if isinstance(own, MethodType) else own.func
@@ -86,8 +90,10 @@ class Key:
 
 
 class _Scope:
-    """Hashes values for a cache key, and lists as `notes` what allhands 0.1.0 did not hash.
+    """Hashes values for a cache key, keeping the keys of allhands 0.1.0 valid where possible.
 
+    `digest` returns the hash that 0.1.0 computed. Data which that hash misses, such as an array's
+    mask, is collected in `notes`, and `with_notes` mixes it in.
     `within` holds the functions and classes that are being hashed, to stop at reference cycles.
     """
 
@@ -117,7 +123,10 @@ class _Scope:
         return ["module", module.__name__]
 
     def whole(self, value: object, owner: object = None) -> str:
-        """Hash `value`, including what allhands 0.1.0 overlooked. `owner` is what refers to it."""
+        """Return a complete hash of `value`, with details that `digest` omits, like array masks.
+
+        `owner` is the object that contains `value`. It is used to detect reference cycles.
+        """
         inner = self.inner(owner)
         return inner.with_notes(inner.held(value, is_global=False))
 
@@ -139,7 +148,11 @@ class _Scope:
         return held
 
     def held(self, value: object, is_global: bool) -> str:
-        """Hash a value that a function refers to. If `is_global`, skip it if it is unpicklable."""
+        """Hash a value that a function uses, such as a variable in its closure or a global.
+
+        An unpicklable global is ignored. Other unpicklable values, except `threading` objects, make
+        the cache key valid only in this process.
+        """
         if value is None:
             return _NONE
         noted = len(self.notes)
@@ -161,9 +174,9 @@ class _Scope:
         return ""
 
     def unsound(self, note: object) -> None:
-        """Add `note` to the key, and never reuse a result that allhands 0.1.0 cached for the call.
+        """Add the value `note` to the cache key, and disable the fallback to the 0.1.0 key.
 
-        That release ignored this input, so its result may belong to a different call.
+        allhands 0.1.0 left this value out of its keys, so different calls could get the same key.
         """
         self.notes.append(note)
         self.key.is_sound = False
@@ -183,7 +196,10 @@ class _Scope:
         return [function.__module__, function.__qualname__, code_text(code), held]
 
     def _is_cached(self, function: FunctionType) -> bool:
-        """Whether `function` is the one being cached, or a named function in that one's closure."""
+        """Whether `function` is the one whose results are cached, possibly behind a decorator.
+
+        Top-level functions in the closure of the cached function count too.
+        """
         if self.key.is_own(function):
             return True
         is_local = "<" in function.__qualname__
@@ -191,11 +207,11 @@ class _Scope:
         return self.is_own and (not is_local or names[0] == names[1])
 
     def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Read some state of the function or class `owner` for the cache key, by calling `read`.
+        """Return `read()`, the state of the function or class `owner`, for use in a cache key.
 
-        If `owner` is the cached function or a global of the script, changes that cached calls made
-        to it are ignored. For a closure passed as an argument they count: it may hold a random
-        generator that has advanced.
+        For the cached function and the script's top-level definitions, return the state from before
+        cached calls modified it, so that a call counter causes no cache misses. For anything else,
+        such as a closure passed as an argument, return the current state.
         """
         is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
         return self.key.steady(owner, part, read) if is_named else read()
@@ -364,10 +380,10 @@ def _hasher(has_numpy: bool) -> Any:
             return value
 
         def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
-            """Add the items of a dict or set whose keys cannot be sorted to the cache key.
+            """Add the items of a dict or set to the cache key, regardless of their order.
 
-            joblib would hash functions and classes among such keys only by name. If joblib cannot
-            hash the keys at all, return digests for it to hash in place of the items.
+            This is for keys such as functions and classes, which joblib hashes only by name.
+            Returns None if joblib can hash the keys, or else digests to use in place of the items.
             """
             if all(type(one) in _SIMPLE for one in keys):
                 return None
@@ -391,7 +407,7 @@ def _hasher(has_numpy: bool) -> Any:
 
 
 def _is_header(value: Any) -> bool:
-    """Whether `value` is the tuple that joblib hashes in place of an array."""
+    """Whether `value` is the `("HASHED", ...)` tuple in which joblib describes an array."""
     return type(value[0]) is str and value[0] == "HASHED"
 
 

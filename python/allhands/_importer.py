@@ -84,7 +84,10 @@ class _Loader(SourceFileLoader):
         return SourceFileLoader(self.name, path).get_resource_reader(self.name)
 
     def set_data(self, *arguments: Any, **options: Any) -> None:
-        """Write no `.pyc`: if the source was just edited, the program could load stale bytecode."""
+        """Do nothing, so that importing a module sent by the program writes no `.pyc` file.
+
+        The file on disk may be newer than the sent source, and the `.pyc` would hide that edit.
+        """
 
     def get_code(self, fullname: str) -> CodeType | None:
         with suppress(OSError):

@@ -71,7 +71,7 @@ def install(
 
 
 def _changed(keys: tuple[Key, ...], version: Version) -> list[Key]:
-    """Return the globals among `keys` that this process has, but not in `version`."""
+    """Return the globals in `keys` that this process holds in a version other than `version`."""
     return [key for key in keys if key in _installed and not _has(key, version)]
 
 

@@ -68,7 +68,10 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return 1 if _policy.is_of_one_call(self._policy) else int(super().compute_batch_size())
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
-        """Record a batch's duration, and send an extra batch if network latency idles workers."""
+        """Record the duration of a finished batch.
+
+        On a slow network, also send an extra batch to keep the workers busy.
+        """
         parallel, pool = self.parallel, self._pool
         # joblib would take the time behind those further batches for work, and keep its own short.
         super().batch_completed(batch_size, duration / (pool.surplus() if pool else 1))

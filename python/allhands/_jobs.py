@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _OfJob(Execution[T]):
-    """A handle on a call of a detached job. Used after `leave`, it reconnects to the job."""
+    """A handle on a call of a detached job. It reconnects if the program has left that job."""
 
     def __init__(self, handle: _native.Execution, job_id: int, job: "Job | None") -> None:
         self._own: _native.Execution | None = handle

@@ -18,7 +18,7 @@ AHEAD = 2, 0, True
 
 
 class Mapping:
-    """The state of one `Executor.map`.
+    """Sends the calls of one `Executor.map`, and holds their results until they are read.
 
     `is_whole`: pickle the function with each call, instead of once for all.
     `changed`: a condition variable that is notified when results arrive.
@@ -110,7 +110,7 @@ class Mapping:
     def results(
         self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[Any, None, None]:
-        """Yield the results in order. Before each chunk of them, `more()` submits a new chunk."""
+        """Yield the results in order. Calls `more()` once per chunk, to submit further calls."""
         index, values = 0, list[Any]()
         try:
             while piece := self._take(index, deadline, is_over):
@@ -133,7 +133,10 @@ class Mapping:
             self._pieces.clear()
 
     def _take(self, index: int, deadline: float | None, is_over: Callable[[], bool]) -> list[Any]:
-        """Wait for result `index`, and return it with those that came with it. Empty at the end."""
+        """Wait for call number `index`, and return a list of consecutive results starting there.
+
+        The list is empty if `index` is past the last call.
+        """
         with self._changed:
             while True:
                 limit, refusal = self._refused or (self._calls, None)

@@ -57,7 +57,7 @@ class _Namespace(NamedTuple):
     is_place: bool
 
     def __str__(self) -> str:
-        """The namespace as in release 0.1.0, which did not resolve symbolic links."""
+        """Return the cache namespace with symbolic links unresolved, as allhands 0.1.0 named it."""
         return _folders.as_namespace(self._path()) if self.is_place else os.path.normpath(self.name)
 
     def place(self) -> _folders.Place:

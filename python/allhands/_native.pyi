@@ -40,7 +40,10 @@ class Map:
     def address(self) -> int: ...
     @property
     def array(self) -> Array | None:
-        """The mapped array, or None if the map is writable or was inherited through a fork."""
+        """The shared array behind this memory map.
+
+        None if the map is writable, or if this process inherited it through a fork.
+        """
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final
@@ -50,7 +53,7 @@ class Execution:
     def failed(self) -> bool: ...
     def cancel(self) -> bool: ...
     def linger(self, seconds: float) -> None:
-        """Wait up to `seconds` for the result, without giving the caller's core to another task."""
+        """Wait up to `seconds` for the result. Unlike in `wait`, a waiting task keeps its slot."""
     def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
         """Wait, and return (succeeded, pickled value or exception), or None on a timeout."""
 
@@ -92,19 +95,24 @@ class Cap:
 
 @final
 class Part:
-    """The calls of one function within a `Parallel` or `map`, and the data that they share."""
+    """The calls in a `Parallel` or `map` that use one function, which is sent only once."""
 
 @final
 class Run:
     """Streams the calls of a `Parallel` or a `map` to the cluster.
 
-    Only a limited number are in flight. Methods called with `may_queue` queue the rest locally.
+    The number of calls in flight is limited. If a method gets `may_queue=True`, it accepts calls
+    beyond that limit and queues them in this process.
     """
 
     def __init__(
         self, options: Options, name: str | None, keep: float | None, ahead: tuple[int, int, bool]
     ) -> None:
-        """`ahead` limits the calls in flight: (per core, in total, whether the limit may grow)."""
+        """Create a stream of calls. `name` and `keep` are as in `Parallel`.
+
+        `ahead` limits the calls in flight. It is (limit per core, overall limit, whether the limit
+        may be raised automatically).
+        """
     def part(
         self,
         label: str,
@@ -116,9 +124,10 @@ class Run:
     def extend(
         self, part: Part | None, calls: Iterator[_Call], may_queue: bool
     ) -> tuple[bool, tuple[Any] | None]:
-        """Append calls from the iterator until one has another function or needs pickling.
+        """Append calls from `calls` while they use the function of `part` and need no pickling.
 
-        Returns whether more calls follow, and the call that could not be appended, if any.
+        Returns whether the iterator may have more calls, and the first call that did not qualify,
+        if any.
         """
     def append_plain(
         self,
@@ -150,16 +159,16 @@ class Run:
     def complete(self, drop_queue: bool) -> None:
         """Declare that no more calls will be appended."""
     def refusal(self) -> Exception | None:
-        """Return the error of a call that could not be sent, once all outcomes were read."""
+        """Return the error to report for unsent calls if this stream has ended, or else None."""
     def cancel(self) -> None: ...
     def fail(self) -> None:
-        """Cancel the calls after a failure. This process can still resume a named `Parallel`."""
+        """Cancel the remaining calls after a failure. A `Parallel(name=...)` stays resumable."""
     def read(self) -> list[tuple[int, Any]]:
         """Return the outcomes that have arrived, with their indices. See `_calls.read_piece`."""
     def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` for outcomes, and return whether any can be read."""
     def notify(self, watch: Watch, number: int) -> None:
-        """Make `watch.wait` return `number` when outcomes can be read."""
+        """Register this stream with `watch`, whose `wait` returns `number` once results arrive."""
 
 @final
 class Context:
@@ -193,9 +202,9 @@ class JobResults:
 
 @final
 class Function:
-    """A function name under which calls are submitted. Its memory is never freed.
+    """Submits calls under one function name. Reuse instances: each leaks a little memory.
 
-    `cache` is (namespace, version, maximum age in milliseconds).
+    `cache` turns on result caching. It is (namespace, version, maximum age in milliseconds).
     """
 
     def __init__(self, name: str, cache: tuple[str, int, int | None] | None) -> None: ...
@@ -211,7 +220,7 @@ class Function:
 
 @final
 class Results:
-    """Looks up and stores the cached results of one function. A miss is reported as an error."""
+    """Looks up and stores the cached results of one function. A lookup fails on a cache miss."""
 
     def __init__(self, function: Function) -> None: ...
     def ask(
@@ -222,10 +231,10 @@ class Results:
 
 @final
 class Plan:
-    """Counts unsent calls in the job's progress total, until this object is dropped.
+    """Tells the cluster how many calls are still queued here, so the job's progress includes them.
 
-    It applies to the cluster connection that was open at its creation, and does nothing if none
-    was.
+    The count is withdrawn when this object is dropped. It has no effect unless the program was
+    already connected when this object was created.
     """
 
     def set(self, total: int | None) -> None:
@@ -262,15 +271,16 @@ def stack_requests() -> tuple[int, list[int]] | None:
     """Return the descriptor to write stack traces to, and the signals that request them."""
 
 def enter(runner: object) -> bool:
-    """Run tasks until this process must exit. False if no worker has started this process."""
+    """Run tasks until told to exit. Returns False at once if this is not an executor process."""
 
 def shared_parcels() -> list[_Parcel]:
     """Return the pickled data that all calls of the running task's batch share."""
 
 def stay_ready(function: Callable[..., Any]) -> None:
-    """Let Rust call `function` directly for the next tasks of the same `Parallel` or `map`.
+    """Let the Rust extension call `function` directly for the remaining tasks of this batch.
 
-    This fast path applies only to tasks whose arguments need no unpickling.
+    That skips the Python code that unpickles calls, so it applies only to tasks with simple
+    arguments, such as numbers.
     """
 
 def note_output() -> None:
@@ -296,6 +306,9 @@ def name_files(paths: list[str]) -> str:
     """Register files for workers, and return a string that identifies their current version."""
 
 def retire() -> None:
-    """Make this process exit after its current task. If idle, it exits at the next signal."""
+    """Make this executor process exit after its current task.
+
+    An idle process notices this request only when a signal interrupts its wait for tasks.
+    """
 
 def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

@@ -31,7 +31,10 @@ SHARING = {ISOLATION: "job", _CHAIN: ""}
 
 
 class Ancestry(NamedTuple):
-    """A call's nesting depth, and the cache keys that its callers are computing."""
+    """How deeply a call is nested in other tasks, and the keys of the cached calls around it.
+
+    The keys detect a cached function that calls itself with equal arguments, which would deadlock.
+    """
 
     depth: int = 0
     #: The cached calls that they compute. To wait for one of those would never end.
@@ -50,7 +53,10 @@ computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
 
 
 def ancestry() -> Ancestry | None:
-    """Return the nesting information for a call made now, or None for a plain top-level call."""
+    """Return this thread's task nesting depth, and the keys of the cached calls it is inside.
+
+    Returns None outside any task or cached call.
+    """
     keys = computing.get()
     return Ancestry(thread.depth, keys) if keys or thread.depth else None
 
@@ -60,7 +66,10 @@ def is_deep() -> bool:
 
 
 def chain() -> tuple[dict[str, str], bool]:
-    """Return a deeply nested call's environment, and whether it runs in its caller's process."""
+    """Choose the process for a deeply nested call: that of the calling task, or a new one.
+
+    Returns the environment variables that select the process, and True if it is the calling task's.
+    """
     own = os.environ.get(_CHAIN, "")
     if own and (thread.link is None or thread.link.done()):
         return SHARING | {_CHAIN: own}, True

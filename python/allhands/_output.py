@@ -61,7 +61,7 @@ class Record(NamedTuple):
 class Said:
     """The log records and warnings that one task has emitted.
 
-    Instances unpickled from results that allhands 0.1.0 cached lack most attributes.
+    The class attributes are defaults for old instances, which allhands 0.1.0 stored in the cache.
     """
 
     run = ""
@@ -198,13 +198,17 @@ def _loggers(name: str) -> Iterator[logging.Logger]:
 
 
 def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
-    """Return (owning logger's name, handler) for each handler that logger `name` reaches."""
+    """Return the handlers of logger `name` and its ancestors, as (logger name, handler) pairs."""
     found = [(logger.name, one) for logger in _loggers(name) for one in logger.handlers]
     return [one for one in found if type(one[1]) is not logging.NullHandler]
 
 
 def _name(logger: str, handler: logging.Handler) -> str:
-    """Name a handler by its logger and file, so that worker and program do not both log there."""
+    """Return an id for a log handler, made of its logger's name and its output file.
+
+    The program skips a handler if one with the same id has already written the record on the
+    worker.
+    """
     kind = type(handler)
     if kind.__name__ == "QueueHandler":
         return _QUEUED
@@ -230,7 +234,11 @@ def _both(value: object) -> tuple[bytes, str]:
 
 
 def _send(record: Record, extra: dict[str, object]) -> bool:
-    """Send a log record to the program now. Returns False if only a shortened form was sent."""
+    """Send a task's log record to the program without waiting for the task to end.
+
+    Returns False if the record is too long or complex for that. Then only the start of its text is
+    sent, for the job history.
+    """
     logger, level, file, row, function, process, created = record.origin
     fields = {"level": str(level), "logger": logger, "at": f"{file}:{row}:{function}"}
     fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}:{record.length}"
@@ -263,7 +271,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
 
     @functools.wraps(configure)
     def configure_for_task(**options: Any) -> None:
-        """Call `logging.basicConfig`, unless it has no options or a module calls it on import."""
+        """Act like `logging.basicConfig`, but do nothing without arguments or during an import."""
         if options and not is_importing():
             configure(**options)
 
@@ -360,7 +368,7 @@ def _module(file: str) -> str:
 
 
 def _of_text(category: type[Warning]) -> type[Warning]:
-    """Return a warning class whose `str()` is its message, even if `category` overrides that."""
+    """Return the warning class `category`, or a subclass that undoes its custom `__str__`."""
     if category.__str__ is Warning.__str__:
         return category
     return type(category.__name__, (category,), {"__str__": Warning.__str__})

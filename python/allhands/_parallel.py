@@ -335,7 +335,10 @@ class Parallel:
         return Digests((env, own_variables(), files, initializer))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
-        """Run the calls and yield lists of results. A first, empty list signals the start."""
+        """Run the calls and yield their results, several at a time, as lists.
+
+        The first list is empty, so that `next()` can start the work without waiting for a result.
+        """
         if self._is_inline():
             pieces = self._inline(calls)
         elif _session.in_task() and _nesting.is_deep():
@@ -488,7 +491,10 @@ class Parallel:
         return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
 
     def _ahead(self, is_listed: bool, size: int | None) -> tuple[int, int, bool]:
-        """Return how many calls to send ahead: (per core, in total, whether that may grow)."""
+        """Convert `pre_dispatch` to a limit on the calls in flight.
+
+        Returns (limit per core, overall limit, whether the limit may be raised automatically).
+        """
         batches = self._pre_dispatch()
         # Nobody sees how far a list was read.
         if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
@@ -502,10 +508,10 @@ class Parallel:
 
 
 class _Outcomes:
-    """Reads the results and exceptions of one `Parallel` call.
+    """Receives the results and exceptions of a running `Parallel` from the cluster.
 
-    `each` is the number of calls per task. Results that arrive during `allhands.wait_all()` are
-    buffered for the next `read`.
+    `each` is the number of calls that were grouped into each task. Results that arrive during
+    `allhands.wait_all()` are buffered for the next `read`.
     """
 
     def __init__(self, run: _native.Run, each: int) -> None:

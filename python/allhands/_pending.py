@@ -15,10 +15,11 @@ from allhands._pickling import dumps
 
 
 class Pending(Coroutine[Any, Any, Any]):
-    """A call that can be awaited, or used without `await` as if it were its result.
+    """A call of a cached `async def`. Await it, or use it directly as a proxy for its result.
 
-    Without `await`, the call runs when this object is first used or is dropped, and blocks the
-    event loop meanwhile. It cannot run on creation: a function that needs the loop would hang.
+    If it is not awaited, the function runs when the proxy is first used or is garbage-collected,
+    and blocks the event loop. Running it that way on creation would hang functions that need the
+    loop.
     """
 
     def __init__(

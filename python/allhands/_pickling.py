@@ -226,9 +226,9 @@ def _type_alias(name: str, value: object) -> Any:
 
 
 class _CopyPickler(Pickler):
-    """Pickles classes by value, but unpickling reuses an already known class unchanged.
+    """Pickles class definitions so that a process which already has the class keeps its own.
 
-    Plain cloudpickle would overwrite the attributes of that class.
+    Plain cloudpickle would overwrite the attributes of the existing class on unpickling.
     """
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
@@ -237,7 +237,10 @@ class _CopyPickler(Pickler):
 
 
 class _ResultPickler(_CopyPickler):
-    """Pickles the script's functions and classes by name, with a copy in case the lookup fails."""
+    """Pickles a result, referring to the script's functions and classes by name.
+
+    Their definitions are included as a fallback, for a process that does not have those names.
+    """
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in BY_NAME:
@@ -279,8 +282,9 @@ def _definition(
 ) -> Any:
     """Unpickle a class or function of the script, preferring this process's own definition.
 
-    It is looked up by cloudpickle's id, then by name, because ids differ in results that an earlier
-    run cached. If neither matches, the pickled copy `spare` is loaded.
+    Tries `identity`, cloudpickle's id for the class, and then `place`, its name. The name is needed
+    for cached results, because ids change when the program restarts. If both fail, the definition
+    is unpickled from `spare`.
     """
     own = CLASS_OF_ID.get(identity) or _script.find(place)
     if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
@@ -343,7 +347,10 @@ class Reduced:
 
 
 def _inner(data: bytes | None, first_buffer: int, writable: bool) -> Any:
-    """Load a nested pickle whose bytes or buffers are stored as shared arrays."""
+    """Unpickle a value whose large buffers were sent separately, as shared arrays.
+
+    `data` is the pickle, or None if the pickle itself was sent as the last of those arrays.
+    """
     arrays = _unpacking.get()[1]
     buffers = (array.map(writable) for array in arrays[first_buffer:])
     return pickle.loads(data or arrays[-1].map(False), buffers=buffers)

@@ -46,7 +46,7 @@ class Retries:
 
 
 class SharedPolicy(TypedDict, total=False):
-    """The scheduling options, except `timeout`, which has another meaning in `Parallel`."""
+    """The scheduling options that mean the same in `Parallel` and `task`: all but `timeout`."""
 
     resources: Mapping[str, int | str]
     retries: int | Retries
@@ -113,5 +113,5 @@ _TYPES: dict[str, tuple[Any, str]] = {
 
 
 def is_of_one_call(policy: Mapping[str, Any]) -> bool:
-    """Whether a timeout or retries are set. Both apply per task, so each call needs its own."""
+    """Whether `policy` sets a timeout or retries, which rules out grouping calls into one task."""
     return "timeout" in policy or "retries" in policy

@@ -107,10 +107,10 @@ class Pool:
         done: Callable[[Any], object] | None = None,
         stands_for: Sequence[Call] = (),
     ) -> Future:
-        """Queue a call and return its future, which also receives any error in sending it.
+        """Queue a call and return its future. An error in sending the call is set on the future.
 
-        `done` is a callback for the future, and is never called from within this method. If `call`
-        runs a joblib batch, `stands_for` lists the batch's calls, for the dashboard.
+        `done` is called when the future completes, but never from within this method. If `call`
+        runs a joblib batch, `stands_for` lists the batch's calls, for display in the dashboard.
         """
         work: _Work
         try:
@@ -182,7 +182,7 @@ class Pool:
             threading.Thread(target=self._collect, name=_THREAD, daemon=True).start()
 
     def _is_turn(self) -> bool:
-        """Whether the next queued call may be sent without overtaking an earlier `Executor.map`."""
+        """Whether the next queued call may be sent: earlier `Executor.map` calls go first."""
         if not self._maps:
             return True
         counts = [mapping.run.counts() for mapping in self._maps.values()]
@@ -191,7 +191,10 @@ class Pool:
         )
 
     def wait(self, enough: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
-        """Wait for all futures, or until `enough()`. False if none finishes within `timeout`."""
+        """Wait until all futures are done, or until `enough()` is true.
+
+        Returns False if `timeout` seconds pass without any call finishing.
+        """
         with self._lock:
             while (self._open or self._busy) and not enough():
                 if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
@@ -199,9 +202,10 @@ class Pool:
         return True
 
     def wait_all(self) -> None:
-        """Wait for each `Executor.map`, except those that are still reading their input.
+        """Wait for the calls of every `Executor.map` that is not currently reading its iterable.
 
-        On the background thread, which runs callbacks, return at once: waiting would deadlock.
+        In a future's callback this returns at once: callbacks run on the thread that collects
+        results, so waiting there would deadlock.
         """
         with self._lock:
             while threading.current_thread().name != _THREAD and not all(
@@ -235,7 +239,10 @@ class Pool:
         return self.round_trip > FAR_SECONDS and self._open < self._limit
 
     def surplus(self) -> float:
-        """Return the factor by which extra calls sent to hide latency have lengthened the queue."""
+        """Return the ratio of unfinished calls to their usual number, at least 1.
+
+        It exceeds 1 only on a slow network, where extra calls are sent to keep workers busy.
+        """
         usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
         return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
 
@@ -250,7 +257,7 @@ class Pool:
         self._watch.give(0)
 
     def attend(self, future: Future, timeout: float | None) -> Outcome | None:
-        """Wait for a future's call and complete it here, without waking the background thread."""
+        """Wait for a future's result and set it on the calling thread, to save a thread switch."""
         sent, outcome = future._work, None
         if not isinstance(sent, Sent) or not self._watch.remove(future._number):
             return None

@@ -73,7 +73,7 @@ class Loaded:
             self._state = _state_of(self.prelude.function) if self._has_state else b""
 
     def function(self) -> Callable[..., Any]:
-        """Return the function to call, wrapped to be unpickled anew if a call mutates it."""
+        """Return the function to call. If a call changes its state, the next gets a fresh copy."""
         return self._call if self._has_state else self._unchanged()
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -136,7 +136,7 @@ def has_state(function: Any) -> bool:
 
 
 def _is_named(value: Any) -> bool:
-    """Whether `value` is a class, a module or a global. Tasks' changes to those are not undone."""
+    """Whether `value` is a class, a module, or a function that can be looked up by its name."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     found = getattr(module, str(getattr(value, "__qualname__", "")), None)
     return isinstance(value, type | ModuleType) or found is value or bool(_script.place_of(value))

@@ -124,7 +124,7 @@ class _Tree:
         return None
 
     def _rerun(self, siblings: list[_Node], error: ResultLostError) -> None:
-        """Resubmit nodes whose results may be lost, and their ancestors."""
+        """Resubmit the tasks `siblings` after a lost result, and all tasks that depend on them."""
         for node in siblings:
             node.losses += 1
             if node.losses > LOSSES_MAX or not self._caller.is_idempotent:
@@ -159,5 +159,8 @@ def _combine(function: Callable[[Any, Any], Any], executions: list[Execution[Any
 
 
 def _never(_error: BaseException) -> bool:
-    """Never retry a task that combines results: a failed input has already had its retries."""
+    """A retry predicate that always says no, for the tasks that combine results in `reduce`.
+
+    Such a task also fails when one of its input calls has failed, and a retry cannot fix that.
+    """
     return False

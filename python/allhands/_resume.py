@@ -41,7 +41,10 @@ Moment = dict[int, _Described]
 
 
 class Digests:
-    """Hashes the calls of one resumable `Parallel`. `shared` goes into every call's hash."""
+    """Hashes the calls of a `Parallel(name=...)`, so a restarted program can skip finished ones.
+
+    `shared` holds the settings that affect all calls, and is included in every hash.
+    """
 
     def __init__(self, shared: object) -> None:
         #: Executors import these, so the program's later changes do not reach them.
@@ -55,7 +58,10 @@ class Digests:
         return hashlib.sha256(whole.encode()).digest()
 
     def of(self, value: object, moment: Moment) -> str:
-        """Hash a value and the functions and classes it uses. `moment` memoizes their hashes."""
+        """Hash a value together with all functions and classes that it uses, directly or not.
+
+        `moment` is a dict that caches the hashes of those functions and classes.
+        """
         walk = _Walk(self)
         found = [_Described(value, _Whole(walk).whole(value), walk.uses, walk.words)]
         places: dict[int, int] = {}
@@ -185,9 +191,9 @@ def _strings(value: object) -> list[str]:
 
 
 def _is_random(value: object) -> bool:
-    """Whether `value` is a function of `random` or `numpy.random`, to be hashed by name.
+    """Whether `value` is a function of `random` or `numpy.random`.
 
-    Its pickle contains the program's generator state, which tasks do not use.
+    These are hashed by name, because their pickles include the ever-changing generator state.
     """
     if not isinstance(value, BuiltinFunctionType | MethodType):
         return False

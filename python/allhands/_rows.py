@@ -82,7 +82,7 @@ class _Part:
 
 
 class Rows:
-    """Encodes calls and appends them to `run`, which streams them to the cluster.
+    """Encodes the calls of a `Parallel` or `map`, and passes them to `run` for sending.
 
     `together`: how many calls may be pickled together and so share objects, like joblib's
     `batch_size`. None adapts to the duration of the calls.
@@ -121,7 +121,11 @@ class Rows:
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
     def feed(self, calls: Iterator[Call]) -> bool:
-        """Append calls until enough are in flight or time is up. False if the input has ended."""
+        """Send calls from the iterator, and return False once it is exhausted.
+
+        Unless local queueing is allowed, this stops at the limit on calls in flight, or after
+        `TURN_SECONDS`.
+        """
         run, until = self._run, time.monotonic() + TURN_SECONDS
         run.send()
         self.release()
@@ -140,7 +144,10 @@ class Rows:
             run.send()
 
     def release(self) -> None:
-        """Release the stored arrays of all but the newest N calls, where N calls are unfinished."""
+        """Drop the references to the array arguments of finished calls, to free their storage.
+
+        It assumes that calls finish in the order in which they were sent.
+        """
         sent, unread, queued = self._run.counts()
         # Two threads may do this.
         with suppress(IndexError):
@@ -197,9 +204,10 @@ class Rows:
         return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
-        """Return the group of calls for this function's name, and whether it has this function.
+        """Find or create the batch for calls of `function`. There is one per function name.
 
-        If the group has another function of that name, the call must carry its own.
+        Also returns whether the batch's pickled function is `function`. If it only has the same
+        name, as two lambdas do, `function` must be pickled with the call.
         """
         if self._part is not None and _is_same(function, self._part):
             return self._part, True
@@ -238,7 +246,10 @@ class Rows:
         return part
 
     def _refreshed(self, part: _Part) -> _Part:
-        """Return `part`, or a replacement if the program has since imported modules to send."""
+        """Return the batch `part`, or a new batch if its copy of the program's context is stale.
+
+        That happens, for example, when pickling an argument imports a module that workers need.
+        """
         setup = self._caller.look_around()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
@@ -257,9 +268,10 @@ class Rows:
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
-        """Append a call, pickling its arguments apart from the shared function and globals.
+        """Append a call with a pickle of its own, which omits the batch's function and globals.
 
-        Returns False if the arguments need code or objects that must be in the same pickle.
+        Returns False, appending nothing, if the arguments cannot be pickled separately: for
+        example, if one of them is a list that the function also uses as a global.
         """
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
@@ -308,7 +320,10 @@ class Rows:
 
 
 class _Bundles:
-    """Chooses how many calls to pickle together: more, while they share most of their bytes."""
+    """Chooses how many calls go into one pickle, so that arguments they share are sent only once.
+
+    The number grows as long as a pickle of several calls is not much larger than that of one call.
+    """
 
     def __init__(self) -> None:
         self.size = 1
@@ -317,7 +332,10 @@ class _Bundles:
         self._pause, self._next_pause = 0, 2
 
     def note(self, calls: int, length: int) -> int:
-        """Adapt `size` after `calls` calls were pickled into `length` bytes. Returns a new id."""
+        """Adjust the number of calls per pickle, given that `calls` calls took `length` bytes.
+
+        Returns a serial number for that pickle.
+        """
         if calls == 1:
             self._alone_bytes, self._pause = length, self._pause - 1
             self.size = max(self.size, 1 if self._pause > 0 else 2)
@@ -338,10 +356,10 @@ class _ByValue(BaseException):
 
 
 class _RowPickler(ArgumentPickler):
-    """Pickles one call's arguments, without copying any function or class.
+    """Pickles one call's arguments, with functions and classes only as references.
 
-    Those in `definitions` were sent already, and are pickled as an index into that list. Any other
-    that workers cannot import raises `_ByValue`.
+    `definitions` lists the functions and classes that workers already have: each is pickled as its
+    index. Importable ones are pickled by name. Any other raises `_ByValue`.
     """
 
     def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
@@ -381,7 +399,8 @@ def _weight(parcel: Parcel) -> int:
 def _is_same(function: Any, part: _Part) -> bool:
     """Whether `function` is equivalent to the already pickled `part.function`.
 
-    `is` would not do: each evaluation of `obj.method` or of a lambda creates a new object.
+    Comparing identity is not enough: each evaluation of `obj.method` or a lambda makes a new
+    object.
     """
     previous: Any = part.function
     if type(function) is MethodType and type(previous) is MethodType:

@@ -179,7 +179,7 @@ class _Runner:
         return self._finish(loaded, value, True)
 
     def finish(self, result: Any, has_returned: bool) -> EndedRow:
-        """Pickle the result or exception of a function that the Rust extension called directly."""
+        """Pickle the result or exception of a task whose function was called directly by Rust."""
         assert self._ready is not None
         return self._finish(self._ready, result, has_returned)
 

@@ -64,7 +64,10 @@ def script_of(function: FunctionType) -> str | None:
 
 
 def place_of(value: Any) -> Place | None:
-    """The script and qualified name under which a function or class is found, or None."""
+    """Return (module name, qualified name) for a function or class of the user's script.
+
+    Returns None if it is defined elsewhere, or cannot be looked up by that name.
+    """
     script, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
     if not isinstance(name, str) or namespace(script) is None:
         return None
@@ -110,8 +113,8 @@ def assigned_names(code: CodeType) -> tuple[str, ...]:
 def may_fill_from_arguments(code: CodeType, name: str, is_dict: bool) -> bool:
     """Whether a function may store data derived from its arguments in the global `name`.
 
-    False for lazy loading, such as `if model is None: model = load()`, that happens before the
-    function reads any argument.
+    True for `seen[x] = f(x)`, where `x` is an argument. False for a function that begins with
+    `if model is None: model = load()`.
     """
     if name not in global_names(code):
         return False
@@ -147,7 +150,8 @@ _CHANGERS = {"STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "setdefault", "update"
 def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
     """Whether the program may assign or clear the global `name` between two `Parallel` calls.
 
-    Always true in a notebook. Functions named in `of_tasks` run on workers, and are not checked.
+    It searches the script's code for uses of `name`, skipping the functions in `of_tasks` because
+    those run on workers. Always true in a notebook, whose future cells are unknown.
     """
     found = namespace(script) or {}
     if "__file__" not in found or "get_ipython" in found:
@@ -163,7 +167,10 @@ def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
 
 @functools.lru_cache(maxsize=64)
 def _used_again(code: CodeType) -> frozenset[str]:
-    """Return the globals that `code` uses, except those used once at top level outside loops."""
+    """Return the names of the globals that `code` may read or write more than once.
+
+    A name counts if it appears twice, or in a loop, or if `code` is a function.
+    """
     steps = list(dis.get_instructions(code))
     loops = [range(one.argval, one.offset) for one in steps if "BACKWARD" in one.opname]
     uses = [one for one in steps if one.opname.endswith(("_NAME", "_GLOBAL"))]
@@ -184,7 +191,7 @@ def attribute_names(code: CodeType) -> tuple[str, ...]:
 
 
 def subclass_names(script: str) -> list[str]:
-    """The globals that are subclasses of the script's classes."""
+    """Return the names of a script's classes that inherit from a class defined in a script."""
     classes = {
         name: one for name, one in (namespace(script) or {}).items() if isinstance(one, type)
     }

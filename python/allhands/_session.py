@@ -259,7 +259,10 @@ def is_embedded() -> bool:
 
 
 def directory() -> str:
-    """Return the working directory, or the program's if that does not exist on this worker."""
+    """Return the working directory, as a path on the program's machine.
+
+    On a worker that lacks the program's working directory, this still returns that directory.
+    """
     if entered is not None and not FILES_ROOT and not os.path.isdir(entered.folder):
         return entered.folder
     return os.getcwd().removeprefix(FILES_ROOT)

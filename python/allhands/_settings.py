@@ -105,9 +105,10 @@ def _end(module: str) -> None:
 
 
 def _note_lengths() -> None:
-    """Treat items that an import adds to a global container as part of its initial value.
+    """Check module-level containers for size changes, and ignore those that an import caused.
 
-    They need not be sent, because the same import adds them on the worker.
+    Only the program's own changes must be sent to workers. If importing a plugin adds it to a
+    registry dict, for example, the same import does so on the worker.
     """
     for path, (value, length) in list(_containers.items()):
         if len(value) != length:
@@ -157,7 +158,8 @@ def _mark(value: Any) -> Mark:
 def of_program() -> tuple[list[Setting], list[Any]] | None:
     """Return the module globals that the program has changed, and its warning filters.
 
-    Filters after the last "error" filter are left out: they cannot make a task raise.
+    Tasks need the filters only to turn warnings into exceptions, so the list is cut off after the
+    last "error" filter.
     """
     settings: list[Setting] = []
     for module, marks in list(_marks.items()):

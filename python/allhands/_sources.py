@@ -85,7 +85,7 @@ def loaded_text(module: str) -> bytes | None:
 
 
 def may_import(package: str) -> bool:
-    """Whether the program has imported the package at this path, or names it in its source."""
+    """Whether the program has imported the package at this path, or its code mentions the name."""
     word, script = os.fsencode(os.path.basename(package)), _script_text()
     if script is None or word in script:
         return True
@@ -187,7 +187,8 @@ def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
 class Sources:
     """Collects the source of the program's own modules as they are imported and reloaded.
 
-    With `travel`, workers may lack the program's folders, so unimported modules are collected too.
+    `travel`: tasks may run on other machines. Modules that the program has not imported are then
+    collected too, because a task may import them.
     """
 
     def __init__(self, travel: bool) -> None:
@@ -213,7 +214,10 @@ class Sources:
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
     def last_patch(self) -> float:
-        """The latest mtime that `%autoreload` has seen in packages with compiled parts."""
+        """Return a timestamp that changes when IPython reloads a package with extension modules.
+
+        It is the newest file modification time that `%autoreload` has recorded for such packages.
+        """
         if AUTORELOAD not in sys.modules or len(self._staying) == 1:
             return 0
         names = [name for name in list(sys.modules) if name.partition(".")[0] in self._staying]
@@ -293,9 +297,10 @@ class Sources:
             self._room -= len(self.files[name][1])
 
     def _add_mentioned_secrets(self) -> None:
-        """Send unimported modules like `secrets.py` only if the program's source names them.
+        """Add modules that may hold credentials, like `secrets.py`, if the program mentions them.
 
-        A notebook has no source file to search, so there all such modules are sent.
+        This concerns only modules that the program has not imported. A notebook's code cannot be
+        searched for mentions, so a notebook sends all of them to workers.
         """
         script = _script_text()
         for name, (path, word) in self._secrets.items():
@@ -308,7 +313,7 @@ class Sources:
                     self._add_file(name, path)
 
     def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
-        """List the modules under `root`, packages first: other folders mostly hold data."""
+        """Yield (name, path) for each module under `root`. Packages come before plain folders."""
         folders = deque([(root, prefix, True)])
         while folders:
             folder, prefix, is_package = folders.popleft()

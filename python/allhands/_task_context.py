@@ -160,7 +160,10 @@ def context() -> Context:
 
 
 def one_by_one(calls: Iterable[T]) -> Iterator[T]:
-    """Yield calls that run as one task, giving each its own `context().idempotency_key`."""
+    """Iterate over the calls grouped in one task, recording which of them is running.
+
+    That lets `context().idempotency_key` differ for each call.
+    """
     task = Context().task
     try:
         for place, call in enumerate(calls):

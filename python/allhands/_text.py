@@ -57,7 +57,7 @@ def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) 
 
 
 def error_text(error: BaseException) -> str:
-    """Format an error as `raised ValueError: message`, with its innermost user frames."""
+    """Format an error as `raised ValueError: message`, followed by a shortened traceback."""
     try:
         message = str(error)
         notes = getattr(error, "__notes__", ())
@@ -114,7 +114,10 @@ def _cut(text: str, size: int) -> str:
 
 
 def _fitted(shown: list[str], whole: int | None) -> list[str]:
-    """Shorten formatted arguments to fit the total limit. `shown[whole]` gets its space first."""
+    """Shorten the argument texts in `shown` to `ARGUMENTS_BYTES_MAX` bytes in total.
+
+    `whole` is the index of an argument to keep as complete as possible, or None.
+    """
     room = ARGUMENTS_BYTES_MAX - 2 * len(shown)
     order = sorted(range(len(shown)), key=lambda at: (at != whole, len(shown[at])))
     for served, at in enumerate(order):

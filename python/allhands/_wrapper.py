@@ -25,7 +25,7 @@ class Wrapper:
         self.func = function
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickle by name if workers can import the function, so it uses its module's globals."""
+        """Pickle this decorated function by name if workers can import it, or else by value."""
         name = getattr(self, "__qualname__", "")
         found: Any = sys.modules.get(self.__module__)
         for part in name.split("."):
