@@ -125,7 +125,7 @@ pub(crate) enum Cache {
     Stat(QueryCache),
     /// Remove results: all of them, or the least recently used down to a limit
     ///
-    /// The disk space of short results is reused, not freed. To free it, remove the directory while nothing uses it.
+    /// The disk space of small results is reused, not freed. To free it, remove the directory while nothing uses it.
     Clear(Clear),
 }
 
@@ -309,7 +309,7 @@ pub(crate) struct Worker {
     /// The user that tasks run as, if the worker runs as root; that user must be able to reach --dir
     #[arg(long, value_name = "NAME|UID:GID")]
     pub(crate) user: Option<User>,
-    /// Instead of --user: give each client identity a user and a group of its own, with an unused id of this range
+    /// Instead of --user: run each client identity's tasks as a separate Unix user and group, with an unused id from this range
     #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
     /// How long a stopping worker keeps trying to deliver its results while no coordinator is reachable

@@ -63,7 +63,7 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         );
         survivor.found_again().await?;
         output::line(format_args!(
-            "coordinator {own} is the whole cluster now. {missing}. Start it normally, then add \
+            "coordinator {own} is now the only coordinator. {missing}. Start it normally, then add \
              others with new numbers using `allhands member add`"
         ))
     })

@@ -86,8 +86,9 @@ struct Pool<'a> {
 impl Pool<'_> {
     async fn serve(mut self) -> anyhow::Result<()> {
         let Scale { pool, max, .. } = self.command;
+        let workers = if self.command.max == 1 { "worker" } else { "workers" };
         say(format_args!(
-            "pool {pool} has {} of at most {max} workers",
+            "pool {pool} has {} of at most {max} {workers}",
             self.census().await?.size()
         ));
         let mut alone_since = None;
@@ -241,7 +242,7 @@ impl Pool<'_> {
             return self.settle(token.id(), &name).await;
         }
         say(format_args!(
-            "{name} starts as worker {size} of at most {max}; tasks that wait: {waiting}"
+            "{name} starts as worker {size} of at most {max}; waiting tasks: {waiting}"
         ));
         match self.spawn(&name, &token) {
             Ok(child) => _ = self.running.insert(name, (child, Some(token.id()))),

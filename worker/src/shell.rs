@@ -431,7 +431,7 @@ impl Shell {
                 job,
                 ToProgram::Want { tree, .. } | ToProgram::Probed { tree, .. },
             ) if is_old() => {
-                let cause = "the leader is of an earlier release: upgrade the coordinators".into();
+                let cause = "the leader runs an older allhands: upgrade the coordinators".into();
                 return self.hear_of_tree(*job, FromProgram::Unreachable { tree: *tree, cause });
             }
             _ => Vec::new(),

@@ -28,7 +28,7 @@ pub(crate) struct Scale {
     /// 10min]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     start_timeout: Option<Duration>,
-    /// How many tasks each worker runs at once [default: its cores; the first worker starts alone, to count them]
+    /// How many tasks each worker runs at once [default: its number of cores; one worker starts first, to find that number]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable

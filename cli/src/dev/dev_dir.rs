@@ -87,8 +87,9 @@ impl DevDir {
         };
         let coordinators = u32::try_from(saved.coordinators.len())?;
         if let Some(asked) = command.coordinators.filter(|asked| *asked != coordinators) {
+            let noun = if coordinators == 1 { "coordinator" } else { "coordinators" };
             bail!(
-                "{} has a cluster of {coordinators} coordinators, not {asked}: omit \
+                "{} has a cluster of {coordinators} {noun}, not {asked}: omit \
                  --coordinators, or give a new directory",
                 dir.display()
             );

@@ -164,7 +164,8 @@ pub(crate) struct GoneView {
 
 impl Display for GoneView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "removed {} results from the cache", self.gone)
+        let results = if self.gone == 1 { "result" } else { "results" };
+        writeln!(f, "removed {} {results} from the cache", self.gone)
     }
 }
 

@@ -235,6 +235,7 @@ impl Display for FinishedJobsView {
         write!(f, "\n{table}")?;
         match earlier as u64 + self.more_over {
             0 => Ok(()),
+            1 => writeln!(f, "\nand 1 earlier job: see --json, or `allhands dashboard`"),
             more => writeln!(f, "\nand {more} earlier jobs: see --json, or `allhands dashboard`"),
         }
     }

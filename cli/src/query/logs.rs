@@ -65,7 +65,8 @@ impl LineView {
 impl Display for LogsView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.forgotten > 0 {
-            writeln!(f, "{} log lines are not shown", self.forgotten)?;
+            let lines_are = if self.forgotten == 1 { "line is" } else { "lines are" };
+            writeln!(f, "{} log {lines_are} not shown", self.forgotten)?;
         }
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
             let seconds = *at_us as f64 / 1e6;

@@ -166,7 +166,8 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
         return not_safe("no other worker would be left to run tasks: start one first".into());
     }
     let coordinators = format!("{left} of {all} coordinators");
-    Ok(format!("safe to stop: {coordinators} and {} workers keep running", stay.len()))
+    let workers = if stay.len() == 1 { "worker" } else { "workers" };
+    Ok(format!("safe to stop: {coordinators} and {} {workers} keep running", stay.len()))
 }
 
 #[cfg(test)]

@@ -347,7 +347,8 @@ impl Display for JobsView {
         }
         write!(f, "{table}")?;
         if self.more_jobs > 0 {
-            writeln!(f, "\nand {} earlier jobs", self.more_jobs)?;
+            let jobs = if self.more_jobs == 1 { "job" } else { "jobs" };
+            writeln!(f, "\nand {} earlier {jobs}", self.more_jobs)?;
         }
         self.over.fmt(f)
     }

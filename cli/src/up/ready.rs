@@ -90,7 +90,8 @@ fn daemons(folder: &Folder, host: &Host, status: &Status) -> Option<String> {
     if folder.has_worker_on(host) {
         let worker =
             status.workers.iter().find(|one| one.name == host.name && one.state() == "ready")?;
-        all.push(format!("a worker with {} slots", worker.resources.cpus));
+        let slots = if worker.resources.cpus == 1 { "slot" } else { "slots" };
+        all.push(format!("a worker with {} {slots}", worker.resources.cpus));
     }
     Some(all.join(" and "))
 }

@@ -99,7 +99,7 @@ fn dev_command_reuses_the_cluster_directory_of_an_earlier_run() {
 
     let (code, _, error) = run(allhands(["dev", "--coordinators", "3", "--dir"]).arg(&dir));
     assert_eq!(code, Some(1));
-    assert!(error.contains("a cluster of 1 coordinators, not 3"), "{error}");
+    assert!(error.contains("a cluster of 1 coordinator, not 3"), "{error}");
 
     let address = after["coordinators"][0]["address"].as_str().unwrap();
     let _taken = UdpSocket::bind(address).unwrap();

@@ -456,7 +456,7 @@ impl Shell {
                         self.pieces_sent += 1;
                         if self.pieces_sent == PIECES_SILENT {
                             notice(format_args!(
-                                "the cluster has not seen this program yet: uploading {} MB, once",
+                                "uploading this program to the cluster (needed only once): {} MB",
                                 self.executable.program.bytes / 1_000_000
                             ));
                         }

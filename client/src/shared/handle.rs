@@ -62,7 +62,7 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
         let bytes = bytes_of::<T>(offset, &shape, content, None).map_err(D::Error::custom)?;
         if is_only_shown(std::any::type_name::<T>(), &shape) {
             return Err(D::Error::custom(
-                "arrays are not fetched just to display a call's arguments",
+                "cannot display an array argument: its data would have to be fetched",
             ));
         }
         let mapping = mapping::find(content, &bytes).map_err(D::Error::custom)?;

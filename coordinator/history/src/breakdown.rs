@@ -203,7 +203,7 @@ impl Cause {
             Self::LostWorker => "A worker was lost",
             Self::Unread => "Idle: results were not read",
             Self::Memory => "Idle: too little memory",
-            Self::Resource => "Idle: a resource was taken",
+            Self::Resource => "Idle: a resource was in use",
             Self::Cap => "Idle: limited by n_jobs",
             Self::OtherJobs => "Other jobs had the slots",
             Self::Starting => "Idle: the program was starting",

@@ -79,7 +79,7 @@ impl Programs {
                 let job = std::mem::replace(job, OWN_JOB);
                 let Some((_, socket)) = running.iter().find(|(number, _)| *number == job) else {
                     return Answer::Unknown(format!(
-                        "no program runs job {job}: `allhands jobs` lists the jobs"
+                        "job {job} is not running on this machine: `allhands jobs` lists the jobs"
                     ));
                 };
                 let silent =

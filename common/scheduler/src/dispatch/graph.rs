@@ -535,7 +535,9 @@ fn failed(end: TaskId, fate: Fate<'_>) -> Cause {
         Fate::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
         Fate::Fault(FaultKind::Returned) => (end, "returned an error of its own".to_string()),
         Fate::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
-        Fate::Fault(FaultKind::Cycle) => (end, "returned an execution that leads to itself".into()),
+        Fate::Fault(FaultKind::Cycle) => {
+            (end, "returned an execution that waits for its own result".into())
+        }
         Fate::Stopped(rest) => (end, rest.cause.to_string()),
         Fate::Unknown | Fate::Unfinished | Fate::Value | Fate::Forwarded(_) => {
             (end, "has no outcome".into())

@@ -180,7 +180,8 @@ impl Supervisor {
         if on.len() > BLOCKED_ON_MAX {
             return Err(format!("a task waits for too many results at once: {}", on.len()));
         }
-        let why = || format!("the executor reported on task {}, which it does not run", task.place);
+        let why =
+            || format!("the executor reported on task {}, which it is not running", task.place);
         let running = self.handle.find(task).ok_or_else(why)?;
         let StartedTask { attempt, task: TaskId { index, .. }, .. } = running;
         let mut returned = TaskRange::default();
