@@ -67,8 +67,10 @@ impl Store {
     /// corrupt.
     pub(super) fn check_external(&self, id: &BlobId) {
         let Some(blob) = self.hold(id).filter(|blob| blob.body.is_external) else { return };
-        let found =
-            blob.map(0..blob.manifest().bytes()).ok().and_then(|map| hash_chunks(&map).ok());
+        let found = blob
+            .map(0..blob.manifest().bytes())
+            .ok()
+            .and_then(|map| hash_chunks(&map, |_| ()).ok());
         if found.is_none_or(|(found, _)| found.id() != *id) {
             tracing::warn!(blob = %id, "a stored blob is damaged on disk; replacing it with the new copy");
             let mut index = self.lock();

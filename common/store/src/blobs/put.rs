@@ -76,7 +76,8 @@ impl Store {
     /// # Errors
     /// There is no room, the disk fails, or the bytes map a file that is being written. A partial blob may be left behind.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Blob, PutError> {
-        let (manifest, checksums) = hash_chunks(bytes)?;
+        // Checksum first: a change between the two is then detected when the chunk is copied.
+        let (manifest, checksums) = hash_chunks(bytes, Checksum::of)?;
         self.put_hashed(bytes, &manifest, &checksums)
     }
 
@@ -116,11 +117,14 @@ impl Store {
     /// # Errors
     /// As [`Store::put_bytes`].
     pub fn put_file(&self, file: BorrowedFd<'_>, map: &[u8]) -> Result<Blob, PutError> {
-        let (manifest, checksums) = hash_chunks(map)?;
+        let (manifest, _) = hash_chunks(map, |_| ())?;
         match self.link(&manifest, file, ChunkState::Proven) {
             Ok(Some(blob)) => Ok(blob),
             // The blob is here already, or has to wait for room.
-            Ok(None) | Err(_) => self.put_hashed(map, &manifest, &checksums),
+            Ok(None) | Err(_) => {
+                let checksums: Vec<_> = map.chunks(CHUNK as usize).map(Checksum::of).collect();
+                self.put_hashed(map, &manifest, &checksums)
+            }
         }
     }
 
@@ -139,24 +143,26 @@ fn no_space(error: ReserveError) -> PutError {
     }
 }
 
-/// Computes the manifest of `bytes` and each chunk's checksum.
-pub(super) fn hash_chunks(bytes: &[u8]) -> Result<(Manifest, Vec<Checksum>), PutError> {
+/// Computes the manifest of `bytes`, and what `first` makes of each chunk before it is hashed.
+pub(super) fn hash_chunks<T: Clone + Send>(
+    bytes: &[u8],
+    first: fn(&[u8]) -> T,
+) -> Result<(Manifest, Vec<T>), PutError> {
     let chunks = bytes.len().div_ceil(CHUNK_BYTES as usize);
-    let unknown = vec![(ChunkId([0; 32]), Checksum::of(&[])); chunks];
+    let unknown = vec![(ChunkId([0; 32]), first(&[])); chunks];
     let (next, hashed) = (AtomicU32::new(0), Mutex::new(unknown));
     threads::run(chunks, || {
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
-            // Checksum first: a change between the two is then detected when the chunk is copied.
-            let checksum = Checksum::of(chunk);
-            let hashes = (ChunkId::of(chunk), checksum);
+            let made = first(chunk);
+            let hashes = (ChunkId::of(chunk), made);
             hashed.lock().unwrap_or_else(PoisonError::into_inner)[index as usize] = hashes;
         }
         Ok(())
     })?;
     let hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let (ids, checksums) = hashed.into_iter().unzip();
+    let (ids, made) = hashed.into_iter().unzip();
     let manifest = Manifest::new(bytes.len() as u64, ids).map_err(|_| PutError::TooLong)?;
-    Ok((manifest, checksums))
+    Ok((manifest, made))
 }
 
 /// Copies chunk `index` of `bytes`, if there is one. Checks that the copy is what was hashed, since another process may
