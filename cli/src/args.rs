@@ -146,7 +146,7 @@ pub(crate) struct Clear {
     /// Only results of this function, in all versions, as `allhands cache ls` names it
     #[arg(long, value_name = "NAME")]
     pub(crate) function: Option<String>,
-    /// Only results in this namespace; with --function, the function's namespace if it has one
+    /// Only results in this namespace; required with --function if that function has a namespace
     #[arg(long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
     /// Keep this many results
@@ -294,7 +294,7 @@ pub(crate) struct Worker {
     /// what the store already uses as free]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) store_bytes: Option<u64>,
-    /// Share no files with programs and workers on this machine; transfer everything over the network
+    /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
     #[arg(long)]
     pub(crate) apart: bool,
     /// How many tasks run at once [default: the cores that the worker may use]
@@ -318,7 +318,7 @@ pub(crate) struct Worker {
     /// Exit after this long without a task, once the worker's arrays and results have copies elsewhere [default: never]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
-    /// The worker's time limit. It stops taking tasks when a tenth is left, or ten minutes if that is less [default: with --idle-timeout, the limit of its
+    /// The worker's time limit. It takes no new tasks in the last tenth of that time, ten minutes at most [default: with --idle-timeout, the limit of its
     /// Slurm job]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) wall_time: Option<Duration>,
@@ -375,7 +375,7 @@ pub(crate) struct Query {
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
-    /// The folder with the certificate and key to connect with; an admin's gives access to all jobs, a client's only to its own
+    /// The folder with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs
     /// [default: `admin` in the cluster's directory or beside ALLHANDS_IDENTITY, else the identity that a program would use]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,

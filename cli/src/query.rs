@@ -162,7 +162,7 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
             return Err(AskError::Unexpected.into());
         };
         if range.is_none_or(|range| range.len() > 1) {
-            output::say(format_args!("the first of these tasks is {task}"));
+            output::say(format_args!("explaining only the first of the given tasks, {task}"));
         }
         output::print(&ExplanationView::new(task, lines), query.json)
     })

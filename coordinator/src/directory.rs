@@ -56,7 +56,7 @@ pub enum DirectoryError {
     },
     /// The directory has data, but not the latest.
     #[error(
-        "{dir} has data of this coordinator that is out of date: it has used {last} since. Start \
+        "{dir} is out of date: this coordinator has since run with its data in {last}. Start \
          it with that directory. If that is lost for good, move the contents of {dir} away and \
          start with --data-lost"
     )]
@@ -130,7 +130,7 @@ impl Directory {
         if let Err(error) = write(&self.mark, &marked) {
             tracing::warn!(
                 path = %self.mark.display(), %error,
-                "cannot write the marker file that detects a lost data directory at the next start"
+                "cannot write the marker file that records which data directory this coordinator uses"
             );
         }
         Ok(())

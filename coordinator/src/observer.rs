@@ -77,7 +77,7 @@ impl Observer {
         match is_heard {
             false => Err(NO_LEADER),
             true if applied != leadership.leader => Err(
-                "this coordinator has not yet applied the entries committed before its leader was elected",
+                "this coordinator is catching up: it has not yet applied the Raft log up to the current leader's election",
             ),
             true => Ok(()),
         }

@@ -256,7 +256,11 @@ impl Display for FinishedJobView {
             "tasks {tasks}  done {done}  failed {failed}  cancelled {cancelled}  cache hits {cached}  retries {retries}"
         )?;
         if let Some(total) = self.total.filter(|total| *total > tasks) {
-            writeln!(f, "{} more of {total} calls were never sent to the cluster", total - tasks)?;
+            writeln!(
+                f,
+                "{} of the program's {total} calls were never sent to the cluster",
+                total - tasks
+            )?;
         }
         self.exit_text.iter().try_for_each(|text| writeln!(f, "\n{}", hanging(text)))?;
         self.first_error.iter().try_for_each(|ErrorView { task, call, cause }| {

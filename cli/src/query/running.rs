@@ -88,7 +88,7 @@ impl Display for RunningNow {
         self.running_now.iter().take(ROWS).for_each(|task| table.row(task.cells()));
         write!(f, "\n{table}")?;
         if self.running_now.len() > ROWS {
-            writeln!(f, "and more tasks that started later")?;
+            writeln!(f, "more tasks are running; only the oldest are shown")?;
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Display for Stacks<'_> {
         }
         match self.0 {
             RunningNow { running_now_is_cut: true, .. } => {
-                writeln!(f, "and more tasks that started later")
+                writeln!(f, "more tasks are running; only the oldest are shown")
             }
             RunningNow { running_now, .. } if running_now.is_empty() => {
                 writeln!(f, "no task is running")

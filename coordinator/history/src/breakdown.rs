@@ -231,8 +231,7 @@ impl Cause {
                  Request less memory per task, or add memory."
             }
             Self::Resource => {
-                "The workers have too little of the resource that these tasks need to fill their \
-                 slots."
+                "These tasks need a resource, and the workers have too little of it to run one task in every slot."
             }
             Self::Cap => "The call's n_jobs allows fewer tasks at once than there are slots.",
             Self::OtherJobs => {
@@ -254,7 +253,7 @@ impl Cause {
             Self::Short => {
                 let time = duration(mean_attempt_us(run).unwrap_or(0));
                 return format!(
-                    "A worker got {time} of work at a time, and then waited for more. Give each task more to do."
+                    "Workers finished each delivery of tasks in {time} on average, then waited for the next. Give each task more to do."
                 );
             }
             Self::Handover => {
@@ -270,7 +269,7 @@ impl Cause {
             Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
             Self::Delay => "Tasks waited for their start delay, or for a retry.",
             Self::Program if run.has_unrecorded_tasks() => {
-                "No recorded task was ready: some tasks of this job are counted but not recorded."
+                "The job's history is incomplete, so tasks that are missing from it may have run in this time."
             }
             Self::Program => "The program had submitted no tasks to run.",
             Self::Deaths => {

@@ -346,8 +346,9 @@ where
             // After an accepted request, a conflict can only be an answer out of turn. openraft would take it for a follower
             // that lost its log.
             Ok(Err(StreamAppendError::Conflict(at))) if self.agreed => {
-                let cause =
-                    format!("the follower reported a conflict at {at} after it accepted an append");
+                let cause = format!(
+                    "the follower accepted log entries, but then reported that its log differs from the leader's at {at}"
+                );
                 (Err(RPCError::Network(NetworkError::from_string(cause))), None)
             }
             other => (other, None),

@@ -56,7 +56,7 @@ fn opened(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
         p.facts {
             a href=(link(None, 0)) { "All causes" }
             span { b { (count(group.count)) } " attempts failed with this cause" }
-            span.quiet { "The errors of " (count(group.errors.len() as u64)) " tasks are kept." }
+            span.quiet { "The errors of " (count(group.errors.len() as u64)) " tasks are recorded." }
         }
         (pages)
         @for error in group.errors.chunks(ROWS).nth(page).unwrap_or_default() {

@@ -47,7 +47,7 @@ pub(super) async fn stacks(
     site.with_run(viewer.clone(), job, |_, _| ()).await?;
     let running = with_stacks(job, |question| site.ask(&viewer, question)).await?;
     let body = html! {
-        h2 { "Stacks" small { "innermost call first" @if running.is_cut { "; only the oldest tasks" } } }
+        h2 { "Stacks" small { "innermost call first" @if running.is_cut { "; only the oldest tasks are shown" } } }
         @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }
         p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Look again" } }
     };

@@ -344,7 +344,9 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         )],
         Explanation::Waits { on } => vec![format!("the task starts after {}", list(on))],
         Explanation::Same { as_ } => {
-            vec![format!("the task is the same call as {as_}: `allhands explain {as_}`")]
+            vec![format!(
+                "the task has the same function and arguments as task {as_}: see `allhands explain {as_}`"
+            )]
         }
         Explanation::Delayed { until, tries: 0 } => {
             vec![format!(
@@ -368,11 +370,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         }
         Explanation::Resuming { workers } => {
             vec![format!(
-                "a newly elected leader waits for {workers} workers to report their tasks"
+                "the task is held back while a newly elected leader waits for {workers} workers to report their tasks"
             )]
         }
         Explanation::Unread { bytes } => vec![format!(
-            "the task's program has {:.1} MiB of results to read first: read them, or read faster",
+            "the task waits because its program has {:.1} MiB of unread results: make the program read them",
             *bytes as f64 / f64::from(1 << 20)
         )],
         Explanation::AtCap { cap } => {

@@ -118,7 +118,7 @@ impl Shell {
                     }
                     None => {}
                 }
-                Ok("the token can be used".into())
+                Ok("the token is created".into())
             }
             Change::RemoveToken { id } => Ok(format!("token {id} is revoked")),
             // Operators cannot issue identities on behalf of others.
