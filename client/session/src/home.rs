@@ -41,7 +41,8 @@ impl Home for Session {
 pub fn fetch(promise: &Arc<Promise>, reference: BlobRef) {
     match session_with(promise.cluster()) {
         Some(running) => running.session.fetch_long(&running.data, promise, reference),
-        None => promise
-            .put_long(Err("the program's session with the execution's cluster has ended".into())),
+        None => promise.put_long(Err(
+            "the program has disconnected from the cluster that ran this execution".into(),
+        )),
     }
 }

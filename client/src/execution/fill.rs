@@ -76,7 +76,7 @@ fn fill(
     place: usize,
 ) -> Result<Vec<u8>, Cause> {
     let damaged = || Cause::Program {
-        message: "the placeholder for an argument was damaged in transit".into(),
+        message: "the reference to an argument's value was damaged in transit".into(),
     };
     let Some(StandIn::Outcomes(Filling { made_by, of, .. })) = StandIn::from_bytes(string) else {
         return Err(damaged());

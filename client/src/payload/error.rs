@@ -78,7 +78,7 @@ impl DecodeError {
 
     #[cold]
     pub(super) fn unreadable(type_name: &'static str) -> Self {
-        Self::new(type_name, "the bytes are a cache key, which cannot be decoded")
+        Self::new(type_name, "cannot decode a value that was encoded only to compute a cache key")
     }
 
     #[cold]

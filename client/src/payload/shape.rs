@@ -87,7 +87,10 @@ enum Stop {
 
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the type rejected the dummy value used to probe its structure")
+        f.write_str(
+            "cannot inspect the type's fields: its `Deserialize` implementation rejected a \
+         sample value",
+        )
     }
 }
 

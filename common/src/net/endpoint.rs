@@ -310,7 +310,7 @@ impl Endpoint {
             let under_way = HANDSHAKES_MAX - self.handshakes.available_permits();
             if under_way >= HANDSHAKES_UNPROVEN && incoming.may_retry() {
                 if let Err(error) = incoming.retry() {
-                    tracing::debug!(%error, "cannot ask a new peer to validate its address");
+                    tracing::debug!(%error, "cannot send a QUIC retry packet to verify a connecting peer's address");
                 }
                 continue;
             }

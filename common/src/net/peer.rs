@@ -122,7 +122,10 @@ pub enum PeerIdentityError {
     OtherCluster { theirs: ClusterId, ours: ClusterId },
     #[error("the certificate's role {uri:?} is not of the form allhands://CLUSTER/role/ROLE/NAME")]
     BadRole { uri: String },
-    #[error("the certificate claims the role {role}, but lacks that role's host name")]
+    #[error(
+        "the certificate claims the role {role}, but lacks the DNS name that certificates of \
+     that role must have"
+    )]
     OtherHost { role: Role },
     #[error("certificate {serial} of {name} was revoked; ask for a new identity")]
     Revoked { name: String, serial: Serial },

@@ -39,7 +39,7 @@ pub(super) const JOIN_ALPN: &[u8] = b"allhands-join/1";
 /// Why certificates that were loaded cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the certificate authority's certificate cannot serve as a root")]
+    #[error("the certificate of the cluster's authority is not a valid root certificate")]
     Root { source: rustls::Error },
     #[error("cannot build a verifier for client certificates")]
     Verifier { source: VerifierBuilderError },

@@ -119,8 +119,9 @@ impl Cell {
     /// # Errors
     /// When it is not a cell of this version, or is not sealed against shrinking.
     pub fn open(memory: OwnedFd) -> Result<Self, CellError> {
-        let seals = rustix::fs::fcntl_get_seals(&memory)
-            .map_err(|_| CellError::NotACell("the shared-memory file has no memfd seals"))?;
+        let seals = rustix::fs::fcntl_get_seals(&memory).map_err(|_| {
+            CellError::NotACell("the shared-memory file is not sealed against resizing")
+        })?;
         if !seals.contains(SealFlags::SHRINK) {
             return Err(CellError::NotACell("the file is not sealed against shrinking"));
         }

@@ -71,8 +71,8 @@ pub struct LentRange {
 pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
-            "{content} is not held by this process: a deserialized array handle is valid only \
-             while the original handle exists"
+            "{content} is not held by this process: keep the original array handle alive \
+             while you use a deserialized copy of it"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };

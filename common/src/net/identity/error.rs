@@ -20,7 +20,7 @@ pub enum IdentityError {
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} holds {bytes} bytes instead of 32; copy the identity's folder again", path = path.display())]
     ResetKey { path: PathBuf, bytes: usize },
-    #[error("{path} is not a PEM file of the expected content", path = path.display())]
+    #[error("{path} is not a PEM file with the expected certificate or key", path = path.display())]
     NotPem { path: PathBuf, source: pem::Error },
     #[error("{path} holds no certificate", path = path.display())]
     Empty { path: PathBuf },

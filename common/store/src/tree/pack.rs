@@ -155,8 +155,8 @@ impl Read for Contents<'_> {
                 return Ok(read);
             }
             if !entry.is(&file.get_ref().metadata()?) {
-                let cause =
-                    "the file has changed since the call: leave it unchanged while tasks need it";
+                let cause = "the file has changed since the call was submitted: leave it unchanged \
+                     while tasks need it";
                 return Err(cannot("send", path)(io::Error::other(cause)));
             }
             self.entries.pop_front();

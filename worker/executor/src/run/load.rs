@@ -130,7 +130,8 @@ impl Load {
         }
         if end != load.range.len() {
             return Err(io::Error::other(format!(
-                "invalid work unit {}: it has arguments for {end} tasks, but its range is {}",
+                "invalid message from the worker: attempt {} has arguments for {end} tasks, \
+                 but is to run the tasks {}",
                 load.attempt, load.range
             )));
         }

@@ -202,7 +202,10 @@ impl Supervisor {
     fn begun(&self, task: Begun) -> Result<StartedTask, String> {
         let running = self.handle.begun.borrow().get(&task).copied();
         running.ok_or_else(|| {
-            format!("the executor reported on task {}, which was not waiting", task.place)
+            format!(
+                "unexpected message from an executor: task {} was not waiting for another task",
+                task.place
+            )
         })
     }
 
