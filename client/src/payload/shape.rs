@@ -89,7 +89,7 @@ impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
             "cannot inspect the type's fields: its `Deserialize` implementation rejected a \
-         sample value",
+             sample value",
         )
     }
 }

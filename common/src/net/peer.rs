@@ -124,7 +124,7 @@ pub enum PeerIdentityError {
     BadRole { uri: String },
     #[error(
         "the certificate claims the role {role}, but lacks the DNS name that certificates of \
-     that role must have"
+         that role must have"
     )]
     OtherHost { role: Role },
     #[error("certificate {serial} of {name} was revoked; ask for a new identity")]
