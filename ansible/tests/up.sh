@@ -165,7 +165,7 @@ step_refusals() {
     root node-3 rm /usr/local/bin/uname
     root node-4 rm /home/ann/.bashrc
     root node-1 'ip rule add to 10.77.0.14 ipproto 17 blackhole'
-    refused 'cannot start node-1: the host did not reach 10.77.0.14' node-1
+    refused 'cannot start node-1: the host did not reach the coordinators at 10.77.0.14' node-1
     root node-1 'ip rule del to 10.77.0.14 ipproto 17 blackhole'
     down
 }

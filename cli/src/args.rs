@@ -123,7 +123,7 @@ pub(crate) enum Cache {
     Ls(QueryCache),
     /// Show the cache's totals by owner and namespace
     Stat(QueryCache),
-    /// Remove results: all of them, or the least recently used down to a limit
+    /// Remove all cached results, or only the least recently used ones until a limit is met
     ///
     /// The disk space of small results is reused, not freed. To free it, remove the directory while nothing uses it.
     Clear(Clear),
@@ -133,8 +133,8 @@ pub(crate) enum Cache {
 #[derive(Debug, Args)]
 #[command(mut_arg("cluster", optional))]
 pub(crate) struct QueryCache {
-    /// The cache directory of programs without a cluster [default, if no cluster is named: ALLHANDS_CACHE, else `allhands` in
-    /// the user's cache folder]
+    /// The directory in which programs cache results when they run without a cluster [default, if no cluster is named:
+    /// ALLHANDS_CACHE, else `allhands` in the user's cache folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
@@ -146,7 +146,7 @@ pub(crate) struct Clear {
     /// Only results of this function, in all versions, as `allhands cache ls` names it
     #[arg(long, value_name = "NAME")]
     pub(crate) function: Option<String>,
-    /// Only results in this namespace; required with --function if that function has a namespace
+    /// Remove only results in this cache namespace. Required if --function names a function that is cached in a namespace
     #[arg(long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
     /// Keep this many results
@@ -214,8 +214,8 @@ pub(crate) struct Coordinator {
     /// The data directory, for the Raft log, task data and programs
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// All coordinators, including this one. If all are new, they form a cluster; a newcomer to an existing cluster waits for
-    /// `allhands member add`
+    /// All coordinators, including this one. If none has run before, they form a new cluster. To add this coordinator to an
+    /// existing cluster, also run `allhands member add`
     #[arg(
         long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true,
         value_parser = member
@@ -225,7 +225,8 @@ pub(crate) struct Coordinator {
     /// [default: the next port after --listen]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
-    /// This coordinator's data is lost for good: start with an empty DIR, and copy from the other coordinators
+    /// Confirm that this coordinator's data is lost for good, so that it starts with an empty --dir and copies the other
+    /// coordinators' data
     #[arg(long)]
     pub(crate) data_lost: bool,
     /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
@@ -234,8 +235,8 @@ pub(crate) struct Coordinator {
     /// The maximum cache space for one namespace [default: all of it]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
-    /// When a write is acknowledged: once a majority of the coordinators has it on disk (`disk`), or in the page cache
-    /// (`process`)
+    /// When a change to the cluster's state counts as saved: once a majority of the coordinators has it on disk (`disk`), or in
+    /// the page cache, which survives a process crash but not a power cut (`process`)
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// How long finished jobs are kept; `0` keeps none
@@ -251,7 +252,7 @@ pub(crate) struct Coordinator {
     /// dashboard needs TLS and a login
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
     pub(crate) http: Option<SocketAddr>,
-    /// Ask for a login to the dashboard on loopback too: tasks on this machine could read it otherwise
+    /// Require a dashboard login even on a loopback address, so that tasks on this machine cannot read the dashboard
     #[arg(long)]
     pub(crate) http_login: bool,
     /// The TLS certificate for browsers, as PEM [default: the coordinator's own, which browsers warn about]
@@ -290,8 +291,8 @@ pub(crate) struct Worker {
     /// The address at which others reach --data-listen, if it differs, for example behind NAT; repeatable
     #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = address)]
     pub(crate) data_addresses: Vec<String>,
-    /// Disk space for this worker's store of arrays and large values, as in `40GiB` [default: half of the free space, counting
-    /// what the store already uses as free]
+    /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half of the space that would be
+    /// free if it stored none]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) store_bytes: Option<u64>,
     /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
@@ -309,7 +310,8 @@ pub(crate) struct Worker {
     /// The user that tasks run as, if the worker runs as root; that user must be able to reach --dir
     #[arg(long, value_name = "NAME|UID:GID")]
     pub(crate) user: Option<User>,
-    /// Instead of --user: run each client identity's tasks as a separate Unix user and group, with an unused id from this range
+    /// Instead of --user: isolate clients by running each client's tasks as a different Unix user and group, whose id comes from
+    /// this range of unused ids
     #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
     /// How long a stopping worker keeps trying to deliver its results while no coordinator is reachable
@@ -318,8 +320,8 @@ pub(crate) struct Worker {
     /// Exit after this long without a task, once the worker's arrays and results have copies elsewhere [default: never]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
-    /// The worker's time limit. It takes no new tasks in the last tenth of that time, ten minutes at most [default: with --idle-timeout, the limit of its
-    /// Slurm job]
+    /// How long the worker may run. It stops taking tasks when 10 % of this time or ten minutes remain, whichever is less
+    /// [default: its Slurm job's time limit, if --idle-timeout is given]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) wall_time: Option<Duration>,
     #[command(flatten)]
@@ -353,12 +355,12 @@ pub(crate) struct Dev {
     /// Workers share no files, as if each had its own machine
     #[arg(long)]
     pub(crate) apart: bool,
-    /// When a write is acknowledged: once a majority of the coordinators has it on disk (`disk`), or in the page cache
-    /// (`process`)
+    /// When a change to the cluster's state counts as saved: once a majority of the coordinators has it on disk (`disk`), or in
+    /// the page cache, which survives a process crash but not a power cut (`process`)
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// Print where each coordinator serves /metrics (Prometheus), and fail if one cannot; each uses the TCP port with the same
-    /// number as its UDP port
+    /// Print the address of each coordinator's /metrics (Prometheus), and fail if a coordinator cannot listen there. A
+    /// coordinator uses the same port number for HTTP as for UDP
     #[arg(long)]
     pub(crate) http: bool,
     #[command(flatten)]
@@ -376,7 +378,8 @@ pub(crate) struct Query {
     )]
     pub(crate) cluster: Option<OsString>,
     /// The folder with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs
-    /// [default: `admin` in the cluster's directory or beside ALLHANDS_IDENTITY, else the identity that a program would use]
+    /// [default, in this order: the folder `admin` in the cluster's directory, `admin` next to the folder ALLHANDS_IDENTITY,
+    /// ALLHANDS_IDENTITY itself, `client` in the cluster's directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2 seconds
@@ -436,7 +439,7 @@ pub(crate) struct QueryStack {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryTask {
-    /// The task, as BATCH:INDEX, in any form that `allhands job` prints. For a range, the first task is explained
+    /// The task, as BATCH:INDEX from the output of `allhands job`. Given BATCH:START..END, only the first task is explained
     pub(crate) task: Tasks,
     #[command(flatten)]
     pub(crate) query: Query,
@@ -444,7 +447,7 @@ pub(crate) struct QueryTask {
 
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
-    /// What to cancel: a job, a batch that `allhands job` lists, one task, or tasks as the timeline prints them
+    /// What to cancel: a job, a batch, one task, or a range of tasks. `allhands job ID --timeline` shows their ids
     #[arg(value_name = "JOB|BATCH|BATCH:INDEX|BATCH:START..END")]
     pub(crate) target: Target,
     /// Cancel only the job's tasks in this group, which `allhands job` shows

@@ -167,10 +167,11 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
         match now {
             Admission::Waits { answering, of } if answering < of => output::line(format_args!(
                 "coordinator {own} has an empty data directory and is waiting for all \
-                 coordinators: {answering} of {of} answer"
+                 coordinators to be reachable: {answering} of {of} answer so far"
             ))?,
             Admission::Waits { .. } => output::line(format_args!(
-                "coordinator {own} has an empty data directory and is waiting for a leader among the others"
+                "coordinator {own} has an empty data directory and is waiting for the other \
+                 coordinators to elect a leader"
             ))?,
             Admission::NotAdded => output::line(format_args!(
                 "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
@@ -201,8 +202,8 @@ async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
         member_ids == given || members.since.1 > FOUNDING,
-        "--members names coordinators {}, but the cluster stored in {} has {}: --members only \
-         creates a cluster; use `allhands member` to change it",
+        "--members names coordinators {}, but the cluster stored in {} has coordinators {}: \
+         --members cannot change an existing cluster; use `allhands member` for that",
         Ids(&given),
         config.dir.display(),
         Ids(&member_ids)

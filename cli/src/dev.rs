@@ -104,7 +104,8 @@ async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<C
             }
             ensure!(
                 Instant::now() < deadline,
-                "coordinator {} is the leader, but after {} s it has not heard from {}",
+                "coordinator {} is the leader, but after {} s these workers have not connected to \
+                 it: {}",
                 status.leader,
                 READY_DEADLINE.as_secs(),
                 missing.join(" and ")

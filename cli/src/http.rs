@@ -135,12 +135,13 @@ impl Metrics {
 
     fn jobs(&mut self, Jobs { jobs, more }: &Jobs) {
         let all = jobs.len() as u64 + more;
-        self.number("jobs", "Jobs that the cluster still tracks", all);
+        self.number("jobs", "Jobs in the leader's memory, running or finished", all);
         let failed: u64 = jobs.iter().map(|job| job.failed).sum();
         let ended: u64 = jobs.iter().map(|job| job.ended).sum();
         let tasks = [("value", ended - failed), ("failure", failed)];
         let tasks = tasks.map(|(how, count)| (vec![("with", how.into())], count));
-        let help = format!("Finished tasks of the latest {JOBS_SHOWN_MAX} tracked jobs");
+        let help =
+            format!("Finished tasks of the latest {JOBS_SHOWN_MAX} jobs in the leader's memory");
         self.gauge("tasks_ended", &help, tasks);
     }
 

@@ -45,8 +45,8 @@ fn parse(text: &str, usual: &str, mut warn: impl FnMut(String)) -> EnvFilter {
         let level = if level.eq_ignore_ascii_case("warning") { "warn" } else { level };
         if module.is_empty() && !is_level(level) && level.chars().all(char::is_alphabetic) {
             warn(format!(
-                "`{level}` is read as a module name: the levels are off, error, warn, info, \
-                 debug and trace"
+                "`{level}` is not a log level, so it is read as a module name: the levels are \
+                 off, error, warn, info, debug and trace"
             ));
         }
         directives.push(format!("{module}{level}"));
@@ -77,7 +77,7 @@ mod tests {
             ("allhands_wroker=debug", "allhands_wroker=debug,openraft=error,warn", ""),
             ("openraft=debug", "openraft=debug,warn", ""),
             ("allhands_worker", "allhands_worker=trace,openraft=error,warn", ""),
-            ("inof", "inof=trace,openraft=error,warn", "`inof` is read as a module name"),
+            ("inof", "inof=trace,openraft=error,warn", "`inof` is not a log level"),
             ("quinn=inof", "info", "ignoring the invalid filter `quinn=inof`"),
         ] {
             let mut line = String::new();

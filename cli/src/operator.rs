@@ -88,9 +88,9 @@ enum OneError {
     #[error("the coordinator is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
     #[error(
-        "the coordinator's release does not support this request (worker pools, stack traces, \
-         short ids or task ranges): upgrade it, or name one task with its full id, as --json \
-         prints it"
+        "the coordinator's release does not support this request: upgrade it. Old releases lack \
+         worker pools, stack traces, shortened ids and task ranges; instead of the last two, give \
+         one task's full id, which --json prints"
     )]
     Older,
 }

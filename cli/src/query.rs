@@ -221,8 +221,8 @@ pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
         }
         (CacheAnswer::Gone(gone), _) => output::print(&GoneView { gone }, json),
         (CacheAnswer::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
-            "cannot remove all results from the cache, and the remaining ones are still used: \
-             {cause}. Check its disk, and clear it again"
+            "cannot remove all results from the cache: {cause}. Programs can still get the \
+             remaining results; check the cache's disk, and run this command again"
         ),
         (CacheAnswer::Failed { cause }, _) => {
             anyhow::bail!("cannot read the result cache: {cause}")

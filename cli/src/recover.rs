@@ -35,30 +35,32 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         let there = operator::answering(&endpoint, places).await;
         ensure!(
             1 + there.len() < survivor.majority(),
-            "coordinator {} can be reached, and with coordinator {own} there is a majority: start \
-             coordinator {own} normally, and nothing is lost. If the others' data is lost, stop \
-             them first",
+            "no recovery is needed: coordinator {} can be reached, and forms a majority with \
+             coordinator {own}. Start coordinator {own} normally, and nothing is lost. If the \
+             running coordinators have lost their data, stop them and repeat this command",
             list(&there, " and ")
         );
 
         let all: BTreeSet<CoordinatorId> = others.into_keys().collect();
         let mut missing = format!(
-            "The log in {} ends with entry {index} of term {term}: jobs, calls and results that \
-             the other coordinators acknowledged later are missing",
+            "The Raft log in {} ends with entry {index} of term {term}: recovering from it loses \
+             any jobs, calls and results that the cluster accepted after that entry",
             from.display()
         );
         if !there.is_empty() {
             write!(
                 missing,
-                ". Coordinator {} can be reached as well: the coordinator whose log ends with the \
-                 higher term (if equal, the higher entry) has more data",
+                ". Coordinator {} can be reached as well, and may have newer data: the newest log \
+                 is the one that ends with the highest term or, if terms are equal, the highest \
+                 entry",
                 list(&there, " and ")
             )?;
         }
         ensure!(
             command.without.iter().copied().collect::<BTreeSet<_>>() == all,
-            "{missing}. If a majority of the coordinators is lost for good, confirm with \
-             `--without {}` that the cluster continues from here without them",
+            "{missing}. If a majority of the coordinators is lost for good, repeat the command \
+             with `--without {}` to remove those coordinators and rebuild the cluster from this \
+             log",
             list(&all, ",")
         );
         survivor.found_again().await?;

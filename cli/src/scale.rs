@@ -166,8 +166,8 @@ impl Pool<'_> {
         let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
             say(format_args!(
-                "no worker starts for tasks that need {need} {what}: this pool's workers have \
-                 {has}; give --resource or --slots, or run another pool"
+                "cannot start a worker for tasks that need {need} {what}: this pool's workers \
+                 have {has}; give them more with --resource or --slots, or run another pool"
             ));
         }
         // One command at a time, so that one failure stops the rest.
@@ -242,7 +242,8 @@ impl Pool<'_> {
             return self.settle(token.id(), &name).await;
         }
         say(format_args!(
-            "{name} starts as worker {size} of at most {max}; waiting tasks: {waiting}"
+            "starting worker {name}, which brings the pool to {size} of at most {max} workers; \
+             waiting tasks: {waiting}"
         ));
         match self.spawn(&name, &token) {
             Ok(child) => _ = self.running.insert(name, (child, Some(token.id()))),

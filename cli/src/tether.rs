@@ -18,7 +18,7 @@ impl Tether {
             return Ok(());
         };
         set_parent_process_death_signal(Some(Signal::KILL))
-            .context("cannot set the parent-death signal")?;
+            .context("cannot ask the kernel to kill this process when its parent exits")?;
         let alive = i32::try_from(parent).ok().and_then(Pid::from_raw) == getppid();
         ensure!(alive, "parent process {parent} has exited");
         std::thread::Builder::new()

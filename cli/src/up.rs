@@ -198,12 +198,15 @@ fn settle(
         );
         ensure!(!met.is_empty(), "cannot start the cluster: none of the hosts is usable");
         bail!(
-            "cannot start {count} coordinators: each needs a host, and {} can be used",
+            "cannot start {count} coordinators: each needs its own host, and only {} of the hosts \
+             can be used",
             met.len()
         );
     }
     if had > 0 {
-        output::say(format_args!("the earlier cluster has ended, so a new one starts"));
+        output::say(format_args!(
+            "the cluster from the previous `allhands up` is no longer running; starting a new one"
+        ));
     }
     folder.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
     Ok(wanted)
@@ -235,7 +238,8 @@ fn check_addresses(command: &Up, folder: &Folder) -> anyhow::Result<()> {
             && command.port.is_none_or(|port| at.ends_with(&format!(":{port}")));
         ensure!(
             stays,
-            "cannot move the coordinator on {name} from {at}: run `allhands down` first"
+            "cannot change the address of the coordinator on {name}, which is {at}: run `allhands \
+             down` first"
         );
     }
     Ok(())

@@ -117,7 +117,7 @@ impl Context {
         if let Some(token) = &self.token {
             token.cancel_job(
                 Some(name.into()),
-                "a task in the same group cancelled the whole group".into(),
+                "a task of this job called `cancel_group` on this task's group".into(),
             );
         }
     }

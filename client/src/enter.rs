@@ -55,7 +55,7 @@ pub fn enter_main() -> Entered {
 
 /// Calls `shutdown` when `main` ends, with any result.
 #[derive(Debug)]
-#[must_use = "dropping this guard shuts down the session with the cluster"]
+#[must_use = "keep this guard until `main` ends: dropping it disconnects the program from the cluster"]
 pub struct Entered;
 
 impl Drop for Entered {

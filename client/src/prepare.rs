@@ -148,7 +148,9 @@ mod tests {
             assert!(message.contains(&format!("the limit is {CALL_BYTES_MAX}")), "{message}");
             let message = refusal(&many.call, index);
             assert!(
-                message.contains(&format!("executions, the limit is {DEPENDENCIES_MAX}")),
+                message.contains(&format!(
+                    "executions (other tasks), but the limit is {DEPENDENCIES_MAX}"
+                )),
                 "{message}"
             );
         }

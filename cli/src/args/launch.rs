@@ -30,7 +30,8 @@ pub(crate) struct Up {
     /// Slurm TMPDIR]
     #[arg(long, value_name = "DIR")]
     pub(crate) host_dir: Option<String>,
-    /// Use this port and the next two on the named hosts, to match firewall rules; a running coordinator keeps its port [default: free ones]
+    /// Listen on PORT, PORT+1 and PORT+2 on the given hosts, for example to match firewall rules. A running coordinator cannot
+    /// change its port [default: any free ports]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65534))]
     pub(crate) port: Option<u16>,
     /// Flags of `allhands worker` for the named hosts, as in `-- --resource gpu=1`

@@ -52,7 +52,7 @@ pub(crate) struct Recover {
     /// That coordinator's identity folder
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
-    /// Confirm the recovery by listing all other coordinators; they can never rejoin the cluster
+    /// The numbers of all coordinators except the survivor. Listing them confirms that they are removed from the cluster for good
     #[arg(long, value_name = "ID,…", value_delimiter = ',', value_parser = coordinator_id)]
     pub(crate) without: Vec<CoordinatorId>,
 }

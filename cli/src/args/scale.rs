@@ -28,7 +28,8 @@ pub(crate) struct Scale {
     /// 10min]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     start_timeout: Option<Duration>,
-    /// How many tasks each worker runs at once [default: its number of cores; one worker starts first, to find that number]
+    /// How many tasks each worker runs at once [default: its number of cores; to learn that number, the pool starts with a single
+    /// worker]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable
@@ -41,13 +42,13 @@ pub(crate) struct Scale {
     /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
     #[arg(long, value_name = "URL", requires = "cloud")]
     pub(crate) archive: Option<String>,
-    /// Have spot machines poll this cloud for a termination notice
+    /// The cloud provider of spot machines; each machine polls it for notice that the machine will be terminated
     #[arg(long, value_enum, value_name = "CLOUD", requires = "cloud")]
     pub(crate) spot: Option<Spot>,
     #[command(flatten)]
     pub(crate) query: Query,
-    /// The command that starts one worker. It gets the worker's start script on its standard input, and that script's path in
-    /// the place of {script}
+    /// The command that starts one worker, such as `sbatch`. It receives the worker's start script on standard input; {script} in
+    /// its arguments is replaced with the script's path
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }

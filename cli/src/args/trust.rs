@@ -61,7 +61,8 @@ pub(crate) struct JoinScript {
     /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
     #[arg(long, value_name = "URL")]
     pub(crate) archive: Option<String>,
-    /// Have spot machines poll this cloud for a termination notice. On other clouds the normal shutdown is enough
+    /// The cloud provider of spot machines; each machine polls it for notice that the machine will be terminated. Not needed for
+    /// providers that are not listed
     #[arg(long, value_enum, value_name = "CLOUD")]
     pub(crate) spot: Option<Spot>,
     #[command(flatten)]

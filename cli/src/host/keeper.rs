@@ -38,8 +38,9 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     if !plan.in_step {
         setsid().context("cannot detach from the login session")?;
     }
-    orphans::adopt()
-        .context("cannot adopt the orphaned processes of tasks (as their subreaper)")?;
+    orphans::adopt().context(
+        "cannot become a subreaper, which is needed to clean up processes left by tasks",
+    )?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut end = signal(SignalKind::terminate())?;
         let mut make_way = signal(SignalKind::from_raw(MAKE_WAY.as_raw()))?;

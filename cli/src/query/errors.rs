@@ -66,7 +66,7 @@ impl Display for ErrorsView {
         for GroupView { tries, errors } in &self.groups {
             writeln!(
                 f,
-                "\nfailed tries {}  tasks listed {}",
+                "\nfailed tries with this error {}  tasks listed below {}",
                 count(*tries),
                 count(errors.len() as u64)
             )?;

@@ -60,7 +60,8 @@ async fn details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AskErr
     }
     if details.iter().any(|details| details.is_cut) {
         output::say(format_args!(
-            "job {job} had more task attempts or log lines than its history keeps"
+            "the history of job {job} is incomplete: the job had too many task attempts or log \
+             lines to keep them all"
         ));
     }
     Ok(details)

@@ -67,7 +67,11 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
                 since = Instant::now();
             }
             let patience = if awaits { query.patience } else { STALLED };
-            ensure!(since.elapsed() < patience, "{now}. Repeat the command to continue");
+            ensure!(
+                since.elapsed() < patience,
+                "{now}. The change of coordinators is not finished: repeat the command to \
+                 continue"
+            );
             if now != last && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_EVERY) {
                 say(&now);
                 last_printed = Some(Instant::now());
@@ -157,7 +161,7 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
         let needed = all / 2 + 1;
         return not_safe(format!(
             "{left} of {all} coordinators would be left, and {needed} are needed: wait until the \
-             others are back (see `allhands status`)"
+             coordinators that are down run again (see `allhands status`)"
         ));
     }
     let ready = status.workers.iter().filter(|worker| worker.state() == "ready");

@@ -39,7 +39,7 @@ impl Display for Timeline<'_> {
         let (job, all) = (run.summary.job, self.record.rows());
         writeln!(
             f,
-            "job {job}  {WAITS} waits for others  {QUEUED} queued  {RUNS} runs  {BLOCKED} blocked"
+            "job {job}  {WAITS} not ready to start  {QUEUED} queued  {RUNS} runs  {BLOCKED} paused for another task"
         )?;
         if all.is_empty() {
             return writeln!(f, "no task attempts are recorded");
@@ -67,7 +67,11 @@ impl Display for Timeline<'_> {
         let earlier = *forgotten + hidden as u64;
         if earlier > 0 {
             let attempts = all.iter().filter(|row| !waits(row)).count();
-            writeln!(f, "{earlier} earlier rows are not shown; {attempts} attempts are recorded")?;
+            writeln!(
+                f,
+                "{earlier} earlier rows are not shown; the job's record has {attempts} task \
+                 attempts in total"
+            )?;
         }
         if *more_waiting > 0 {
             writeln!(f, "{more_waiting} more rows of waiting tasks are not shown")?;
@@ -213,7 +217,7 @@ pub(super) mod tests {
                 "aaaaaaaa:0     survey         host  done      ░░████▒▒▒▒▒▒▒▒████",
                 "bbbbbbbb:0..8  load \"all\" ×8  host  2 failed  ░░░░░░░░██",
                 "cccccccc:0     mean           -     waiting         ··············",
-                "5 earlier rows are not shown; 2 attempts are recorded",
+                "5 earlier rows are not shown; the job's record has 2 task attempts in total",
             ]
         );
         assert!(text.contains(" 10 ms\n"), "{text}");

@@ -130,7 +130,7 @@ pub(crate) fn now() -> UnixSeconds {
 /// Formats the time that is left until `until`.
 fn left(until: UnixSeconds) -> String {
     match until.0.checked_sub(now().0) {
-        None | Some(0) => "out of date".into(),
+        None | Some(0) => "expired".into(),
         Some(left) if left > 2 * DAY.as_secs() => format!("{} days", left / DAY.as_secs()),
         Some(left) => ago(1000 * left),
     }
@@ -233,7 +233,8 @@ impl IdentitiesView {
 
 impl Display for IdentitiesView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut table = Table::new(["name", "role", "state", "valid for (if joined by token)"]);
+        let mut table =
+            Table::new(["name", "role", "state", "expires in (if joined with a token)"]);
         for one in &self.identities {
             let state = match (one.revoked, one.connected) {
                 (true, _) => "revoked",

@@ -179,7 +179,9 @@ impl Display for StatusView {
         }
         write!(f, "{table}")?;
         self.workers.iter().try_for_each(|one| match &one.refuses {
-            Some(why) => writeln!(f, "\n{} cannot run a program: {}", one.name, printable(why)),
+            Some(why) => {
+                writeln!(f, "\nworker {} cannot run a program: {}", one.name, printable(why))
+            }
             None => Ok(()),
         })
     }
@@ -385,7 +387,7 @@ impl Display for JobView {
             )?;
             writeln!(
                 f,
-                "all {batches_total}: tasks {tasks}  ended {ended}  failed {failed}  assigned {running}"
+                "all {batches_total} batches: tasks {tasks}  ended {ended}  failed {failed}  assigned {running}"
             )?;
         }
         self.running.fmt(f)?;

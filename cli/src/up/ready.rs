@@ -104,8 +104,9 @@ fn check(folder: &Folder, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
     }
     if is_late {
         bail!(
-            "the host did not reach {} within {} s; allow UDP between the hosts (--port sets the \
-             ports), or name a coordinator's host as HOST=ADDRESS",
+            "the host did not reach the coordinators at {} within {} s; allow UDP between the \
+             hosts (--port sets the ports), or give each coordinator's host as HOST=ADDRESS, with \
+             an address that the other hosts can reach",
             folder.addresses().join(","),
             DEADLINE.as_secs()
         );

@@ -108,7 +108,7 @@ fn announced(
     }
     ensure!(
         addresses.len() <= ADDRESSES_MAX,
-        "--data-address names {} addresses: at most {ADDRESSES_MAX} are announced",
+        "--data-address resolves to {} addresses, but a worker can have at most {ADDRESSES_MAX}",
         addresses.len()
     );
     Ok(addresses)

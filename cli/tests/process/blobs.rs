@@ -155,5 +155,5 @@ fn worker_reports_an_unusable_address_for_data_transfers() {
     let many = ["--data-address", "127.0.0.1:1"].repeat(9);
     let (code, _, error) = worker(&many);
     assert_eq!(code, Some(1));
-    assert!(error.contains("--data-address names 9 addresses"), "{error}");
+    assert!(error.contains("--data-address resolves to 9 addresses"), "{error}");
 }

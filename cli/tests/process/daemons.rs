@@ -79,7 +79,7 @@ fn coordinator_logs_missing_peers_and_its_leader() {
 
     let first = three.start(1);
     until_logged(&three.log(1), &format!("coordinator 1 is ready at {}", three.addresses[0]));
-    let waits = "coordinator 1 has an empty data directory and is waiting for all coordinators: 1 of 3 answer";
+    let waits = "coordinator 1 has an empty data directory and is waiting for all coordinators to be reachable: 1 of 3 answer so far";
     until_logged(&three.log(1), waits);
     let others = [2, 3].map(|id| three.start(id));
     three.until_founded();
@@ -92,9 +92,9 @@ fn coordinator_logs_missing_peers_and_its_leader() {
     let alone = Coordinators { addresses: three.addresses[..1].to_vec(), ..three };
     let (code, _, error) = run(&mut alone.command(1));
     assert_eq!(code, Some(1), "{error}");
-    let names_both =
-        error.contains("--members names coordinators 1,") && error.contains("has 1, 2, 3");
-    assert!(names_both && error.contains("only creates a cluster"), "{error}");
+    let names_both = error.contains("--members names coordinators 1,")
+        && error.contains("has coordinators 1, 2, 3");
+    assert!(names_both && error.contains("cannot change an existing cluster"), "{error}");
 }
 
 #[test]

@@ -108,7 +108,7 @@ fn up_command_skips_failing_hosts_and_can_be_rerun_to_add_hosts() {
     eventually("both workers", || (laptop.ready() == ["a", "b"]).then_some(()));
 
     let (code, _, stderr) = laptop.up("a=127.0.0.2");
-    assert!(code == Some(1) && stderr.contains("cannot move the coordinator on a"), "{stderr}");
+    assert!(code == Some(1) && stderr.contains("address of the coordinator on a"), "{stderr}");
 
     // A reboot sends SIGTERM.
     let cluster = fs::read(laptop.path(".allhands-up/admin/ca.pem")).unwrap();

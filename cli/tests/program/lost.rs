@@ -56,7 +56,7 @@ pub(crate) fn coordinator_that_lost_its_data_does_not_vote() {
     let says = |what: &str| {
         eventually(what, || std::fs::read_to_string(&log).unwrap().contains(what).then_some(()));
     };
-    says("waiting for all coordinators: 2 of 3 answer");
+    says("waiting for all coordinators to be reachable: 2 of 3 answer so far");
     assert_eq!(dev.leader(), None, "nobody who leads has the job");
 
     let again = dev.start_again(&name(leader));

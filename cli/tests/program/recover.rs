@@ -40,13 +40,13 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     refused(&["--without", "1,2"], "is running");
     kill_9(dev.pid(&name(3)));
     let missed = kept(&dev);
-    refused(&["--without", "1,2"], "there is a majority");
+    refused(&["--without", "1,2"], "forms a majority");
     [1, 2].into_iter().for_each(|id| kill_9(dev.pid(&name(id))));
     refused(&[], "--without 1,2");
     refused(&["--without", "1"], "--without 1,2");
 
     let printed = output(recover().args(["--without", "1,2"]));
-    assert!(printed.contains("are missing"), "{printed}");
+    assert!(printed.contains("loses any jobs"), "{printed}");
     let survivor = dev.start_again(&name(3));
     eventually("both workers", || (dev.workers_ready() == 2).then_some(()));
     goes_on();

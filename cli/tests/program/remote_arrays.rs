@@ -196,7 +196,8 @@ pub(crate) fn unrecoverable_array_is_an_error() {
     let error = array.slice(WORDS / 2..WORDS).load().unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
-    for part in ["task 0 of batch", "stored blob", "on worker worker-", "returned different bytes"]
+    for part in
+        ["task 0 of batch", "stored an array", "on worker worker-", "returned different bytes"]
     {
         assert!(text.contains(part), "{text}");
     }

@@ -135,8 +135,12 @@ pub(crate) fn lost_result_that_may_not_be_recomputed_is_an_error() {
     let error = with_a_result_held_back(&dev, &parallel, |keeper| kill_9(dev.pid(keeper)));
     let error = error.unwrap_err();
     let text = error.to_string();
-    for part in ["its result is lost", "no worker has blob", "not run again", "call the task again"]
-    {
+    for part in [
+        "its result is lost",
+        "no worker has the task's result",
+        "not run again",
+        "call the task again",
+    ] {
         assert!(text.contains(part), "{text}");
     }
     assert!(error.retry_can_help());

@@ -82,8 +82,8 @@ pub(crate) fn only_the_pool_with_what_a_task_needs_starts_a_worker() {
     let gpu = Resources::cpus(1).with("gpu", 1);
     let call = cluster.submit(delayed(u64::isqrt)(4).resources(gpu)).unwrap();
     let plain = Pool::start(&dev, "--max 1", &["false"]);
-    plain.await_line("no worker starts for tasks that need 1 gpu: this pool's workers have 0");
-    assert!(!plain.logged().contains("starts as"), "{}", plain.logged());
+    plain.await_line("cannot start a worker for tasks that need 1 gpu: this pool's workers have 0");
+    assert!(!plain.logged().contains("starting worker"), "{}", plain.logged());
     plain.stop();
     let pool = Pool::start(&dev, "--max 1 --resource gpu=1 --idle-timeout 2s", &["sh"]);
     assert_eq!(call.result().unwrap(), 2);

@@ -57,7 +57,7 @@ impl LongResult {
 #[derive(Debug, thiserror::Error)]
 pub enum StoredError {
     /// The string is not a reference, or its blob was not claimed.
-    #[error("the result is no longer in the store of the worker that ran the task")]
+    #[error("the worker that ran the task no longer has its result")]
     Gone,
     /// The blob cannot be mapped.
     #[error("cannot read the result: {0}")]

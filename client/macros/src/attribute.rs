@@ -73,8 +73,8 @@ impl TaskAttribute {
         if read.memo && read.defer {
             return Err(syn::Error::new(
                 proc_macro2::Span::call_site(),
-                "`memo` runs only the first of several identical calls, and `defer` only the \
-                 last: use only one of them",
+                "cannot combine `memo` and `defer`: of several identical calls, `memo` runs only \
+                 the first and `defer` only the last; remove one of the two options",
             ));
         }
         if let Some(when) = &read.when
@@ -213,8 +213,8 @@ fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
     syn::parenthesized!(listed in meta.input);
     if listed.is_empty() {
         return Err(meta.error(
-            "`wait()` needs parameter names: write `wait(x)` to wait for the executions passed in \
-             parameter `x`, or `wait` for those in all parameters",
+            "`wait()` needs parameter names: `wait(x)` starts the task only after every \
+             `Execution` in parameter `x` has finished; plain `wait` does so for all parameters",
         ));
     }
     let names = listed.parse_terminated(Ident::parse_any, Token![,])?;
@@ -456,7 +456,7 @@ mod tests {
     #[test]
     fn task_attribute_errors_suggest_a_fix() {
         assert!(error(quote!(retry = 3)).starts_with("#[task] takes `name`, `retries`"));
-        assert!(error(quote!(memo, defer)).ends_with("use only one of them"));
+        assert!(error(quote!(memo, defer)).ends_with("remove one of the two options"));
         assert!(error(quote!(group = "")).starts_with("a group name"));
         assert!(error(quote!(when = busy)).ends_with("needs `retries = n`"));
         assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is given twice");

@@ -43,8 +43,8 @@ pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     if let Some(second) = function.attrs.iter().find(|attribute| ends_with(attribute, "test")) {
         return Err(Error::new_spanned(
             second,
-            "#[allhands::test] is a #[test] already: remove this one (for an async test put \
-             #[tokio::main(flavor = \"current_thread\")] in its place)",
+            "#[allhands::test] already includes #[test]: remove this second test attribute (for \
+             an async test put #[tokio::main(flavor = \"current_thread\")] in its place)",
         ));
     }
     let (inner, outer): (Vec<_>, Vec<_>) = function.attrs.iter().cloned().partition(is_runtime);
@@ -190,7 +190,7 @@ mod tests {
                 async fn t() {}
             ),
         ));
-        assert!(twice.starts_with("#[allhands::test] is a #[test] already"), "{twice}");
+        assert!(twice.starts_with("#[allhands::test] already includes #[test]"), "{twice}");
         let parameter = text(main(
             nothing(),
             quote!(

@@ -282,8 +282,9 @@ impl Task<'_> {
                     use #private::IsHandle as _;
                     ::core::assert!(
                         !#private::Handles::<#output>::ARE,
-                        "a task that returns an `Execution` cannot be cached, because that handle \
-                         expires: return the value instead, or remove `cache`"
+                        "a task that returns an `Execution` cannot be cached, because an \
+                         `Execution` is only a temporary handle on a result: return the value \
+                         instead, or remove `cache`"
                     );
                 };
             }

@@ -79,8 +79,8 @@ impl Session {
             let waited = asked.elapsed();
             let Some(left) = patience.checked_sub(waited).filter(|left| !left.is_zero()) else {
                 let cause = format!(
-                    "no reply for {:.0} s: the cluster has no leader (see `allhands status`), or \
-                     is still removing results (see `allhands cache stat`)",
+                    "no reply for {:.0} s: either the cluster has no leader (see `allhands \
+                     status`), or it is still busy clearing the cache (see `allhands cache stat`)",
                     waited.as_secs_f64()
                 );
                 return Err(Error::new(ErrorKind::Cache { cause }));

@@ -219,8 +219,8 @@ impl LocalPeers {
             .inspect_err(|error| {
                 tracing::warn!(
                     %error,
-                    "cannot share files with workers on this machine; they will fetch data over \
-                     the network"
+                    "cannot give workers on this machine direct access to this program's data \
+                     files; they will fetch the data over the network instead"
                 )
             })
             .ok()

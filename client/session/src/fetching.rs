@@ -83,8 +83,8 @@ pub(super) type FetchedResult = Result<Arc<Received>, String>;
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(
-        "no worker has blob {blob} after waiting {} s: the worker that ran the task is lost, or \
-         has lost its store",
+        "no worker has the task's result (blob {blob}), even after {} s: the worker that ran the \
+         task is gone, or has lost its stored data",
         waited.as_secs()
     )]
     NobodyHasIt { blob: BlobId, waited: Duration },
@@ -94,7 +94,8 @@ enum FetchError {
     Transfer(#[from] Unfetched),
     #[error(transparent)]
     KeepAlive(#[from] HoldError),
-    #[error("blob {blob} disappeared after it was fetched: is something removing files in {}?", std::env::temp_dir().display())]
+    #[error("a task's result (blob {blob}) disappeared from this machine after it was downloaded: is \
+         something removing files in {}?", std::env::temp_dir().display())]
     Gone { blob: BlobId },
     #[error("cannot fetch blob {blob}: the session is ending")]
     Stopped { blob: BlobId },

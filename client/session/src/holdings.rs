@@ -110,7 +110,9 @@ impl From<PutError> for HoldError {
 pub enum OpenError {
     #[error("cannot create a data directory in {}", std::env::temp_dir().display())]
     Folder(#[source] io::Error),
-    #[error("cannot open the program's data store")]
+    #[error(
+        "cannot open the temporary directory in which this program keeps arrays and large values"
+    )]
     Store(#[from] OpenStoreError),
 }
 
@@ -244,7 +246,8 @@ impl Shared {
                     tracing::debug!(
                         %blob,
                         %error,
-                        "cannot remove a data blob from the program's store"
+                        "cannot delete an unused array or large value from this program's \
+                         temporary directory"
                     )
                 }
             }

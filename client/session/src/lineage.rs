@@ -20,9 +20,9 @@ use bytes::Bytes;
 const BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.
-pub const NO_LINEAGE: &str = "the lost result cannot be recomputed, because its task is not run \
-     again: either its options forbid a rerun, it has called other tasks, or its arguments are no \
-     longer available";
+pub const NO_LINEAGE: &str = "the lost result cannot be recomputed: a task is not run again if \
+     its options forbid a rerun, if it has called other tasks, or if its arguments are no longer \
+     available";
 
 /// Everything needed to rerun one task.
 #[derive(Debug)]

@@ -138,7 +138,9 @@ impl Links {
         if let Some(keeper) = self.keepers.borrow().get(number) {
             keeper.abort();
         }
-        let cause = "this coordinator was removed, or is known by another address".into();
+        let cause = "the coordinator at this address was removed from the cluster, or is now \
+             listed with another address"
+            .into();
         let why = NoLink { cause, retry_can_help: false, last_words: None };
         _ = self.events.send(LinkEvent::Down { peer: Peer(number), why });
     }

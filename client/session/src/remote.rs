@@ -97,7 +97,7 @@ impl RemoteArray {
         };
         match loaded {
             Ok(_hold) => find(&received).ok_or_else(|| {
-                self.unlent("the result disappeared from the local store after it was fetched")
+                self.unlent("the downloaded result has disappeared from this machine")
             }),
             Err(CannotLoad::Lost(why)) => Err(lost(&why)),
             Err(CannotLoad::Now(why)) => Err(self.unlent(&why)),
@@ -123,13 +123,16 @@ impl RemoteArray {
         let Maker { worker, batch, task } = self.maker;
         let Some(worker) = worker else {
             return format!(
-                "the cached result of task {task} of batch {batch} is stored in blob {id} of \
-                 {bytes} bytes"
+                "the cached result of task {task} of batch {batch} contains an array (blob {id}, \
+                 {bytes} bytes)"
             );
         };
         let name = self.data_plane.session().workers().name(worker);
         let name = name.unwrap_or_else(|| worker.to_string());
-        format!("task {task} of batch {batch} stored blob {id} of {bytes} bytes on worker {name}")
+        format!(
+            "task {task} of batch {batch} stored an array (blob {id}, {bytes} bytes) on worker \
+             {name}"
+        )
     }
 }
 

@@ -144,9 +144,10 @@ impl Submits {
                 && !std::mem::replace(&mut table.has_warned, true)
             {
                 notice(format_args!(
-                    "submitting blocks until earlier calls finish: {KEPT_BATCHES_MAX} batches of \
-                     calls are unfinished, which is the limit. Calls with different `defer` keys \
-                     or `start_at` times cannot share a batch"
+                    "`submit` now waits for earlier calls to finish: {KEPT_BATCHES_MAX} batches \
+                     of calls are unfinished, which is the limit. Calls are normally batched \
+                     together, but each distinct `defer` key or `start_at` time needs its own \
+                     batch"
                 ));
             }
             table.waiting += 1;

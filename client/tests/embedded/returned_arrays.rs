@@ -219,7 +219,7 @@ fn thread_outside_a_task_cannot_store_arrays() {
         std::thread::spawn(|| allhands::put(&[1u8]).unwrap_err().to_string()).join().unwrap()
     };
     let results = Parallel::new().on(&cluster).map([0u64], elsewhere).unwrap();
-    assert!(results[0].contains("a thread that runs no task"), "{results:?}");
+    assert!(results[0].contains("a thread that a task has spawned"), "{results:?}");
 }
 
 #[allhands::test]

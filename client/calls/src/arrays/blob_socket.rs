@@ -71,8 +71,9 @@ pub struct LentRange {
 pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
-            "{content} is not held by this process: keep the original array handle alive \
-             while you use a deserialized copy of it"
+            "the data of an array ({content}) is not held by this process: a deserialized array \
+             handle only refers to the data, so keep the original handle alive while you use the \
+             copy"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };
@@ -107,7 +108,10 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
 pub fn deposit(task: Begun, result: &[&[u8]]) -> Result<BlobRef, Cause> {
     let bytes = result.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
-        message: format!("cannot pass {bytes} bytes to the worker: {error}"),
+        message: format!(
+            "cannot pass a task's result or array ({bytes} bytes) to the worker for storage: \
+             {error}"
+        ),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file = in_store(result).map_or_else(|| sealed(result), Ok).map_err(failed)?;

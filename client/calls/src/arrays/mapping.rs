@@ -108,8 +108,8 @@ impl Drop for Copies {
 /// The error message for reaching `SESSION_KEEPS_MAX`.
 pub fn too_many_kept() -> String {
     format!(
-        "this program has handles on {SESSION_KEEPS_MAX} arrays stored on workers, which is the \
-         limit: drop some, or have tasks return fewer, larger arrays"
+        "this program already holds handles to {SESSION_KEEPS_MAX} arrays stored on workers, \
+         which is the limit: drop some handles, or have tasks return fewer, larger arrays"
     )
 }
 
@@ -231,8 +231,8 @@ impl Mapping {
         let map = match &self.origin {
             Origin::Put(stored) => stored.blob.map(self.mapped.clone()).map_err(|error| {
                 let message = format!(
-                    "cannot read {} from the store of an embedded cluster, which may have ended: \
-                     {}",
+                    "cannot read an array ({}): it was stored by a cluster embedded in this \
+                     program, and that cluster may have shut down: {}",
                     self.content,
                     chain(&error)
                 );
@@ -260,9 +260,9 @@ impl Mapping {
             },
             Origin::Remote(remote) => (remote.keeper(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
-                let what = "cannot count the copies of this array: workers keep copies only of \
-                     task results and of arrays stored with `put`; store the array with `put` \
-                     first";
+                let what = "cannot set how many workers keep a copy of this array: that works \
+                     only for task results and for arrays stored with `put`; store the array \
+                     with `put` first";
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };

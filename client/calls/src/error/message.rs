@@ -13,7 +13,7 @@ const UNPLACED_NAMED_MAX: usize = 4;
 /// Why workers do not keep a blob.
 fn why(placement: &Placement) -> &str {
     match placement {
-        Placement::Kept => "the data has reached the workers in the meantime",
+        Placement::Kept => "the data has now reached the workers, so tasks can use it after all",
         Placement::Coming => "the data was still being copied to a worker",
         Placement::NoWorker => {
             "no worker is available to store the data (start one with `allhands worker`)"
@@ -23,7 +23,9 @@ fn why(placement: &Placement) -> &str {
             "no copy is left: the data's source file was changed, or the worker that stored the \
              data was lost"
         }
-        Placement::TooMany => "the job exceeds its limit of arrays and large arguments",
+        Placement::TooMany => {
+            "the job uses more arrays and large arguments than the cluster stores for one job"
+        }
     }
 }
 
@@ -117,9 +119,9 @@ impl fmt::Display for Kind {
                 last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
             }
             Self::Expired => f.write_str(
-                "this process was disconnected from the cluster for longer than its lease, so \
-                 its calls were cancelled: run them again. The lease is 15 s, or what \
-                 `Cluster::remote(…).lease(…)` sets",
+                "this process was disconnected from the cluster for longer than its lease (the \
+                 time allowed for reconnecting), so its calls were cancelled: run them again. The \
+                 lease is 15 s, or what `Cluster::remote(…).lease(…)` sets",
             ),
             Self::Forgotten => f.write_str(
                 "the cluster accepted the call but has since lost its record of it: were the \
@@ -137,9 +139,9 @@ impl fmt::Display for Kind {
             Self::Shape(what) => f.write_str(what),
             Self::Data => f.write_str("cannot access a shared array"),
             Self::Early => f.write_str(
-                "the call uses an array that is mapped from a local file, but the call was \
-                 created before this program connected to a remote cluster: create such calls \
-                 after `Cluster::connect`",
+                "cannot send a memory-mapped file to the remote cluster: the call that uses the \
+                 file was created before the program connected; create such calls after \
+                 `Cluster::connect`",
             ),
             Self::OtherCluster => f.write_str(
                 "the call uses a shared array that was put into another cluster: use the same \
@@ -147,13 +149,14 @@ impl fmt::Display for Kind {
             ),
             Self::Homeless { cluster, others: true } => write!(
                 f,
-                "the handle belongs to cluster {cluster}, but this process is connected to \
-                 another one: connect to that cluster (`Cluster::connect`, or ALLHANDS_CLUSTER) \
-                 before the handle is deserialized"
+                "this `Execution` handle belongs to cluster {cluster}, but this process is \
+                 connected to another one: connect to that cluster (`Cluster::connect`, or \
+                 ALLHANDS_CLUSTER) before the handle is deserialized"
             ),
             Self::Homeless { others: false, .. } => f.write_str(
-                "this process is not connected to a cluster: connect to the handle's cluster \
-                 (`Cluster::connect`, or `Cluster::from_env`) before the handle is deserialized",
+                "cannot use this `Execution` handle: this process is not connected to a cluster; \
+                 connect to the cluster that runs its task (`Cluster::connect`, or \
+                 `Cluster::from_env`) before the handle is deserialized",
             ),
             Self::OtherExecution { execution, cluster } => write!(
                 f,
@@ -167,14 +170,14 @@ impl fmt::Display for Kind {
             ),
             Self::Uncommitted { job, calls } => write!(
                 f,
-                "the program detached from job {job} with {calls} calls that the cluster has not \
-                 confirmed: they may never run. See `allhands status`, and submit them again in \
-                 another job"
+                "the program detached from job {job} before the cluster confirmed receiving \
+                 {calls} calls: they may never run. Check `allhands status`, and submit those \
+                 calls again in another job"
             ),
             Self::TooManyPersisted => write!(
                 f,
-                "the calls of this job use more than {JOB_BLOBS_MAX} arrays and arguments over 1 \
-                 MiB, which is the limit for a detached job: put several into one array"
+                "a detached job cannot use more than {JOB_BLOBS_MAX} shared arrays and large \
+                 arguments (over 1 MiB) in total: combine several into one array"
             ),
             Self::Unplaced { job, blobs } => {
                 write!(
@@ -201,13 +204,13 @@ impl fmt::Display for Kind {
             Self::InTask(why) => f.write_str(why),
             Self::TooManyNamed { function, named, limit } => write!(
                 f,
-                "the call of {function} depends on {named} executions, the limit is {limit}: \
-                 combine them in several steps"
+                "the call of {function} depends on {named} executions (other tasks), but the \
+                 limit is {limit}: add intermediate tasks that each combine some of the results"
             ),
             Self::Blob(cause) => cause.fmt(f),
             Self::NoTask => f.write_str(
-                "cannot store a shared array from a thread that runs no task: call `put` on the \
-                 task's own thread",
+                "cannot store a shared array from a thread that a task has spawned: call `put` on \
+                 the task's own thread",
             ),
         }
     }

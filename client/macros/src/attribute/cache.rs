@@ -59,8 +59,8 @@ impl Cache {
             Ok(())
         })?;
         if read.of_program && read.version.is_some() {
-            let says =
-                "`version` and `key = \"program\"` both set the version: use only one of them";
+            let says = "`version` and `key = \"program\"` both decide when cached results become \
+                 outdated: use only one of them";
             return Err(syn::Error::new(span, says));
         }
         Ok(read)
@@ -110,8 +110,8 @@ fn of_program(part: &ParseNestedMeta<'_>) -> syn::Result<bool> {
         "program" => Ok(true),
         _ => Err(syn::Error::new(
             what.span(),
-            "`key` accepts only \"program\", which versions the cache by the whole program \
-             instead of the task's source",
+            "`key` accepts only \"program\", which invalidates cached results when any part of \
+             the program changes, not just the task's source",
         )),
     }
 }

@@ -237,7 +237,8 @@ fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<Offere
         }
         error => chain(error),
     })?;
-    let stored =
-        offered.stored().ok_or("the packed files are missing from the program's data store")?;
+    let stored = offered.stored().ok_or(
+        "an archive of files for the workers is missing from this program's temporary directory",
+    )?;
     Ok((BlobRef { id: stored.id(), bytes: stored.manifest().bytes() }, Arc::new(offered)))
 }

@@ -171,7 +171,7 @@ impl Shell {
             self.replacements.insert(address(outbox), others);
             return false;
         }
-        self.cancel_all(&others, "another batch of the same `Parallel` ended early");
+        self.cancel_all(&others, "other tasks of the same `Parallel` failed or were cancelled");
         true
     }
 

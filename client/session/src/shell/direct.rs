@@ -78,8 +78,8 @@ impl Shell {
                 let error = chain(&error);
                 tracing::warn!(
                     error,
-                    "cannot make the task arguments available to workers that run an earlier \
-                     release of allhands"
+                    "cannot prepare task arguments for download, which workers with an older \
+                     release of allhands need"
                 );
             }
         }

@@ -227,8 +227,8 @@ fn why_not(outcome: &Segment) -> String {
             format!("the task was run again to recompute the result, but failed: {}", failed.cause)
         }
         None => {
-            "the task was run again to recompute the result, but returned different bytes from \
-             those already read"
+            "the task was run again to recompute its lost result, but returned different bytes, \
+             and the first result is already in use"
                 .into()
         }
     }

@@ -115,7 +115,7 @@ impl EndedBatch {
         let end = match end {
             End::Complete { rest: None } => {
                 let cause = Cause::Cancelled {
-                    reason: "the task's batch ended before the task finished".into(),
+                    reason: "the cluster finished the batch without a result for this task".into(),
                 };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
                 End::Complete { rest }

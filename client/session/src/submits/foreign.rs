@@ -91,7 +91,7 @@ impl Session {
     /// Fetches the long result `reference` into `promise`.
     pub fn fetch_long(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
         let Some(data_plane) = data.data_plane() else {
-            let gone = "the result is no longer in the store of the worker that ran the task";
+            let gone = "the worker that ran the task no longer has its result";
             let here = data.result(&reference.id).map(|blob| Long::Here(blob, None));
             return promise.put_long(here.ok_or_else(|| gone.into()));
         };
@@ -117,9 +117,7 @@ impl Session {
         for promise in waiting.iter().filter_map(Weak::upgrade) {
             promise.put_long(result.clone().and_then(|received| match received.blob().cloned() {
                 Some(blob) => Ok(Long::Here(blob, Some(received))),
-                None => {
-                    Err("the result disappeared from the local store after it was fetched".into())
-                }
+                None => Err("the downloaded result has disappeared from this machine".into()),
             }));
         }
     }

@@ -193,8 +193,7 @@ fn lost_array_is_named_in_the_error() {
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
     let id = blob.id.to_string();
-    for part in ["task 3 of batch 0101", &id, "of 3145728 bytes on worker 7", "call the task again"]
-    {
+    for part in ["task 3 of batch 0101", &id, "3145728 bytes) on worker 7", "call the task again"] {
         assert!(text.contains(part), "{text}");
     }
     // What was fetched is still here; the rest is not, and reading it says so.
