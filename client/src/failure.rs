@@ -74,7 +74,7 @@ impl<E: AnyError> From<E> for Failure {
 #[doc(hidden)]
 // The compiler shows only the label here.
 #[diagnostic::on_unimplemented(
-    label = "not a `std::error::Error`. If it is anyhow's, let the task return `anyhow::Result<T>`"
+    label = "not a `std::error::Error`. To use `?` on an `anyhow::Error`, let the task return `anyhow::Result<T>`"
 )]
 pub trait AnyError {
     fn into_failure_with_causes(self) -> Failure;

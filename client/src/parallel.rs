@@ -412,8 +412,8 @@ fn fail(reason: Reason) -> RunError {
 fn unnoticed(index: usize) -> RunError {
     let cause = Cause::BadResult {
         message:
-            "the function returned an `Err`, but its `Serialize` implementation did not write it \
-             as `Result::Err`"
+            "the function returned an `Err` that the worker mistook for a success, because the \
+             return type does not serialize it as `Result::Err`"
                 .into(),
     };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()

@@ -72,7 +72,7 @@ fn worker_of_another_cluster_exits_with_the_reason() {
     let (code, _, error) = run(worker.arg("--dir").arg(other.path().join("worker")));
     assert_eq!(code, Some(1));
     assert!(error.contains("retrying will not help"), "{error}");
-    assert_eq!(error.matches("it belongs to another cluster").count(), 6, "{error}");
+    assert_eq!(error.matches("the peer belongs to another cluster").count(), 6, "{error}");
 }
 
 #[test]

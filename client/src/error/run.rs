@@ -173,14 +173,16 @@ impl fmt::Display for RunError {
             }
             Reason::TooLarge { what, bytes, limit } => write!(
                 f,
-                "{what}: {bytes} bytes, the limit is {limit}: store an array with `allhands::put` and pass the handle, or \
-                 pass what all tasks share as the context of `map_with`"
+                "cannot send {what}: {bytes} bytes, the limit is {limit}; store a large array \
+                 with `allhands::put` and pass the handle, or pass what all tasks share as the \
+                 context of `map_with`"
             ),
             Reason::SpecTooLarge { bytes, limit } => write!(
                 f,
-                "the call's name, environment variables and function list take {bytes} bytes, the \
-                 limit is {limit}; pass large environment values as the context of `map_with`, or \
-                 in a file that every worker can read"
+                "cannot send the tasks: their shared settings (name, environment variables, \
+                 list of functions) take {bytes} bytes, the limit is {limit}; pass large \
+                 environment values as the context of `map_with`, or in a file that every worker \
+                 can read"
             ),
             Reason::Option(text) => f.write_str(text),
         }

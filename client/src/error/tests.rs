@@ -124,9 +124,9 @@ fn size_limit_error_states_the_limit() {
     let what = "the arguments of task 3, app::heavy".to_owned();
     let error = RunError::new(Reason::TooLarge { what, bytes: 9, limit: 8 }, Finished::default());
     assert!(
-        error
-            .to_string()
-            .starts_with("the arguments of task 3, app::heavy: 9 bytes, the limit is 8")
+        error.to_string().starts_with(
+            "cannot send the arguments of task 3, app::heavy: 9 bytes, the limit is 8"
+        )
     );
     assert!(error.to_string().contains("map_with"));
 }

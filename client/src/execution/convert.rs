@@ -71,7 +71,9 @@ fn one<T>(read: Vec<T>) -> Result<T, String> {
     let mut read = read.into_iter();
     match (read.next(), outcomes) {
         (Some(one), 1) => Ok(one),
-        _ => Err(format!("expected the result of one execution, got {outcomes} results")),
+        _ => Err(format!(
+            "this argument takes the result of exactly one task, but received {outcomes} results"
+        )),
     }
 }
 
@@ -84,7 +86,10 @@ fn all_ok<T, E>(read: Vec<Result<T, E>>) -> Result<Vec<T>, String> {
 }
 
 fn ok_of<T, E>(read: Result<T, E>) -> Result<T, String> {
-    read.map_err(|_| "one of the executions passed in this argument returned an error".to_owned())
+    read.map_err(|_| {
+        "this argument needs the `Ok` value of another task, but that task returned an error"
+            .to_owned()
+    })
 }
 
 macro_rules! conversions {
@@ -147,8 +152,9 @@ fn put<'a, C: Conversion>(
         }
         Layers::ResultOfExecution => {
             return Err(refused(
-                "cannot pass an execution of `Result<Execution<T>, E>` to a parameter of that \
-                 `Result` type: pass `execution.result()?`, or change the parameter's type to `T`",
+                "cannot pass this execution as an argument: its task returns \
+                 `Result<Execution<T>, E>`, which can be passed only to a parameter of type `T`; \
+                 change the parameter's type, or pass `execution.result()?`",
             ));
         }
     }
@@ -157,7 +163,10 @@ fn put<'a, C: Conversion>(
         return writer.put(&value);
     }
     if writer.codec() == Codec::Bincode && needs_cbor::<C>() {
-        return Err(refused("the execution's value needs a self-describing codec, such as CBOR"));
+        return Err(refused(
+            "cannot pass another task's result as this argument: its type needs a self-describing \
+             codec, such as CBOR, but the call uses bincode",
+        ));
     }
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();

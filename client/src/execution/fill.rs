@@ -76,7 +76,7 @@ fn fill(
     place: usize,
 ) -> Result<Vec<u8>, Cause> {
     let damaged = || Cause::Program {
-        message: "the reference to an argument's value was damaged in transit".into(),
+        message: "an argument's reference to another task's result was damaged in transit".into(),
     };
     let Some(StandIn::Outcomes(Filling { made_by, of, .. })) = StandIn::from_bytes(string) else {
         return Err(damaged());
@@ -122,7 +122,9 @@ fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
             });
         }
         _ => {
-            return Err(failed("has a result in the format of another release of allhands".into()));
+            return Err(failed(
+                "returned a result that this release of allhands cannot read".into(),
+            ));
         }
     }
     Ok([&[codec][..], bytes].concat())

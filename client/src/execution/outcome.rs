@@ -274,7 +274,10 @@ impl Untyped {
             }
             Some(_) => error.to_string(),
             None => {
-                format!("{error} (the handle was deserialized with the result type `{wanted}`)")
+                format!(
+                    "{error} (check that the task returns `{wanted}`, the type that its result is \
+                     read as)"
+                )
             }
         }
     }

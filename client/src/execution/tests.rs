@@ -278,7 +278,7 @@ fn task_handle_still_yields_its_result_after_a_serde_round_trip() {
     assert_eq!((read.id(), read.result().unwrap()), (one.id(), 3));
     let other: Execution<String> = serde_json::from_str(&text).unwrap();
     let text = other.result().unwrap_err().to_string();
-    assert!(text.contains("with the result type `alloc::string::String`"), "{text}");
+    assert!(text.contains("check that the task returns `alloc::string::String`"), "{text}");
     let before = serde_json::to_string(&one).unwrap();
     drop((one, read, other));
     // It stays for as long as the batch is not released: it is asked for again.

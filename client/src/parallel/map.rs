@@ -150,7 +150,7 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
             if let Err(cause) = task::uses_again(&in_place) {
                 let text = cause.to_string();
                 task::refuse(Some(cause));
-                panic!("the context of `map_with` has changed since it was sent: {text}");
+                panic!("cannot use a file-backed array in the context of `map_with`: {text}");
             }
             return context;
         }

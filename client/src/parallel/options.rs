@@ -182,8 +182,8 @@ impl Options {
     pub(super) fn check_in_task(&self) -> Result<(), Reason> {
         match self.replicas {
             Some(_) => Err(Reason::Option(
-                "`replicas` cannot be set inside a task: the program decides how many copies of \
-                 results are kept",
+                "`replicas` cannot be set inside a task: only the main program can choose how \
+                 many copies of results are kept",
             )),
             None => Ok(()),
         }

@@ -552,9 +552,9 @@ pub(super) fn policy_of(base: &Policy, call: &Call) -> Result<Policy, Reason> {
     patch.map_or(Ok(()), Patch::check).map_err(Reason::Option)?;
     if patch.is_some_and(|patch| patch.equal_calls.is_some()) {
         return Err(Reason::Option(
-            "`memo` and `defer` apply only to calls that are submitted one by one: use \
-             `f::delayed(x).memo().submit()`, or leave the option out of a `Parallel`, which \
-             runs all its calls",
+            "`memo` and `defer` cannot be used in a `Parallel`, which never skips duplicate \
+             calls: remove the option, or submit the calls one by one, as in \
+             `f::delayed(x).memo().submit()`",
         ));
     }
     let mut policy = base.clone();

@@ -78,7 +78,11 @@ impl DecodeError {
 
     #[cold]
     pub(super) fn unreadable(type_name: &'static str) -> Self {
-        Self::new(type_name, "cannot decode a value that was encoded only to compute a cache key")
+        Self::new(
+            type_name,
+            "the value was serialized in a write-only format (meant for hashing), so it cannot be \
+             deserialized",
+        )
     }
 
     #[cold]

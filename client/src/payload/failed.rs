@@ -67,7 +67,7 @@ struct No;
 
 impl fmt::Display for No {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the task's return value is neither an `Err` nor an `Execution`")
+        f.write_str("the task returned an ordinary value, not an `Err` or a handle on another task")
     }
 }
 

@@ -53,7 +53,8 @@ pub(super) struct OtherNumber;
 impl Display for OtherNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "a type has the name of a primitive number type, but does not serialize as that number",
+            "expected the value to serialize as a primitive number of its own size, but it \
+             serialized as something else",
         )
     }
 }

@@ -88,8 +88,8 @@ enum Stop {
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "cannot inspect the type's fields: its `Deserialize` implementation rejected a \
-             sample value",
+            "cannot discover the type's fields by deserializing dummy data: the type rejects the \
+             data, or is too complex",
         )
     }
 }

@@ -119,9 +119,9 @@ impl Offloader {
         let is_new = *times == 1;
         if *times == EQUAL_MAX && !std::mem::replace(&mut self.told, true) {
             notice(format_args!(
-                "{EQUAL_MAX} calls of {} carry equal arguments of {} bytes, which are encoded and \
-                 compared each time: put the value behind an `Arc`, or store it once with \
-                 `allhands::put` and pass the `Shared<[T]>`",
+                "{EQUAL_MAX} calls of {} carry equal arguments of {} bytes, and serializing them \
+                 again for every call is slow: put the value behind an `Arc`, or store it once \
+                 with `allhands::put` and pass the `Shared<[T]>`",
                 entry.label(),
                 reference.bytes
             ));

@@ -54,7 +54,8 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
         let Handle { content, offset, shape, element_bytes } = Handle::deserialize(deserializer)?;
         if element_bytes as usize != size_of::<T>() {
             return Err(D::Error::custom(format!(
-                "the array's elements have {element_bytes} bytes each, but {} has {}",
+                "wrong element type for this shared array: its elements have {element_bytes} \
+                 bytes each, but one {} has {} bytes",
                 std::any::type_name::<T>(),
                 size_of::<T>()
             )));
@@ -62,7 +63,7 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
         let bytes = bytes_of::<T>(offset, &shape, content, None).map_err(D::Error::custom)?;
         if is_only_shown(std::any::type_name::<T>(), &shape) {
             return Err(D::Error::custom(
-                "cannot display an array argument: its data would have to be fetched",
+                "a shared array is not downloaded just to print a task's arguments",
             ));
         }
         let mapping = mapping::find(content, &bytes).map_err(D::Error::custom)?;

@@ -163,7 +163,7 @@ fn misuse_of_the_options_memo_and_defer_and_group_is_reported() {
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {
         let error = refused(call);
-        assert!(error.contains("apply only to calls that are submitted one by one"), "{error}");
+        assert!(error.contains("cannot be used in a `Parallel`"), "{error}");
     }
     let inline = Parallel::new().n_jobs(1).run([add::delayed(1, 2).memo()]);
     assert!(inline.unwrap_err().to_string().contains("one by one"));

@@ -94,7 +94,7 @@ fn certificate_with_the_wrong_role_is_rejected() {
     identity(&authority, Role::Worker, &mine);
     let error = Cluster::connect(coordinator(&theirs).to_string(), &mine).unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("use an identity of another role"), "{text}");
+    assert!(text.contains("connect with a certificate that was issued for another role"), "{text}");
     assert!(text.contains("Retrying will not help") && !error.retry_can_help(), "{text}");
 }
 

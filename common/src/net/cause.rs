@@ -57,7 +57,7 @@ pub enum Cause {
     #[error("the peer stopped responding: it is dead or paused, or the network is down")]
     Silent,
     #[error(
-        "the peer no longer knows the connection: it was restarted, or this process was \
+        "the peer has reset the connection: the peer was restarted, or this process was \
          unresponsive for too long"
     )]
     Restarted,
@@ -66,7 +66,8 @@ pub enum Cause {
     #[error("this process closed the connection")]
     ClosedHere,
     #[error(
-        "the peer's certificate was issued by another authority: it belongs to another cluster"
+        "the peer's certificate was issued by another authority: the peer belongs to another \
+         cluster"
     )]
     PeerOfOtherCluster,
     #[error(
@@ -79,7 +80,8 @@ pub enum Cause {
     )]
     PeerOfOtherRole { detail: String },
     #[error(
-        "the peer does not know the authority of our certificate: it belongs to another cluster"
+        "the peer does not trust the authority that issued our certificate: the peer belongs to \
+         another cluster"
     )]
     WeAreOfOtherCluster,
     #[error(

@@ -53,7 +53,10 @@ pub enum Event<Out, In> {
 /// Why there is no link.
 #[derive(Debug, thiserror::Error)]
 pub enum Down {
-    #[error("the other side ended the link: it is shutting down, or is no longer the leader")]
+    #[error(
+        "the peer closed the connection: it is shutting down, or is no longer the leading \
+         coordinator"
+    )]
     Ended,
     #[error(transparent)]
     Lost(#[from] LinkError),

@@ -293,8 +293,10 @@ impl Endpoint {
             .map_err(|source| ConnectError::Stranger { address, source })?;
         let got = connection.peer();
         if got.role != expected.role || expected.name.is_some_and(|name| name != got.name) {
-            let wanted = expected.name.unwrap_or("with any name");
-            let expected = format!("{} {wanted}", expected.role);
+            let expected = match expected.name {
+                Some(name) => format!("{} {name}", expected.role),
+                None => format!("a {}", expected.role),
+            };
             connection.close(CloseCode::Refused, &format!("looking for {expected}"));
             return Err(ConnectError::OtherPeer { address, expected, got: got.to_string() });
         }

@@ -65,7 +65,8 @@ pub enum Refusal {
     #[error("the connection is meant for cluster {theirs}, but this is cluster {ours}")]
     Cluster { theirs: ClusterId, ours: ClusterId },
     #[error(
-        "a {opener} may not open a {purpose} link to a {acceptor}; use an identity of another role"
+        "a {opener} may not open a {purpose} link to a {acceptor}; connect with a certificate \
+         that was issued for another role"
     )]
     Role { opener: Role, purpose: Purpose, acceptor: Role },
     #[error("too many links are open; try again in a moment")]

@@ -164,9 +164,9 @@ pub enum JoinRefusal {
     )]
     Clocks { coordinator: String, seconds: u64 },
     #[error(
-        "{coordinator} cannot issue certificates: create an issuer with `allhands init DIR --add \
-         issuer`, copy the issuer into that coordinator's identity folder, and restart the \
-         coordinator"
+        "{coordinator} cannot issue certificates: create a signing certificate and key with \
+         `allhands init DIR --add issuer`, copy both into that coordinator's identity folder, and \
+         restart the coordinator"
     )]
     NoIssuer { coordinator: String },
     #[error("cannot decode the request; run the same release of allhands on both sides")]

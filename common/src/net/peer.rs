@@ -123,8 +123,8 @@ pub enum PeerIdentityError {
     #[error("the certificate's role {uri:?} is not of the form allhands://CLUSTER/role/ROLE/NAME")]
     BadRole { uri: String },
     #[error(
-        "the certificate claims the role {role}, but lacks the DNS name that certificates of \
-         that role must have"
+        "the certificate is invalid: it is for a {role}, but lacks the DNS name that allhands \
+         puts in every {role} certificate"
     )]
     OtherHost { role: Role },
     #[error("certificate {serial} of {name} was revoked; ask for a new identity")]

@@ -355,7 +355,7 @@ impl Store {
             tracing::warn!(
                 ?path,
                 %error,
-                "cannot remove the file that protects a blob from eviction"
+                "cannot remove the marker file that keeps a blob from being evicted"
             );
         }
     }

@@ -120,10 +120,15 @@ impl Cell {
     /// When it is not a cell of this version, or is not sealed against shrinking.
     pub fn open(memory: OwnedFd) -> Result<Self, CellError> {
         let seals = rustix::fs::fcntl_get_seals(&memory).map_err(|_| {
-            CellError::NotACell("the shared-memory file is not sealed against resizing")
+            CellError::NotACell(
+                "the file does not support seals (F_GET_SEALS failed), so it could be truncated \
+                 while in use",
+            )
         })?;
         if !seals.contains(SealFlags::SHRINK) {
-            return Err(CellError::NotACell("the file is not sealed against shrinking"));
+            return Err(CellError::NotACell(
+                "the file lacks F_SEAL_SHRINK, so it could be truncated while in use",
+            ));
         }
         let cell = Self::map(memory)?;
         match cell.layout().head.magic.load(Ordering::Acquire) {

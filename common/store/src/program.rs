@@ -99,13 +99,16 @@ pub struct Assembly {
 #[derive(Debug, thiserror::Error)]
 pub enum AssemblyError {
     /// The received manifest is not that of the program.
-    #[error("the received chunk list belongs to another program, or was damaged in transit")]
+    #[error(
+        "the list of chunks received for the executable does not match its hash: the list belongs \
+         to another program, or was damaged in transit"
+    )]
     OtherManifest,
     /// A chunk does not match its hash.
     #[error("chunk {chunk} was damaged in transit or at its source")]
     Damaged { chunk: u32 },
     /// The program is longer than announced.
-    #[error("the program has {bytes} bytes, but only {bytes_max} were announced")]
+    #[error("the program's executable has {bytes} bytes, but its sender declared only {bytes_max}")]
     TooLong { bytes: u64, bytes_max: u64 },
     /// An I/O error.
     #[error(transparent)]

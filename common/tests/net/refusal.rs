@@ -43,7 +43,7 @@ async fn server_of_another_cluster_is_rejected() {
     let error = soon(dial(&endpoint, server.address)).await.unwrap_err();
     assert_eq!(*cause(&error), Cause::PeerOfOtherCluster);
     assert!(!error.retry_can_help());
-    assert!(chain(&error).ends_with("it belongs to another cluster"), "{}", chain(&error));
+    assert!(chain(&error).ends_with("the peer belongs to another cluster"), "{}", chain(&error));
 }
 
 #[tokio::test]
@@ -156,7 +156,7 @@ async fn worker_that_acts_as_a_client_is_refused_but_stays_connected() {
             chain(&error),
             format!(
                 "coordinator c1 at {address} refused the link: a worker may not open a client link \
-                 to a coordinator; use an identity of another role"
+                 to a coordinator; connect with a certificate that was issued for another role"
             )
         );
         let told = soon(server.refusals.recv()).await.unwrap();

@@ -69,7 +69,7 @@ impl Lender for Store {
     fn lend(&self, blob: BlobId) -> Option<Lent> {
         let blob = self.hold(&blob)?;
         let file = blob.lend().unwrap_or_else(|error| {
-            tracing::warn!(blob = %blob.id(), error = chain(&error), "cannot share a blob's file with a local process");
+            tracing::warn!(blob = %blob.id(), error = chain(&error), "cannot share a blob's file with another allhands process on this machine");
             None
         })?;
         Some(Lent { manifest: Arc::clone(blob.manifest()), file, stored: true })
@@ -128,7 +128,7 @@ impl Neighbours {
         others.iter().take(ASKED_MAX).find_map(|socket| {
             let lent = ask(socket, self.silence, blob).unwrap_or_else(|error| {
                 // Its process may have ended in this moment.
-                tracing::debug!(?socket, %error, "a local peer does not answer");
+                tracing::debug!(?socket, %error, "another allhands process on this machine does not answer a request for a blob");
                 if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
                     self.silent().insert(socket.clone(), Instant::now());
                 }
@@ -154,7 +154,7 @@ impl Neighbours {
         let blob = self.store.reserve_part(manifest, 0..0).ok()?;
         let gathered = blob.gather_beside(bytes.clone(), Some(&file));
         let in_use = gathered.inspect_err(|error| {
-            tracing::debug!(blob = %id, error = chain(error), "cannot import a blob from a local peer");
+            tracing::debug!(blob = %id, error = chain(error), "cannot copy a blob from another allhands process on this machine");
         });
         in_use.ok().filter(|in_use| in_use.blob().has(bytes))
     }
@@ -172,7 +172,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
             Ok((asker, _)) => asker.into_std(),
             Err(error) => {
                 // Out of file descriptors. Accepting works again once one is closed.
-                tracing::warn!(%error, "cannot accept blob requests from local peers");
+                tracing::warn!(%error, "cannot accept blob requests from other allhands processes on this machine");
                 tokio::time::sleep(PATIENCE).await;
                 continue;
             }
@@ -180,7 +180,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
         let lender = Arc::clone(&lender);
         answers.spawn_blocking(move || {
             if let Err(error) = asker.and_then(|asker| answer(asker, &*lender)) {
-                tracing::debug!(%error, "cannot answer a local peer");
+                tracing::debug!(%error, "cannot answer a blob request from another allhands process on this machine");
             }
         });
     }

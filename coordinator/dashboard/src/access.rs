@@ -37,7 +37,7 @@ pub(crate) async fn check_origin(
         let name = host.host().trim_matches(['[', ']']);
         if name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             return Err(Problem::forbidden(
-                "These pages are served as localhost or 127.0.0.1 only.",
+                "Open the dashboard at localhost or 127.0.0.1: other host names are refused.",
             ));
         }
     } else if !peer.is_encrypted {

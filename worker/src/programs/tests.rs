@@ -138,7 +138,7 @@ async fn oversized_or_wrong_platform_programs_are_refused() {
     let shorter = Program { bytes: 3, ..program(b"0123") };
     let (step, _) = fetch_from(&mut programs, shorter, |piece| piece_of(b"0123", piece)).await;
     let Step::Failed(_, Cause::Program { message }) = step else { panic!("{step:?}") };
-    assert!(message.contains("3 were announced"), "{message}");
+    assert!(message.contains("declared only 3"), "{message}");
     let mut newer = program(b"xyz");
     newer.platform.glibc = Some((2, 99));
     let Step::Failed(_, Cause::Program { message }) = programs.fetch(newer) else { panic!() };

@@ -429,7 +429,7 @@ fn oversized_call_is_reported_with_its_size() {
     let error = parallel.map(["x".repeat(5 << 20)], length).unwrap_err();
     let text = error.to_string();
     assert!(
-        text.starts_with("the arguments of task 0, ")
+        text.starts_with("cannot send the arguments of task 0, ")
             && text.contains(": 5242888 bytes, the limit is"),
         "{text}"
     );
@@ -438,8 +438,7 @@ fn oversized_call_is_reported_with_its_size() {
         let error = parallel.run([delayed(square)(1)]).unwrap_err();
         let message = error.to_string();
         assert!(
-            message
-                .starts_with("the call's name, environment variables and function list take 20972"),
+            message.contains("(name, environment variables, list of functions) take 20972"),
             "{message}"
         );
         assert!(

@@ -211,8 +211,8 @@ impl Client {
             (_, JobState::Refused) => {}
             (Purpose::Detached { .. }, JobState::Open(job)) => {
                 let reason = format!(
-                    "job {job} accepts no more calls, because this program was disconnected for \
-                     longer than its lease. The calls already submitted continue: get their \
+                    "job {job} accepts no more calls, because this program was disconnected from \
+                     the cluster for too long. The calls already submitted continue: get their \
                      results with `Cluster::job`"
                 );
                 self.lose_job(reason, out);

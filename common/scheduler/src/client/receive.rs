@@ -214,7 +214,11 @@ impl Client {
         }
         if batch.is_wanted() {
             out.push(Action::End { batch: id, end });
-            self.cancel(id, "the cluster refused part of the batch".into());
+            self.cancel(
+                id,
+                "the batch is cancelled because the cluster refused to accept some of its tasks"
+                    .into(),
+            );
         }
     }
 

@@ -120,11 +120,14 @@ impl Attempts {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
             if !listed && (!attempt.open.is_empty() || !attempt.owed.is_empty()) {
-                return broken("every attempt is listed by its worker", format!("attempt {id}"));
+                return broken(
+                    "an unfinished attempt must be in its worker's list of attempts",
+                    format!("attempt {id}"),
+                );
             }
             if attempt.is_over() {
                 return broken(
-                    "an attempt without unfinished tasks is removed",
+                    "the leader must forget an attempt once all its tasks have finished",
                     format!("attempt {id}"),
                 );
             }
@@ -132,7 +135,8 @@ impl Attempts {
         for (worker, worker_state) in workers.iter() {
             if let Some(id) = worker_state.attempts.iter().find(|id| !self.all().contains_key(id)) {
                 return broken(
-                    "every attempt that a worker lists exists",
+                    "every attempt in a worker's list must also be in the leader's table of \
+                     attempts",
                     format!("{id} of worker {worker}"),
                 );
             }

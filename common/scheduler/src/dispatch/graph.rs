@@ -533,14 +533,16 @@ fn unreadable(task: TaskId) -> Cause {
 fn failed(end: TaskId, fate: Fate<'_>) -> Cause {
     let (root, message) = match fate {
         Fate::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
-        Fate::Fault(FaultKind::Returned) => (end, "returned an error of its own".to_string()),
+        Fate::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
         Fate::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
-        Fate::Fault(FaultKind::Cycle) => {
-            (end, "returned an execution that waits for its own result".into())
-        }
+        Fate::Fault(FaultKind::Cycle) => (
+            end,
+            "can never finish: it returned a handle on a task whose result depends on itself"
+                .into(),
+        ),
         Fate::Stopped(rest) => (end, rest.cause.to_string()),
         Fate::Unknown | Fate::Unfinished | Fate::Value | Fate::Forwarded(_) => {
-            (end, "has no outcome".into())
+            (end, "has neither a result nor an error on record".into())
         }
     };
     Cause::DependencyFailed { root, message }

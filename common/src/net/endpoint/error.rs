@@ -39,7 +39,7 @@ pub enum ConnectError {
     Invalid { address: SocketAddr, source: quinn::ConnectError },
     #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
-    #[error("nothing answers over UDP, and {cause}")]
+    #[error("the cluster does not answer over UDP, and {cause}")]
     Tunnel { cause: String },
     #[error("{address} presented a certificate that is not an allhands certificate")]
     Stranger { address: SocketAddr, source: PeerIdentityError },

@@ -21,8 +21,8 @@ pub enum OpenError {
         source: LinkError,
     },
     #[error(
-        "a {purpose} link cannot send {out:?} frames and receive {back:?} frames; this is a bug \
-         in allhands"
+        "wrong frame kinds for a {purpose} connection ({out:?} outgoing, {back:?} incoming); this \
+         is a bug in allhands"
     )]
     Kinds { purpose: Purpose, out: Kind, back: Kind },
 }
@@ -54,8 +54,8 @@ pub enum AdmitError {
         source: LinkError,
     },
     #[error(
-        "a {purpose} link cannot send {out:?} frames and receive {back:?} frames; this is a bug \
-         in allhands"
+        "wrong frame kinds for a {purpose} connection ({out:?} outgoing, {back:?} incoming); this \
+         is a bug in allhands"
     )]
     Kinds { purpose: Purpose, out: Kind, back: Kind },
 }

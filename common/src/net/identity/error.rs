@@ -36,7 +36,7 @@ pub enum IdentityError {
     OtherKey { place: PathBuf },
     #[error("{place}/cert.pem was not issued by {place}/ca.pem; do not mix folders of two clusters", place = place.display())]
     OtherAuthority { place: PathBuf },
-    #[error("{place} now holds the identity of {found}, but this process is {own}; restart it with the right identity", place = place.display())]
+    #[error("the certificate in {place} was replaced by one for {found}, but this process runs as {own}; restart the process with the right certificate", place = place.display())]
     Another { place: PathBuf, found: String, own: String },
     #[error("{path} is not usable as the cluster's CA certificate", path = path.display())]
     Authority { path: PathBuf, source: TlsError },

@@ -194,7 +194,10 @@ pub enum PutError {
     },
     /// The bytes changed while they were stored, because they map a file that is being written. Trying again helps once
     /// the writing is done.
-    #[error("the data changed while it was being stored: its file is being written")]
+    #[error(
+        "the source file was modified while its data was being stored; try again once nothing \
+         writes to it"
+    )]
     Changed,
     /// There are more bytes than a blob may have. Trying again cannot help.
     #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
@@ -213,13 +216,12 @@ pub enum PutError {
         source: io::Error,
     },
     /// The blob was partly here, and the rest cannot be written. Trying again may help.
-    #[error(
-        "cannot store the data: an incomplete copy is already in the store, and completing it \
-         failed"
-    )]
+    #[error("cannot store the data: part of it is already on disk, but writing the rest failed")]
     Rest(#[source] WriteError),
     /// The blob was here before, and cannot be checked. Trying again may help.
-    #[error("cannot store the data: a copy is already in the store, and verifying it failed")]
+    #[error(
+        "cannot store the data: it is already on disk, but that copy cannot be read to verify it"
+    )]
     Check(#[source] ReadError),
 }
 
@@ -230,7 +232,7 @@ pub enum PinError {
     #[error("blob {id} is not in the store")]
     Unknown { id: BlobId },
     /// It is pinned and cannot be removed. Trying again helps after it is released.
-    #[error("blob {id} is protected from removal by {owner} and {others} others")]
+    #[error("cannot remove blob {id}: it is still needed by {owner} and {others} other owners")]
     Pinned {
         id: BlobId,
         /// One of its owners.

@@ -24,7 +24,7 @@ pub enum GatherError {
     #[error(transparent)]
     NoSpace(ReserveError),
     /// A chunk that another blob has cannot be written.
-    #[error("cannot copy a chunk from another blob")]
+    #[error("cannot copy a chunk from a local blob that contains the same data")]
     Copy(#[source] WriteError),
 }
 

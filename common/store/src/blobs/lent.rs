@@ -63,7 +63,7 @@ impl Store {
         let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
         let linked = self.shared.layout.incoming(number);
         if let Err(error) = self.shared.disk.link(file, &linked) {
-            tracing::debug!(blob = %id, %error, "cannot hard-link a file from another store");
+            tracing::debug!(blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
             return Ok(None);
         }
         let shared = self.take_in(manifest, body, &linked);
@@ -91,7 +91,7 @@ impl Store {
         let named = self.shared.disk.rename(linked, &body.paths.bytes);
         if let Err(error) = named.and_then(|()| self.write_entry(&body.paths, manifest, used, true))
         {
-            tracing::debug!(blob = %body.id, %error, "cannot import a file from another store");
+            tracing::debug!(blob = %body.id, %error, "cannot move a hard-linked blob file into place in this process's data directory");
             self.clear(&body.paths);
             return Ok(None);
         }

@@ -39,7 +39,9 @@ impl fmt::Display for Owner {
 
 /// A text that names no owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("invalid blob owner: expected job-NUMBER, cache or lease-NUMBER")]
+#[error(
+    "cannot parse the name of a blob's owner: expected `job-NUMBER`, `cache` or `lease-NUMBER`"
+)]
 pub struct ParseOwnerError;
 
 impl FromStr for Owner {

@@ -27,8 +27,8 @@ pub enum InPlaceError {
     NotAFile { path: PathBuf },
     /// The file has changed. Opening it again helps once nobody writes it.
     #[error(
-        "{path} was changed after it was opened: open it again, and write changes to a new file \
-         while this one is in use"
+        "{path} was changed after it was opened: open it again; to avoid this, write changes to a \
+         new file instead"
     )]
     Changed { path: PathBuf },
     /// The position is beyond the file's end. Trying again cannot help.

@@ -216,7 +216,8 @@ impl Fetcher {
         }
         if self.order.len() != self.blobs.len() {
             return wrong(format!(
-                "the download queue has {} entries, but {} blobs are being fetched",
+                "the download queue must have one entry per blob being fetched, but has {} \
+                 entries for {} blobs",
                 self.order.len(),
                 self.blobs.len()
             ));
@@ -228,7 +229,9 @@ impl Fetcher {
             *requests += 1;
             *came += u32::from(request.came);
             if let Some(other) = pieces.insert((request.blob, request.piece), *number) {
-                return wrong(format!("requests {other:?} and {number:?} are duplicates"));
+                return wrong(format!(
+                    "requests {other:?} and {number:?} ask for the same part of the same blob"
+                ));
             }
             let Some(blob) = self.blobs.get(&request.blob) else {
                 return wrong(format!(
@@ -239,8 +242,8 @@ impl Fetcher {
                 && (blob.open.contains(chunk) || !blob.is_missing(chunk))
             {
                 return wrong(format!(
-                    "request {number:?} is for a chunk that is still to be requested, or is not \
-                     missing"
+                    "request {number:?} is in flight, but its chunk is marked as not yet \
+                     requested or as not needed"
                 ));
             }
         }
@@ -249,12 +252,15 @@ impl Fetcher {
                 || self.loads.get(peer).is_none_or(|held| (held.requests, held.came) != **load)
         }) {
             return wrong(format!(
-                "the request counts {load:?} for {peer:?} exceed the limit, or differ from the \
-                 recorded counts"
+                "too many requests to {peer:?} are in flight, or their counters are wrong: a \
+                 recount gives {load:?} (requests, answers not yet stored)"
             ));
         }
         if loads.len() != self.loads.len() {
-            return wrong("a peer without pending requests is counted as busy".to_owned());
+            return wrong(
+                "a request counter is still kept for a peer that has no requests in flight"
+                    .to_owned(),
+            );
         }
         self.blobs.values().try_for_each(|blob| {
             let in_flight = pieces.keys().filter(|(id, _)| *id == blob.id).count();

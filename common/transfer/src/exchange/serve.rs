@@ -290,18 +290,27 @@ impl Server {
         let wrong = |what: &str| Err(Violation(what.to_owned()));
         let sending: usize = self.askers.values().map(|asker| asker.sending.len()).sum();
         if sending != self.sending as usize || self.sending > config.total_sends_max {
-            return wrong("the count of chunks being sent is wrong, or too high");
+            return wrong(
+                "the counter of chunks being sent differs from their actual number, or exceeds \
+                 the limit",
+            );
         }
         let parked: usize = self.askers.values().map(|asker| asker.parked.len()).sum();
         if parked != self.parked.values().map(BTreeSet::len).sum::<usize>() {
-            return wrong("a waiting request is missing from one of its two indexes");
+            return wrong(
+                "the per-peer and per-chunk lists of waiting requests differ in their total \
+                 length",
+            );
         }
         for (peer, asker) in &self.askers {
             if asker.sending.len() > config.asker_sends_max as usize {
                 return wrong("too many chunks are in flight to one peer");
             }
             if asker.queue.is_empty() == self.turn.contains(peer) {
-                return wrong("a peer's place in the send order does not match its request queue");
+                return wrong(
+                    "a peer must be in the round-robin send queue if and only if it has queued \
+                     requests",
+                );
             }
         }
         Ok(())

@@ -29,8 +29,8 @@ pub enum FetchError {
     )]
     Length { blob: BlobId, expected: u64, bytes: u64 },
     #[error(
-        "{node} says that blob {blob} is {bytes} bytes long, but its handle says {expected}, and \
-         no other node has a copy; store the data again with `put`"
+        "cannot fetch blob {blob}: the only copy, on {node}, is {bytes} bytes long instead of the \
+         expected {expected}; store the data again with `put`"
     )]
     OtherLength { node: Node, blob: BlobId, expected: u64, bytes: u64 },
     #[error("blob {blob} was not fetched in time{missing}", missing = Missing(missing))]
@@ -107,8 +107,8 @@ impl core::fmt::Display for Absent<'_> {
             [] => Ok(()),
             clients => write!(
                 f,
-                "; reported to have the data, but not connected: {}; check that they can reach \
-                 this machine's data address",
+                "; these programs should have the data, but are not connected: {}; check that \
+                 they can reach this machine's data address",
                 Names(clients)
             ),
         }

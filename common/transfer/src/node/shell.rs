@@ -266,7 +266,10 @@ impl Shell {
             && !self.askers.contains_key(&peer)
             && let Some((_, _, Some(connection))) = self.peers.route_to(peer)
         {
-            connection.close(CloseCode::Done, "no more chunks are needed");
+            connection.close(
+                CloseCode::Done,
+                "the connection is idle: this process has nothing left to download",
+            );
         }
     }
 

@@ -37,7 +37,10 @@ impl ChunkStore for Store {
                     format!("no room for the bytes {wanted:?} of blob {blob}")
                 }
                 GatherError::Check(_) | GatherError::Copy(_) => {
-                    format!("cannot scan blob {blob}")
+                    format!(
+                        "cannot verify or copy the chunks of blob {blob} that are already on this \
+                         machine"
+                    )
                 }
             };
             failed(what, true, source)

@@ -63,7 +63,7 @@ pub(crate) fn track_rows<'r, 'a>(run: &Run, tracks: &'r Tracks<'a>) -> Vec<Row<'
 
 pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Markup {
     if rows.is_empty() {
-        return html! { p.quiet { "No task attempts are recorded here." } };
+        return html! { p.quiet { "No task activity is recorded for this part of the timeline." } };
     }
     let width = window.end - window.start;
     let x = |at: u64| percent((at - window.start) as f64 / width as f64);

@@ -29,7 +29,7 @@ pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
     html! {
         @match (groups.len(), run.summary.counts.failed) {
             (0, 0) => p.quiet { "No task has failed." },
-            (0, _) => p.quiet { "No failed attempt is recorded. The overview has the first error." },
+            (0, _) => p.quiet { "Tasks have failed, but their details were not recorded. The job's overview shows the first error." },
             _ => p.quiet { "Every failed attempt is counted, even if a retry succeeded." },
         }
         @for group in groups.chunks(ROWS).nth(page).unwrap_or_default() {

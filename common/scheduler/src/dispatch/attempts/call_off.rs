@@ -140,7 +140,7 @@ pub(in crate::dispatch) fn cancel_tasks(
     let job = state.batches.get(&batch).and_then(|batch| state.job_of(batch));
     if job.is_some_and(|job| job.owner == owner) {
         let failed =
-            cancelled("another task has cancelled it, and no longer needs the result".into());
+            cancelled("another task cancelled this one, and no longer needs the result".into());
         out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
     }
 }

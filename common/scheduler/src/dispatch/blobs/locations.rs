@@ -121,7 +121,8 @@ impl ChunkLocations {
             let empty = |seen: &Seen| seen.here.is_empty() && seen.coming.is_empty();
             if blobs.is_empty() || blobs.len() > SEEN_BLOBS_MAX || blobs.values().any(empty) {
                 return Some(format!(
-                    "worker {worker} is recorded as holding chunks of {} blobs",
+                    "the record of which chunks worker {worker} holds ({} blobs) is empty, too \
+                     long, or has an empty entry",
                     blobs.len()
                 ));
             }
@@ -130,11 +131,17 @@ impl ChunkLocations {
         for ((blob, first), (behind, worker)) in &self.last {
             let overlaps = end.is_some_and(|(of, end)| of == *blob && end > *first);
             if overlaps || behind <= first || !is_known(*worker) {
-                return Some(format!("chunks {first}..{behind} of {blob} went to {worker}"));
+                return Some(format!(
+                    "invalid record that chunks {first}..{behind} of blob {blob} were assigned to \
+                     worker {worker}: the range is empty or overlaps another, or the worker is \
+                     unknown"
+                ));
             }
             end = Some((*blob, *behind));
         }
-        (self.last.len() > LAST_RUNS_MAX).then(|| "too many chunk locations are recorded".into())
+        (self.last.len() > LAST_RUNS_MAX).then(|| {
+            "the leader's table of chunks assigned to workers exceeds its size limit".into()
+        })
     }
 
     fn change(&mut self, worker: WorkerId, blob: BlobId, change: impl FnOnce(&mut Seen)) {

@@ -126,8 +126,8 @@ impl Dispatcher {
             }
             Fate::Fault(FaultKind::Cycle) => Ending::Failed {
                 reason:
-                    "the task returned an execution whose result is this task's own result, which \
-                     is a cycle"
+                    "the task can never have a result: it returned a task handle (an execution) \
+                     that leads back to the task itself"
                         .into(),
             },
             Fate::Stopped(rest) => Ending::Failed { reason: format!("{}", rest.cause) },

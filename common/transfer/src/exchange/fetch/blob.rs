@@ -247,7 +247,9 @@ impl Blob {
     pub(super) fn check(&self, in_flight: usize, config: &Config) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(format!("{}: {what}", self.id)));
         if self.in_flight as usize != in_flight {
-            return wrong("the blob's request count is wrong");
+            return wrong(
+                "the blob's counter of requests in flight differs from their actual number",
+            );
         }
         if self.waiters.is_empty() {
             return wrong("a blob is being fetched although nothing waits for it");
@@ -256,15 +258,21 @@ impl Blob {
             return wrong("too many peers are recorded as sources of one blob");
         }
         if self.holders.keys().any(|peer| self.quarantined.contains(peer)) {
-            return wrong("a quarantined peer is still listed as a source of the blob");
+            return wrong(
+                "a peer that was banned for sending bad data is still listed as a source of the \
+                 blob",
+            );
         }
         if self.open.iter().any(|run| self.here.intersection(run).next().is_some()) {
-            return wrong("a chunk is both stored and still to be requested");
+            return wrong(
+                "a chunk is already stored, but is still on the list of chunks to request",
+            );
         }
         if self.retries.keys().any(|chunk| self.open.contains(*chunk) || self.here.contains(*chunk))
         {
             return wrong(
-                "a chunk that is queued for a retry is already stored, or still to be requested",
+                "a chunk on the retry list is already stored, or is also on the list of chunks to \
+                 request now",
             );
         }
         if self.waiters.values().any(|waiter| {
@@ -272,8 +280,8 @@ impl Blob {
                 || (waiter.reserved && waiter.left == 0)
         }) {
             return wrong(
-                "a pending download has a wrong count of missing chunks, or still waits although \
-                 none is missing",
+                "a download has miscounted its missing chunks, or is still waiting although all \
+                 its chunks have arrived",
             );
         }
         Ok(())

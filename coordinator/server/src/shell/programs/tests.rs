@@ -253,7 +253,7 @@ async fn oversized_program_is_refused() {
     rig.say(FIRST, BYTES, Piece::Manifest);
     rig.work().await;
     let reason = rig.refused();
-    assert!(reason.contains("3 were announced"), "{reason}");
+    assert!(reason.contains("declared only 3"), "{reason}");
 }
 
 #[test]
