@@ -350,7 +350,7 @@ step_too_large() {
     mkdir "$weights" && truncate --size 1GB "$weights"/{1..8}
     program -c 'import allhands; allhands.task(abs)(1)' 2>"$dir/said" || true
     rm -r "$weights"
-    grep 'to worker node-1: the files take .* limited to 4000 MB' "$dir/said" || fail "$(cat "$dir/said")"
+    grep 'to worker node-1: the files take .* may store only 4000 MB' "$dir/said" || fail "$(cat "$dir/said")"
     down
 }
 

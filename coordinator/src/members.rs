@@ -56,22 +56,24 @@ enum Step {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
     #[error(
-        "coordinator {0} is being added: repeat the `allhands member` command that adds it, or \
-         run `allhands member remove {0}`"
+        "coordinator {0} is still being added: first finish adding it by repeating its `allhands \
+         member` command, or run `allhands member remove {0}`"
     )]
     OneAtATime(NodeId),
-    #[error("coordinator {0} is the only one: replace it, or add another one first")]
+    #[error(
+        "cannot remove coordinator {0}, the cluster's only one: replace it, or add another one first"
+    )]
     Last(NodeId),
     #[error("there is no coordinator {missing}: the coordinators are {}", list(.all))]
     Nobody { missing: NodeId, all: BTreeSet<NodeId> },
     #[error(
-        "coordinator {id} is already a member, at {at}; if it has moved, give its new address in \
-         --members of the others"
+        "coordinator {id} is already a member, at {at}; if it has moved, put its new address in \
+         the other coordinators' --members"
     )]
     Elsewhere { id: NodeId, at: String },
     #[error(
-        "the cluster would stop: it would need {} of the coordinators {}, and cannot reach {}. \
-         Start those, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
+        "the cluster would stop after this change: it would need {} of the coordinators {}, and \
+         cannot reach {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
     )]
     Majority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
@@ -214,7 +216,9 @@ impl MembershipChanger {
             }
             (Step::RemoveLearner(id), _) => {
                 self.node.remove_learner(id).await?;
-                underway(format!("coordinator {id} no longer receives the Raft log"))
+                underway(format!(
+                    "coordinator {id} is being removed: it no longer receives the Raft log"
+                ))
             }
             (Step::Done, _) => self.finish(operator, change, &membership).await,
         }
@@ -310,8 +314,8 @@ fn summary(all: &BTreeMap<NodeId, String>) -> String {
     let count = all.len();
     let advice = match count % 2 {
         0 => format!(
-            ". {count} coordinators tolerate the loss of {}, the same as {} would: add or remove \
-             another one",
+            ". A cluster of {count} coordinators survives losing {} of them, and so does a cluster \
+             of {}: add or remove one to get an odd number",
             (count - 1) / 2,
             count - 1
         ),
@@ -397,7 +401,7 @@ mod tests {
             |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(
             summary_of(&[1, 3]),
-            "the coordinators are 1=c1:1,3=c3:1. 2 coordinators tolerate the loss of 0, the same as 1 would: add or remove another one"
+            "the coordinators are 1=c1:1,3=c3:1. A cluster of 2 coordinators survives losing 0 of them, and so does a cluster of 1: add or remove one to get an odd number"
         );
         assert_eq!(summary_of(&[1, 2, 4]), "the coordinators are 1=c1:1,2=c2:1,4=c4:1");
     }

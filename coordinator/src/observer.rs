@@ -77,7 +77,8 @@ impl Observer {
         match is_heard {
             false => Err(NO_LEADER),
             true if applied != leadership.leader => Err(
-                "this coordinator is catching up: it has not yet applied the Raft log up to the current leader's election",
+                "this coordinator is catching up: it has not yet applied all Raft log entries from \
+                 before the current leader was elected",
             ),
             true => Ok(()),
         }

@@ -39,15 +39,17 @@ pub enum RecoveryError {
     Empty { dir: PathBuf },
     /// The identity is not a coordinator's.
     #[error(
-        "the identity belongs to `{name}`: give the folder of the coordinator that had this \
-         directory"
+        "the identity belongs to `{name}`, which is not a coordinator: pass the identity folder of \
+         the coordinator that used this data directory"
     )]
     Identity {
         /// The identity's name.
         name: String,
     },
     /// The coordinator is no longer a member.
-    #[error("{name} was removed from the cluster: take the directory of another coordinator")]
+    #[error(
+        "{name} was removed from the cluster: recover from the data directory of another coordinator"
+    )]
     Removed {
         /// The coordinator's name.
         name: String,

@@ -50,7 +50,8 @@ pub enum RunError {
     Bind(#[from] BindError),
     /// The certificate is another coordinator's.
     #[error(
-        "the identity belongs to `{name}`, but this is {expected}: give it the identity folder of {expected}"
+        "the identity belongs to `{name}`, but this coordinator was started as {expected}: pass \
+         the identity folder of {expected}"
     )]
     Identity {
         /// The name in the certificate.
@@ -77,7 +78,10 @@ pub enum RunError {
     #[error("the coordinator cannot join the cluster")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
-    #[error("the coordinator had to stop. Its acknowledged data is in {dir}{}", advice(source))]
+    #[error(
+        "the coordinator had to stop. Everything that it reported as stored is in {dir}{}",
+        advice(source)
+    )]
     Stopped {
         /// Its data directory.
         dir: PathBuf,

@@ -51,7 +51,7 @@ def name_of(function: Any) -> str:
 
 
 def unsendable(name: str, error: Exception) -> Exception:
-    return unpicklable(f"the task to send it to the workers, a call of {name}", error)
+    return unpicklable(f"the task to send it to the workers (the task calls {name})", error)
 
 
 def not_a_call(item: object) -> TypeError:

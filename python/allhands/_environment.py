@@ -273,7 +273,9 @@ def make_copies_writable() -> None:
 def warn_of_own_python() -> None:
     """Warn once if tasks use the worker's own Python, whose packages may differ."""
     if cause := os.environ.pop(f"{PYTHON_TREE}_ERROR", None):
-        text = f"tasks use the worker's own {sys.executable} and its packages: {cause}"
+        text = (
+            f"tasks use the worker's own {sys.executable} and packages, not the program's: {cause}"
+        )
         warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 

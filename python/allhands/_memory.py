@@ -200,7 +200,7 @@ class NotMemorizedResult(MemorizedResult[T]):
         8
         """
         if not self._values:
-            raise KeyError("the result was cleared")
+            raise KeyError("the result was dropped by an earlier call of clear()")
         return self._values[0]
 
     def clear(self) -> None:

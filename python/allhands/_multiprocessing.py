@@ -140,7 +140,9 @@ def _answer(request: bytes) -> bytes:
     try:
         identity, name, call = pickle.loads(request)
         if identity not in _objects:
-            raise ClusterError("cannot use this multiprocessing object: the program has deleted it")
+            raise ClusterError(
+                "cannot use this multiprocessing object: the main program has deleted it"
+            )
         found = getattr(_objects[identity], name)
         if call is not None:
             value = found(*call[0], **call[1])

@@ -158,7 +158,7 @@ class _StatePickler(pickle.Pickler):
 def _is_compared(buffer: pickle.PickleBuffer) -> bool:
     view = memoryview(buffer)
     if not view.readonly and view.nbytes > INLINE_BYTES_MAX:
-        raise OverflowError("the buffer is too large to compare")
+        raise OverflowError("cannot check a function's state for changes: a buffer is too large")
     return not view.readonly
 
 

@@ -55,7 +55,9 @@ impl Array {
     fn slice(&self, start: usize, end: usize) -> PyResult<Self> {
         let shared = self.0.get()?;
         if start > end || end > shared.len() {
-            return Err(PyBufferError::new_err("an array reaches beyond the end of its file"));
+            return Err(PyBufferError::new_err(
+                "cannot slice a shared array: the byte range is out of bounds",
+            ));
         }
         Ok(Self::new(shared.slice(start..end)))
     }

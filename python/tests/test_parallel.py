@@ -74,7 +74,7 @@ def test_exception_from_the_input_iterator_propagates(parallel):
 
 @pytest.mark.parametrize("place", [0, 50])
 def test_unpicklable_argument_raises_pickling_error(parallel, place):
-    with pytest.raises(pickle.PicklingError, match=r"a call of id.*lock"):
+    with pytest.raises(pickle.PicklingError, match=r"the task calls id.*lock"):
         parallel()(delayed(id)(threading.Lock() if n == place else n) for n in range(100))
 
 

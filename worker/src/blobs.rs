@@ -221,7 +221,7 @@ impl Blobs {
             // A file in place that is also sent to other machines is requested by its blob id.
             None => match self.named(&id) {
                 Some(file) => return self.lend_file(file, range),
-                None => return Err(lost("is not in any store that this worker can reach")),
+                None => return Err(lost("is not stored on this worker")),
             },
         };
         let lend = |range: Range<u64>| {
@@ -273,7 +273,10 @@ impl Blobs {
     fn lend_file(&self, file: FileRef, range: Range<u64>) -> Result<Lent, Cause> {
         let found = self.files().open.get(&file).and_then(Weak::upgrade);
         let found = found.ok_or_else(|| Cause::BlobLost {
-            message: format!("{} is no longer open in the calling program", Content::File(file)),
+            message: format!(
+                "{} was closed by the program that submitted the task",
+                Content::File(file)
+            ),
             blob: None,
         })?;
         let range = window::around(&range, file.bytes, window::BYTES_MAX);

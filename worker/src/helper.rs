@@ -49,7 +49,7 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
         );
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return format!("cannot set the executor's parent-death signal: {error}");
+        return format!("cannot make the executor process exit when its worker does: {error}");
     }
     if getppid() != Some(worker) {
         return "the worker has died".to_owned();

@@ -60,7 +60,7 @@ pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
     PIECES_MAX <= allhands_store::cell::SLOTS,
-    "the shared memory needs one entry for each queued range of tasks"
+    "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 
 /// How long an executor that was told to stop may take before it is killed. An interpreter runs its exit handlers.

@@ -84,7 +84,7 @@ pub enum RunError {
     )]
     System(#[source] io::Error),
     /// Its program store cannot be opened.
-    #[error("cannot open the program store")]
+    #[error("cannot open the folder in which the worker stores executables")]
     Programs(#[source] io::Error),
     /// All coordinators refuse the worker for good, for example because its identity has expired or is of another cluster.
     #[error("no coordinator accepts this worker, and retrying will not help{}", Lines(causes))]
@@ -281,8 +281,8 @@ impl Shell {
             Wish::Stay => AgentEvent::Leaving(false),
             Wish::HandOver => {
                 tracing::info!(
-                    "the worker is idle, but stays until its arrays and results are copied \
-                     elsewhere or no longer needed"
+                    "the worker is idle, but will not exit until the arrays and results that it \
+                     stores are copied elsewhere or no longer needed"
                 );
                 AgentEvent::Leaving(true)
             }

@@ -268,8 +268,8 @@ impl Trees {
         if needed > quota {
             let (needed, quota) = (needed.div_ceil(1_000_000), quota / 1_000_000);
             return Err(TreeError::Unfit(format!(
-                "the files take {needed} MB, but the worker's store is limited to {quota} MB: \
-                 raise its --store-bytes, or send fewer files"
+                "the files take {needed} MB, but the worker may store only {quota} MB: raise its \
+                 --store-bytes, or send fewer files"
             )));
         }
         Ok(())

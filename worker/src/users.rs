@@ -95,7 +95,8 @@ impl UserIds {
         let is_free = |id: &u32| !given.values().any(|other| other == id) && !(self.is_in_use)(*id);
         let id = (start..=last).chain(first..start).find(is_free).ok_or_else(|| {
             io::Error::other(format!(
-                "no user id is left for {owner}: widen the worker's --user-ids"
+                "no Unix user id is free to run the tasks of {owner}: widen the worker's \
+                 --user-ids range"
             ))
         })?;
         let lines = given.iter().map(|(name, id)| (name.as_str(), *id)).chain([(owner, id)]);

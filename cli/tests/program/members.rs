@@ -121,10 +121,9 @@ pub(crate) fn all_initial_coordinators_are_replaced_under_load() {
     load.goes_on();
 
     let (four, at) = newcomers.start(4);
-    assert!(
-        member(&dev, ["add", &at])
-            .contains("4 coordinators tolerate the loss of 1, the same as 3 would")
-    );
+    assert!(member(&dev, ["add", &at]).contains(
+        "A cluster of 4 coordinators survives losing 1 of them, and so does a cluster of 3"
+    ));
     load.goes_on();
 
     // Whoever leads ends while the next one is being added; the order goes on.

@@ -128,7 +128,7 @@ pub(crate) fn an_operator_cancels_a_group() {
     let (code, _, error) = run(&mut dev.ask(["cancel", id, "--group", "late"]));
     assert!(code != Some(0) && error.contains("--group needs a job"), "{error}");
     let printed = output(&mut dev.ask(["cancel", &job, "--group", "none"]));
-    assert!(printed.contains("nothing of group none is left"), "{printed}");
+    assert!(printed.contains("no tasks left to cancel in group none"), "{printed}");
     let printed = output(&mut dev.ask(["cancel", &job, "--group", "late"]));
     assert!(printed.contains("group late"), "{printed}");
     for call in &late {

@@ -19,8 +19,9 @@ fn sources(dev: &Dev, flag: [&str; 2]) -> [String; 2] {
         eventually("the worker has the program", || {
             assert_eq!(parallel.run([1, 2].map(delayed(|n: u8| n))).unwrap(), [1, 2]);
             let log = std::fs::read_to_string(log).unwrap();
-            let line =
-                log.lines().find(|line| line.contains("chunks of a program have arrived"))?;
+            let line = log
+                .lines()
+                .find(|line| line.contains("downloaded parts of a program's executable"))?;
             Some(line.split_once("from=")?.1.trim_matches('"').to_owned())
         })
     });

@@ -201,19 +201,21 @@ impl Cause {
             Self::Cancelled => "Tasks ran and were cancelled",
             Self::Data => "Tasks waited for data",
             Self::LostWorker => "A worker was lost",
-            Self::Unread => "Idle: results were not read",
-            Self::Memory => "Idle: too little memory",
-            Self::Resource => "Idle: a resource was in use",
-            Self::Cap => "Idle: limited by n_jobs",
-            Self::OtherJobs => "Other jobs had the slots",
-            Self::Starting => "Idle: the program was starting",
-            Self::Short => "Idle: tasks are very short",
-            Self::Handover => "Idle: tasks were queued on a worker",
-            Self::Queue => "Idle: no worker could take the tasks",
-            Self::Dependencies => "Idle: tasks waited for each other",
-            Self::Tail => "Idle: only the last tasks were left",
-            Self::Delay => "Idle: tasks were delayed",
-            Self::Program => "Idle: no tasks",
+            Self::Unread => "Slots were idle: the program had unread results",
+            Self::Memory => "Slots were idle: tasks waited for memory",
+            Self::Resource => "Slots were idle: tasks waited for a resource that they requested",
+            Self::Cap => "Slots were idle: the n_jobs limit was reached",
+            Self::OtherJobs => "Other jobs were using the slots",
+            Self::Starting => "Slots were idle: workers were starting the program",
+            Self::Short => "Slots were idle: tasks finished faster than new ones arrived",
+            Self::Handover => {
+                "Slots were idle: tasks were assigned to a worker but had not started"
+            }
+            Self::Queue => "Slots were idle: no worker could take the tasks",
+            Self::Dependencies => "Slots were idle: tasks waited for other tasks",
+            Self::Tail => "Slots were idle: too few tasks were left to fill them",
+            Self::Delay => "Slots were idle: tasks were scheduled to start later",
+            Self::Program => "Slots were idle: there were no tasks to run",
         }
     }
 
@@ -253,7 +255,8 @@ impl Cause {
             Self::Short => {
                 let time = duration(mean_attempt_us(run).unwrap_or(0));
                 return format!(
-                    "Workers finished each delivery of tasks in {time} on average, then waited for the next. Give each task more to do."
+                    "On average, a worker finished the tasks sent to it in {time}, then waited for \
+                     more. Give each task more to do."
                 );
             }
             Self::Handover => {
@@ -261,7 +264,10 @@ impl Cause {
                 let Some(longest) = held.max_by_key(|bar| us(bar)) else { return String::new() };
                 let worker = longest.span.stretch.attempt.unwrap_or_default().1;
                 let (worker, title) = (run.worker_name(worker), run.title(longest.span));
-                return format!("{title} waited longest: {} on {worker}.", duration(us(longest)));
+                return format!(
+                    "The task that waited longest to start is {title}: {} on {worker}.",
+                    duration(us(longest))
+                );
             }
             Self::Queue => {
                 "The tasks were ready to run. Open a waiting task to see what the workers lack."

@@ -222,7 +222,8 @@ impl Run {
             (_, Some(error)) => format!("the task has ended without a value: {}", error.cause),
             (Some(End::Ran), None) => {
                 format!(
-                    "the task has ended; its own outcome is not recorded, but it ran in a range of {} tasks, of which {failed} failed",
+                    "the task has ended; it is one of {} tasks that ran together, of which \
+                     {failed} failed, and the job history does not say whether this one did",
                     range.len()
                 )
             }

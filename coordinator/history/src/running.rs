@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
 /// Stands for a stack that has not come.
-pub const NO_STACK: &str = "no stack: the task has just begun, or blocks the signal that requests stack traces, or its program uses an older allhands";
+pub const NO_STACK: &str = "no stack trace: the task may have just started, be blocking the signal that requests the trace, or use an older allhands";
 
 /// Has the stacks of a job's running tasks taken, and waits for them. `ask` asks the leader.
 ///

@@ -35,7 +35,9 @@ pub enum ProposeError {
         leader: Option<NodeId>,
     },
     /// Appended by a leader that was deposed, so it may still be committed. The requester must ask again with the same id.
-    #[error("outcome unknown: the leader {fence} was deposed before the entry was committed")]
+    #[error(
+        "cannot tell whether the Raft log entry will be committed: {fence} appended it, but is no longer the leader"
+    )]
     Unknown {
         /// The fence it was proposed with.
         fence: Leader,
@@ -75,7 +77,9 @@ pub enum MembershipError {
         leader: Option<NodeId>,
     },
     /// The leader was deposed meanwhile; look at the membership and ask again.
-    #[error("outcome unknown: the leader was deposed before the change was committed")]
+    #[error(
+        "cannot tell whether the membership change will take effect: the leader changed before it was committed"
+    )]
     Unknown,
     /// The last change, or the leader's first entry, is not committed yet. Ask again.
     #[error("the previous membership change is still being committed")]

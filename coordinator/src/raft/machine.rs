@@ -221,7 +221,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let staged = self
             .staged
             .take()
-            .ok_or_else(|| io::Error::other("this snapshot was already built"))?;
+            .ok_or_else(|| io::Error::other("cannot build the same Raft snapshot twice"))?;
         let Staged { state, scratch, linked } = staged?;
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
         let meta = self.meta.clone();

@@ -156,7 +156,8 @@ pub enum Refusal {
     Stopped { cause: String },
     /// The node's log is empty, and it does not take part yet.
     #[error(
-        "the coordinator's log is empty: it takes part in Raft only once it has heard from all coordinators"
+        "the coordinator started with an empty Raft log, so it refuses Raft requests until it has \
+         heard from all other coordinators"
     )]
     NotAdmitted,
 }

@@ -47,8 +47,9 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     };
     if version < OLDEST_VERSION || !(1..=LANES_MAX).contains(&lanes) {
         let words = format!(
-            "the worker speaks protocol version {version} with {lanes} task threads, and this \
-             program needs at least version {OLDEST_VERSION}: upgrade the worker"
+            "the worker speaks protocol version {version} and asks for {lanes} task threads, but \
+             this program needs at least version {OLDEST_VERSION} and 1 to {LANES_MAX} threads: \
+             upgrade the worker"
         );
         return Err(io::Error::other(words));
     }

@@ -139,7 +139,7 @@ impl Blobs {
                         }
                     }
                 }
-                false => "the chunk store has no room for more cached results".to_owned(),
+                false => "the worker has no room for more cached results".to_owned(),
             };
             if blobs.remove_failed(&blob.id) {
                 fetcher.send(cannot_keep(blob.id, why)).await;
@@ -182,7 +182,7 @@ impl Blobs {
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
         lost.iter().for_each(|blob| drop(kept.blobs.remove(blob)));
-        let why = "the worker evicted the data from its store to make room";
+        let why = "the worker deleted its copy of the data to make room";
         lost.into_iter().map(|blob| cannot_keep(blob, why.to_owned())).collect()
     }
 
@@ -218,7 +218,8 @@ impl Blobs {
         if !gone.is_empty() {
             tracing::info!(
                 blobs = gone.len(),
-                "releasing blobs that the leader no longer asks this worker to keep"
+                "the leader no longer needs some data blobs on this worker; they may now be \
+                 deleted"
             );
         }
         gone.into_iter().for_each(|(blob, entry)| self.end(&blob, entry));

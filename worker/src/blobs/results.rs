@@ -113,7 +113,9 @@ impl Blobs {
             is_own && stat.st_mode & 0o222 == 0 && u64::try_from(stat.st_size) == Ok(bytes)
         });
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
-            return Err(bad("the executor passed the result in a file that is still writable"));
+            return Err(bad(
+                "cannot accept the task's result: its file is still writable, so it could change",
+            ));
         }
         let range = FileRange { file, offset: 0, bytes };
         let map = range.map().map_err(|error| bad(&chain(&error)))?;

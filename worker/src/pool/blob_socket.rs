@@ -102,7 +102,9 @@ pub(super) async fn serve(
         let request: BlobRequest = codec::decode(&message).map_err(io::Error::other)?;
         let mut files = files.into_iter();
         let Some(reply) = files.next() else {
-            return Err(io::Error::other("a blob request came without a reply socket"));
+            return Err(io::Error::other(
+                "an executor process requested data, but passed no socket for the reply",
+            ));
         };
         let file = files.next();
         let others = match request {
@@ -192,7 +194,7 @@ fn check_deposit(
 ) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
     let StartedTask { attempt, task, .. } =
-        by.ok_or_else(|| bad("the task that produced the data has already ended"))?;
+        by.ok_or_else(|| bad("cannot store a task's data: the task has already ended"))?;
     let file =
         file.ok_or_else(|| bad("the executor's message lacks the result's file descriptor"))?;
     Ok((Producer { attempt, task }, file))

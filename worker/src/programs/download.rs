@@ -109,7 +109,7 @@ impl Download {
 
     fn log(&self, from: &str, chunks: usize) {
         if chunks > 0 {
-            tracing::info!(program = %self.id, chunks, from, "chunks of a program have arrived");
+            tracing::info!(program = %self.id, chunks, from, "downloaded parts of a program's executable");
         }
     }
 

@@ -73,7 +73,7 @@ pub(super) async fn page(
     let is_still = problem.is_none() && jobs.iter().all(is_settled);
     let body = html! {
         div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
-        @if let Some(problem) = problem { p.notice { "Running jobs are missing here. " (problem) } }
+        @if let Some(problem) = problem { p.notice { "Cannot list the running jobs. " (problem) } }
         @if site.observer().is_none() {
             p.quiet {
                 "Programs that you run without a cluster store this history, including some task arguments, in "

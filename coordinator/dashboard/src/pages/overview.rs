@@ -57,7 +57,7 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
         }
         (running::section(job.job, running))
         @if !run.spans.is_empty() {
-            h2 { "Where the time went" small { "as shares of the time of all slots; a slot runs one task at a time" } }
+            h2 { "Where the time went" small { "in percent of the total time of all slots; a slot runs one task at a time" } }
             ol.causes {
                 @for (cause, share) in breakdown(run, &tracks, neighbours) { @if share >= SHARE_MIN {
                     li {

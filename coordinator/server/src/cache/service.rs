@@ -202,7 +202,8 @@ impl Service {
                 let error = chain(&error);
                 tracing::warn!(
                     error,
-                    "cannot open the result cache; results are held in memory only briefly"
+                    "cannot open the result cache on disk; new results are cached only briefly, in \
+                     memory"
                 );
                 error
             })

@@ -72,7 +72,7 @@ pub enum MaintainError {
     #[error("cannot write task data: an earlier write to the disk failed")]
     Latched,
     /// The state refers to a segment that is not here.
-    #[error("task data segment {id} is still in use, but missing on this coordinator")]
+    #[error("task data segment {id} is still needed, but is not stored on this coordinator")]
     Missing { id: SegmentId },
     /// An I/O error.
     #[error("cannot maintain the task data files in {dir}: {what} failed")]
@@ -84,9 +84,9 @@ pub enum MaintainError {
         source: io::Error,
     },
     /// A segment could not be moved.
-    #[error("cannot move task data that is still in use")]
+    #[error("cannot read task data while compacting its file")]
     Read(#[from] ReadError),
     /// A segment could not be written again.
-    #[error("cannot rewrite task data that is still in use")]
+    #[error("cannot write task data while compacting its file")]
     Append(#[from] AppendError),
 }

@@ -163,7 +163,7 @@ impl Segments {
                 state.index.write(&*shared.disk, &shared.dir, shared.file_bytes, head, &bytes);
             if let Err((_, source)) = written {
                 state.latched = true;
-                return Err(self.failed("moving task data that is still in use", source));
+                return Err(self.failed("copying task data to compact a file", source));
             }
         }
         Ok(())

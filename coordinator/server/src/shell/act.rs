@@ -116,7 +116,9 @@ impl Shell {
         };
         match *command {
             Command::OpenBatch { session, batch, .. } => {
-                let reason = reason("a call's shared context, environment variables and names");
+                let reason = reason(
+                    "the context data, environment variables and names that a call's tasks share",
+                );
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(session, message);
             }

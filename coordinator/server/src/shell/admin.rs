@@ -73,7 +73,10 @@ impl Shell {
             }
             Question::Dismiss => {
                 self.links.dismiss();
-                Answer::Done("the pools of `allhands scale` and their workers are stopping".into())
+                Answer::Done(
+                    "all `allhands scale` commands and the workers that they started are stopping"
+                        .into(),
+                )
             }
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
@@ -99,9 +102,7 @@ impl Shell {
                 }
                 // An attached client may submit more.
                 if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.over()) {
-                    return Answer::Done(format!(
-                        "nothing of job {id} is left to cancel: all its batches are over"
-                    ));
+                    return Answer::Done(format!("job {id} has no tasks left to cancel"));
                 }
                 let text = format!("job {id} is being cancelled");
                 self.handle_operator(name, question);
@@ -114,8 +115,8 @@ impl Shell {
                 let theirs = |batch: &Batch| batch.spec.policy.group.as_ref() == Some(group);
                 if !state.batches_of(*id).any(|(_, batch)| theirs(batch) && !batch.over()) {
                     return Answer::Done(format!(
-                        "nothing of group {group} is left to cancel in job {id}: `allhands job {id}` lists its \
-                         groups"
+                        "job {id} has no tasks left to cancel in group {group}: `allhands job \
+                         {id}` lists its groups"
                     ));
                 }
                 let text = format!("group {group} of job {id} is being cancelled");
@@ -359,7 +360,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             time(until.0.saturating_sub(now_ms))
         )],
         Explanation::Deciding => {
-            vec!["a change of the task's state is being committed to the Raft log".into()]
+            vec!["the task waits for the coordinators to record its new state".into()]
         }
         Explanation::LookedUp => vec!["the task's result is being looked up in the cache".into()],
         Explanation::Shares { with } => {
@@ -394,7 +395,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
                 format!("the task waits for a slot; {before} tasks of its batch are before it");
             let held = holders
                 .iter()
-                .map(|(job, owner)| format!("job {job} of {owner} is using worker slots"));
+                .map(|(job, owner)| format!("slots are occupied by job {job} of {owner}"));
             std::iter::once(own).chain(held).collect()
         }
     };

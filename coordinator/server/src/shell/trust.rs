@@ -103,8 +103,8 @@ impl Shell {
                 }
                 if !JOINING.contains(&token.role) {
                     return Err(format!(
-                        "a {} gets its identity from `allhands init DIR --add {}:NAME`, not from \
-                         a token",
+                        "cannot create a join token for the role {}: create the identity with \
+                         `allhands init DIR --add {}:NAME`",
                         token.role, token.role
                     ));
                 }
@@ -123,7 +123,7 @@ impl Shell {
             Change::RemoveToken { id } => Ok(format!("token {id} is revoked")),
             // Operators cannot issue identities on behalf of others.
             Change::Issue { .. } => {
-                Err("cannot issue an identity on behalf of another node".into())
+                Err("cannot issue an identity for another node: that node must request it itself, with a join token".into())
             }
             Change::Revoke { name } if name == operator => Err(format!(
                 "cannot revoke your own identity {name}: another admin can revoke it, and \
@@ -146,11 +146,12 @@ impl Shell {
                 });
                 if let (false, Some(link)) = (exists, machine) {
                     return Err(format!(
-                        "{name} is a machine's name, and its identity is {0}: use `allhands identity revoke {0}`",
+                        "{name} is a worker's name, not an identity; that worker connects as {0}: \
+                         use `allhands identity revoke {0}`",
                         link.node
                     ));
                 }
-                let unheard = "; no identity of that name is connected, or has joined with a token";
+                let unheard = "; check the spelling, because no identity of that name is connected or has joined with a token";
                 Ok(format!(
                     "{name} is revoked: it can no longer connect{}",
                     if exists { "" } else { unheard }

@@ -196,7 +196,10 @@ impl Decode for Nothing {
         if given == NOTHING {
             Ok(Self)
         } else {
-            Err(invalid("unexpected user data in a log checkpoint".to_owned()))
+            Err(invalid(
+                "invalid checkpoint in the Raft log: an unused field has an unexpected value"
+                    .to_owned(),
+            ))
         }
     }
 }

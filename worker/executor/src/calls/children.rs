@@ -121,9 +121,9 @@ impl Children {
         let bytes = context.len() + cut.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
             return Err(End::Refused(format!(
-                "{tasks} calls made inside a task, including any `map_with` context, take {bytes} \
-                 bytes, more than the {CALL_BYTES_MAX} that can be sent at once: store large \
-                 values with `allhands::put`"
+                "cannot submit {tasks} calls from inside a task: their arguments and any \
+                 `map_with` context take {bytes} bytes, more than the {CALL_BYTES_MAX} that can be \
+                 sent at once: store large values with `allhands::put`"
             )));
         }
         let called = Called { call, spec, context, cut, arrays };

@@ -75,8 +75,8 @@ impl Functions {
     fn get(&self, function: u8) -> Result<CallFn, Cause> {
         self.all.get(usize::from(function)).cloned().unwrap_or_else(|| {
             let message = format!(
-                "the task refers to function {function}, which is not in its batch: the message \
-                 was damaged"
+                "the task was damaged in transit: it calls function number {function}, but no such \
+                 function was sent with it"
             );
             Err(Cause::Program { message })
         })
@@ -291,8 +291,8 @@ fn write_arrays(
     let bad = |message| Cause::BadResult { message };
     if named.len() > NAMES_MAX {
         return Err(bad(format!(
-            "the result holds handles on {} arrays, more than the {NAMES_MAX} allowed in one \
-             result: combine them",
+            "the task's result refers to {} shared arrays, more than the {NAMES_MAX} allowed in \
+             one result: combine them",
             named.len()
         )));
     }

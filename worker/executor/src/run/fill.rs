@@ -180,7 +180,7 @@ fn fill(
             Err(refused(message))
         }
         CallStatus::Stored | CallStatus::Failed | CallStatus::Again => {
-            Err(refused("expected a value, but the execution returned an error".into()))
+            Err(refused("this argument is the result of another task, which returned an error instead of a value".into()))
         }
     }
 }

@@ -130,8 +130,8 @@ impl Load {
         }
         if end != load.range.len() {
             return Err(io::Error::other(format!(
-                "invalid message from the worker: attempt {} has arguments for {end} tasks, \
-                 but is to run the tasks {}",
+                "invalid message from the worker: attempt {} has arguments for {end} tasks, which \
+                 does not match its task range {}",
                 load.attempt, load.range
             )));
         }

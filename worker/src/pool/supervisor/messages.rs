@@ -99,7 +99,8 @@ impl Supervisor {
             FromExecutor::Watch { task, of } => {
                 if of.len() > WATCHED_MAX {
                     return Err(format!(
-                        "a task asked to be notified of too many results at once: {}",
+                        "a task asked to be notified of the results of {} other tasks at once; \
+                         the limit is {WATCHED_MAX}",
                         of.len()
                     ));
                 }
@@ -203,7 +204,8 @@ impl Supervisor {
         let running = self.handle.begun.borrow().get(&task).copied();
         running.ok_or_else(|| {
             format!(
-                "unexpected message from an executor: task {} was not waiting for another task",
+                "the executor process refers to task {} as having waited for other tasks, but the \
+                 worker has no record of that",
                 task.place
             )
         })
@@ -219,7 +221,7 @@ impl Supervisor {
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
         let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
-            format!("the executor process sent results for the unknown work unit {sequence}")
+            format!("the executor process sent results for tasks that are not assigned to it (sequence number {sequence})")
         })?;
         let load = &mut loads[at];
         for Part { range, segment, .. } in parts {

@@ -111,7 +111,7 @@ impl Store {
             let idle = self.programs.iter().filter(|(id, _)| !live.contains(id));
             let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.used) else { return };
             let (id, bytes) = (*id, stored.bytes);
-            tracing::info!(program = %id, bytes, "evicting an unused executable from the coordinator's store");
+            tracing::info!(program = %id, bytes, "deleting an unused executable from this coordinator's disk to make room");
             self.remove(id);
             total -= bytes;
         }
