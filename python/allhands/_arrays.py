@@ -67,9 +67,11 @@ class Arrays:
     `writable`: arrays unpickle as copy-on-write memory maps instead of read-only ones.
     `as_memmap`: arrays unpickle as `np.memmap`, as in joblib.
     `parts`: a slice of an already stored array is sent as a reference, not as a copy.
-    `folder`: where arrays may be written as plain files; None inside a task. Passing one also
-    avoids copying an array that maps a read-only file, or that an earlier call has stored.
+    `folder`: where arrays may be written as plain files; None inside a task.
     `same_machine`: a writable `np.memmap` is sent by its path, so a task's writes reach the file.
+
+    If `folder` is given, two kinds of arrays need no new copy: read-only `np.memmap` arrays, and
+    arrays that an earlier call has stored.
     """
 
     def __init__(
@@ -178,9 +180,9 @@ class Arrays:
         return _ndarray, (source, writable, kind, array.shape, array.dtype, 0, None, order)
 
     def _part(self, array: NDArray[Any], root: Any, kind: type) -> Any:
-        """Pickle a view of the memory-mapped array `root` as a byte range, without its data.
+        """Pickle `array`, a view of the memory map `root`, as a reference to the mapped file.
 
-        Returns a `__reduce__` tuple, or None if the view must be copied instead.
+        Returns a `__reduce__` tuple, or None if the view's data must be copied instead.
         """
         if not self._parts:
             return None
@@ -218,7 +220,10 @@ class Arrays:
         return stored[key][1]
 
     def _reuse(self, owner: object, content: bytes | memoryview) -> Array:
-        """Reuse an array's stored copy if it is unchanged: comparing is faster than storing."""
+        """Store `content`, the bytes of the array `owner`, and return a handle on the copy.
+
+        If `owner` was stored recently and has not changed since, return the existing copy.
+        """
         key = id(owner)
         _, array = recent.pop(key, (None, None))
         if array is None or not array.equals(content):
@@ -262,10 +267,10 @@ def _mapped_path(address: int) -> str | None:
 
 
 def _settle(path: str) -> bool:
-    """Flush a file, and return whether its next change will update its mtime.
+    """Flush a file to disk, and return whether its mtime can be trusted to reveal later writes.
 
-    The cluster detects changed files by their mtime. Linux updates the mtime on a write through a
-    memory map only if the page was flushed since the previous write.
+    On Linux, a write through a memory map updates the mtime only if the page has no unflushed
+    changes. So this returns False, without flushing, if this process has mapped the file writable.
     """
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         end = f" {os.path.realpath(path)}\n"

@@ -71,8 +71,8 @@ class Caller:
     """Pickles and submits calls that have the same settings.
 
     `may_share`: while one call waits, another may run in the same process.
-    `has_own_processes`: do not switch to new executor processes when the program changes a variable
-    that is read only at start-up, such as `OMP_NUM_THREADS`.
+    `has_own_processes`: keep using the same executor processes. By default, new ones are started
+    when the program changes a start-up environment variable such as `OMP_NUM_THREADS`.
     `retry_when`: takes an exception and returns whether to retry the call.
     `is_like_fork`: tasks see assignments such as `config.DEBUG = True` that the program made before
     its first call, as a forked process would.
@@ -266,7 +266,11 @@ def imported_as(function: Any) -> tuple[str, str] | None:
 
 
 def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
-    """Unpickle a call. Returns (call, retry predicate, its nesting within other tasks)."""
+    """Unpickle a call, and return `(call, retry_when, ancestry)`. The last two may be None.
+
+    `retry_when` decides which exceptions to retry. `ancestry` says how deeply the call is nested in
+    other tasks.
+    """
     if parcel[0].startswith(pickle.PROTO):
         whole: tuple[Call, Any, Any] = unpack(parcel)
         return whole
@@ -295,10 +299,8 @@ class Outcome:
 class Sent:
     """A submitted call, which is submitted again if the worker that holds its result is lost.
 
-    A rerun may give a different result. The cluster refuses such a replacement, because someone may
-    have read the original. Resubmitting here is safe if nobody else can read the result.
-
-    `again`: a function that resubmits the call, or None if that is not allowed.
+    `again`: a function that resubmits the call, or None to forbid that. A second run may return a
+    different value, so pass `again` only if nobody else can have read the first result.
     `may_repeat`: also resubmit if the cluster cancelled the call because the program was
     disconnected for too long.
     """

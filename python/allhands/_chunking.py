@@ -36,8 +36,8 @@ class Chunk:
 def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
     """Group every `size` calls into one task. Returns (tasks to send, calls per task).
 
-    Grouping serves only to let calls share mutable objects, as in a joblib batch. So if the first
-    call contains no such object, each call remains a task of its own.
+    Grouped calls share mutable objects, such as a random generator, as they do in a joblib batch.
+    If the first call contains no mutable object, no calls are grouped.
     """
     first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
     calls = chain(first, calls) if first else calls

@@ -129,9 +129,10 @@ class Entry:
 
 
 def _options() -> _native.Options:
-    """Return the options for cache requests, with the same environment variables as normal calls.
+    """Return the scheduling options for requests to the cache.
 
-    Storing a large result runs a task, and different variables would need a new executor process.
+    A large result is written to the cache by a helper task. These options give that task the same
+    environment variables as the program's other tasks, so it can reuse their executor processes.
     """
     now = None if _session.in_task() else _session.session().surroundings()
     return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)

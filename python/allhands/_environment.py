@@ -235,10 +235,10 @@ def moved(name: str, path: str) -> str:
 
 
 def guard_searches(event: str, args: tuple[Any, ...]) -> None:
-    """Raise if a task globs or walks a folder from `init(files=...)` by its absolute path.
+    """Raise `FileNotFoundError` if a task searches a folder that has another path on this worker.
 
-    The worker's copy has another path, so the search would silently find nothing. This function is
-    a hook for `sys.addaudithook`.
+    Folders from `init(files=...)` are copied to a new location, so `glob` or `os.walk` on the
+    original absolute path would silently find nothing. This is a hook for `sys.addaudithook`.
     """
     if event in _SEARCHES and isinstance(args[0], str | os.PathLike):
         path = os.fsdecode(args[0])

@@ -28,9 +28,9 @@ def note(owner: object, location: str) -> None:
 
 
 def places(directory: str) -> dict[str, Place]:
-    """Return the identity of each `Memory(location)` folder, keyed by the folder's path.
+    """Map the path of each `Memory(location)` folder to the id that cache keys use for it.
 
-    That identity is part of cache keys. It is sent to workers, which may not have the folder.
+    The program sends these ids to workers, which may be unable to read the folders themselves.
     """
     paths = {path_of(location, directory) for location in list(_locations.values())}
     return {path: place_of(path, may_make=True) for path in paths}

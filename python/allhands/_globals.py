@@ -2,11 +2,11 @@
 
 Each global is pickled separately, with a version. An executor process unpickles it only if the
 version has changed. So if a task modifies a global, later tasks in that process see the change,
-until the program sends a new version. `Lifetime` sets further limits on that.
+until the program sends a new version. `Lifetime` says when such changes are undone sooner.
 
-Separate pickles would turn one shared object into two copies. So globals that share an object, or
-refer to each other, go into one pickle. A global that shares an object with a call's arguments is
-sent again with that call.
+An object that appears in two pickles would unpickle as two copies. So globals that contain the same
+object, or refer to each other, go into one pickle. Likewise, if an object is in both a global and a
+call's arguments, that global is pickled together with the call.
 """
 
 import enum
@@ -66,9 +66,9 @@ class Sender:
     ) -> tuple[Parcel, dict[int, object]]:
         """Pickle the function and globals that many calls share.
 
-        Returns the pickle, and the mutable objects in it by `id()`. If such an object is also an
-        argument of a call, that call cannot use this pickle: the task would get two separate
-        copies.
+        Returns the pickle, and an `{id(obj): obj}` dict of the mutable objects in it. A call that
+        has one of those objects as an argument must be pickled together with its function instead.
+        Otherwise the task would get two copies of the object.
         """
         parcel, packer = self._pack(value, inline_bytes_max, False, True)
         return parcel, packer.held()
@@ -148,9 +148,10 @@ class _Packer:
         return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
 
     def need(self, key: Key, by: Key) -> None:
-        """Pickle the global `key` before `by`, the global or call that depends on it.
+        """Pickle the global `key` now, unless it is already pickled.
 
-        Raises `_Entangled` if the dependency is circular.
+        `by` is the global or call that refers to `key`. If `key` in turn refers to `by`, this
+        raises `_Entangled`, so that the two are pickled together.
         """
         keys = self._group(key)
         if keys in self._begun:
@@ -209,9 +210,11 @@ class _Packer:
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
-        """Return the mutable globals that `pickler` has just copied and `initializer` also uses.
+        """Return the mutable globals in `pickler`'s output that the user's `initializer` uses.
 
-        The initializer may modify them on the worker, so they must be pickled by name instead.
+        Tasks must see what the initializer does to these globals on the worker, but the pickle
+        holds copies of the program's values. So the caller pickles again, with the names of these
+        globals in place of their values.
         """
         found: dict[int, Key] = {}
         prepared = self.sender.prepared
@@ -255,11 +258,11 @@ class _Packer:
         return now[0], number
 
     def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
-        """Return the globals whose change must make workers reset the globals named in `keys`.
+        """Return the other globals from which tasks may compute the globals named in `keys`.
 
-        This is for globals in which tasks cache data. If tasks replace `model = None` with
-        `load(PATH)`, then `model` must be reset when `PATH` changes. Returns None for globals that
-        are not caches.
+        For example, if a task runs `if model is None: model = load(PATH)`, then `PATH` is an input
+        of `model`. Workers reset `model` when the program changes `PATH`. Returns None if the
+        globals in `keys` are not used to cache data in this way.
         """
         if part.has_memo:
             return self._reached([part], keys)
@@ -276,7 +279,10 @@ class _Packer:
         )
 
     def _may_remember(self, key: Key) -> bool:
-        """Whether a global is a `None` or `{}` that tasks may fill and keep, as a lazy cache."""
+        """Whether a value that a task stores in the global `key` may be kept for later tasks.
+
+        This is for globals that start as `None` or `{}`, as in `if model is None: model = load()`.
+        """
         value, resettable = _value(key), self.sender.may_be_reset
         if value is not None and (type(value) is not dict or value):
             return False
@@ -321,9 +327,10 @@ class _CallPickler(ArgumentPickler):
         self.held: list[Key] = []
 
     def refer(self, held: list[Key]) -> None:
-        """Pickle the globals listed in `held` as names, to be looked up in the executor process.
+        """Make this pickler write the names of the globals in `held` instead of their values.
 
-        The user's `initializer` may have modified them there, and a copy would lack those changes.
+        Unpickling looks the names up in the executor process, so tasks see any changes that the
+        user's `initializer` has made to those globals.
         """
         for key in held:
             self._packer.need(key, self._keys[0])

@@ -38,9 +38,9 @@ _opaque: dict[int, tuple[object, str]] = {}
 class Key:
     """The cache key of a call: a hash of its function and arguments.
 
-    `by_code`: include the function's code. False if the user gave `Cache(version=...)`.
-    `is_described`: the cache already detects edits by hashing the function's source text, so this
-    key can omit some details of the bytecode.
+    `by_code`: hash the function's bytecode. False if the user gave `Cache(version=...)`.
+    `is_described`: the function's source text is hashed elsewhere, so this key need not cover the
+    bytecode's flags and exception table.
     """
 
     def __init__(
@@ -60,11 +60,14 @@ class Key:
         self.released = released if scope.notes and self.is_sound else None
 
     def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Return the state of a function or class as it was before cached calls modified it.
+        """Return the state of `owner` for hashing, ignoring changes that cached calls made to it.
 
-        Otherwise a function that counts its calls in its closure would get a new cache key each
-        time. `owner` is the function or class, `read()` returns its current state, and `part`
-        labels that state, such as "closure".
+        For example, a cached function may increment a counter in its closure. Hashing the current
+        count would make every call a cache miss, so the original count is used.
+
+        `owner`: a function or class.
+        `part`: a label for the state to read, such as "closure" or "globals".
+        `read`: a function that returns the current value of that state.
         """
         now = read()
         after, before = _drifts.get(owner, {}).get(part, (None, None))
@@ -90,10 +93,11 @@ class Key:
 
 
 class _Scope:
-    """Hashes values for a cache key, keeping the keys of allhands 0.1.0 valid where possible.
+    """Hashes values for a cache key, in two steps so that most keys of allhands 0.1.0 stay valid.
 
-    `digest` returns the hash that 0.1.0 computed. Data which that hash misses, such as an array's
-    mask, is collected in `notes`, and `with_notes` mixes it in.
+    First, `digest` hashes a value as 0.1.0 did, and collects in `notes` any data that 0.1.0
+    ignored, such as an array's mask. Then `with_notes` adds that data, if any, to the hash.
+
     `within` holds the functions and classes that are being hashed, to stop at reference cycles.
     """
 
@@ -123,7 +127,7 @@ class _Scope:
         return ["module", module.__name__]
 
     def whole(self, value: object, owner: object = None) -> str:
-        """Return a complete hash of `value`, with details that `digest` omits, like array masks.
+        """Hash `value`, including data that the `digest` method ignores, such as an array's mask.
 
         `owner` is the object that contains `value`. It is used to detect reference cycles.
         """
@@ -150,8 +154,8 @@ class _Scope:
     def held(self, value: object, is_global: bool) -> str:
         """Hash a value that a function uses, such as a variable in its closure or a global.
 
-        An unpicklable global is ignored. Other unpicklable values, except `threading` objects, make
-        the cache key valid only in this process.
+        A value that cannot be pickled is represented by a random id, so other processes never get
+        the same cache key. Unpicklable globals and `threading` objects are skipped instead.
         """
         if value is None:
             return _NONE
@@ -174,9 +178,10 @@ class _Scope:
         return ""
 
     def unsound(self, note: object) -> None:
-        """Add the value `note` to the cache key, and disable the fallback to the 0.1.0 key.
+        """Add `note`, a value that allhands 0.1.0 failed to hash, to this call's cache key.
 
-        allhands 0.1.0 left this value out of its keys, so different calls could get the same key.
+        Also prevent this call from reusing a result that 0.1.0 cached, because that result may have
+        been computed for a different value of `note`.
         """
         self.notes.append(note)
         self.key.is_sound = False
@@ -196,9 +201,10 @@ class _Scope:
         return [function.__module__, function.__qualname__, code_text(code), held]
 
     def _is_cached(self, function: FunctionType) -> bool:
-        """Whether `function` is the one whose results are cached, possibly behind a decorator.
+        """Whether this cache key is for a call of `function`, directly or through a decorator.
 
-        Top-level functions in the closure of the cached function count too.
+        A decorator keeps the function that it wraps in a closure. So this is true for every
+        top-level function in the closure of the called function.
         """
         if self.key.is_own(function):
             return True
@@ -207,11 +213,11 @@ class _Scope:
         return self.is_own and (not is_local or names[0] == names[1])
 
     def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
-        """Return `read()`, the state of the function or class `owner`, for use in a cache key.
+        """Return the state of the function or class `owner` for hashing, as given by `read()`.
 
-        For the cached function and the script's top-level definitions, return the state from before
-        cached calls modified it, so that a call counter causes no cache misses. For anything else,
-        such as a closure passed as an argument, return the current state.
+        A cached call may modify that state, for example by incrementing a counter. To avoid cache
+        misses, such changes are ignored if `owner` is the called function or is defined at the top
+        level of the script.
         """
         is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
         return self.key.steady(owner, part, read) if is_named else read()
@@ -382,8 +388,9 @@ def _hasher(has_numpy: bool) -> Any:
         def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
             """Add the items of a dict or set to the cache key, regardless of their order.
 
-            This is for keys such as functions and classes, which joblib hashes only by name.
-            Returns None if joblib can hash the keys, or else digests to use in place of the items.
+            `keys` are the dict's keys or the set's members, which cannot be sorted: functions, for
+            example. If joblib cannot pickle them, this returns the items' digests, for the caller
+            to pass to joblib in place of the items. Otherwise it returns None.
             """
             if all(type(one) in _SIMPLE for one in keys):
                 return None

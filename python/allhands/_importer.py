@@ -86,7 +86,8 @@ class _Loader(SourceFileLoader):
     def set_data(self, *arguments: Any, **options: Any) -> None:
         """Do nothing, so that importing a module sent by the program writes no `.pyc` file.
 
-        The file on disk may be newer than the sent source, and the `.pyc` would hide that edit.
+        The user may have edited the `.py` file since it was sent. Later imports would then load the
+        old code from the `.pyc` file.
         """
 
     def get_code(self, fullname: str) -> CodeType | None:

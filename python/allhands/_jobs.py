@@ -16,7 +16,10 @@ T = TypeVar("T")
 
 
 class _OfJob(Execution[T]):
-    """A handle on a call of a detached job. It reconnects if the program has left that job."""
+    """A handle on a call of a detached job.
+
+    If it is used after the program has disconnected from the job, it attaches to the job again.
+    """
 
     def __init__(self, handle: _native.Execution, job_id: int, job: "Job | None") -> None:
         self._own: _native.Execution | None = handle

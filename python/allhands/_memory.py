@@ -57,7 +57,10 @@ class _Namespace(NamedTuple):
     is_place: bool
 
     def __str__(self) -> str:
-        """Return the cache namespace with symbolic links unresolved, as allhands 0.1.0 named it."""
+        """Return the name under which allhands 0.1.0 cached the results of this `Memory`.
+
+        For a folder, the name is made from its path, without resolving symbolic links.
+        """
         return _folders.as_namespace(self._path()) if self.is_place else os.path.normpath(self.name)
 
     def place(self) -> _folders.Place:

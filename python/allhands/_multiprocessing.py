@@ -78,8 +78,8 @@ def reduce(value: Any, arrays: Arrays) -> Any:
 def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
     """Raise if a barrier waits for more tasks than can run at once, which would deadlock.
 
-    At most `workers` (the `Executor`'s `max_workers`) of the barrier's parties count as tasks. Any
-    others are assumed to be threads of the program.
+    `workers` is the `Executor`'s `max_workers`. If `barrier.parties` is larger, the extra parties
+    are assumed to be threads of the program, not tasks.
     """
     needed, slots = min(barrier.parties, workers), _native.slots() if workers else 0
     if needed > slots:

@@ -53,7 +53,10 @@ class Execution:
     def failed(self) -> bool: ...
     def cancel(self) -> bool: ...
     def linger(self, seconds: float) -> None:
-        """Wait up to `seconds` for the result. Unlike in `wait`, a waiting task keeps its slot."""
+        """Wait up to `seconds` for this task to finish.
+
+        If the caller is itself a task, it keeps its slot meanwhile, whereas `wait` frees the slot.
+        """
     def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
         """Wait, and return (succeeded, pickled value or exception), or None on a timeout."""
 
@@ -95,7 +98,10 @@ class Cap:
 
 @final
 class Part:
-    """The calls in a `Parallel` or `map` that use one function, which is sent only once."""
+    """A batch of calls to the same function, within one `Parallel` or `map`.
+
+    The function is sent once for the whole batch.
+    """
 
 @final
 class Run:
@@ -108,10 +114,10 @@ class Run:
     def __init__(
         self, options: Options, name: str | None, keep: float | None, ahead: tuple[int, int, bool]
     ) -> None:
-        """Create a stream of calls. `name` and `keep` are as in `Parallel`.
+        """Prepare to send calls. `name` and `keep` are the `Parallel` options for resuming.
 
-        `ahead` limits the calls in flight. It is (limit per core, overall limit, whether the limit
-        may be raised automatically).
+        `ahead` limits how many calls are sent before their results are read. It is a tuple: (limit
+        per core, overall limit, whether the limit may be raised automatically).
         """
     def part(
         self,
@@ -124,10 +130,10 @@ class Run:
     def extend(
         self, part: Part | None, calls: Iterator[_Call], may_queue: bool
     ) -> tuple[bool, tuple[Any] | None]:
-        """Append calls from `calls` while they use the function of `part` and need no pickling.
+        """Move calls from the iterator `calls` into the batch `part`, without pickling them.
 
-        Returns whether the iterator may have more calls, and the first call that did not qualify,
-        if any.
+        Stops at a call that has a different function, or whose arguments need pickling. Returns
+        whether the iterator may have more calls, and the call at which it stopped, if any.
         """
     def append_plain(
         self,
@@ -159,7 +165,7 @@ class Run:
     def complete(self, drop_queue: bool) -> None:
         """Declare that no more calls will be appended."""
     def refusal(self) -> Exception | None:
-        """Return the error to report for unsent calls if this stream has ended, or else None."""
+        """Return an error saying why no more calls can be sent, or None if the run is not over."""
     def cancel(self) -> None: ...
     def fail(self) -> None:
         """Cancel the remaining calls after a failure. A `Parallel(name=...)` stays resumable."""
@@ -168,7 +174,7 @@ class Run:
     def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` for outcomes, and return whether any can be read."""
     def notify(self, watch: Watch, number: int) -> None:
-        """Register this stream with `watch`, whose `wait` returns `number` once results arrive."""
+        """Make `watch.wait()` wake up and return `number` when results of these calls arrive."""
 
 @final
 class Context:
@@ -220,7 +226,10 @@ class Function:
 
 @final
 class Results:
-    """Looks up and stores the cached results of one function. A lookup fails on a cache miss."""
+    """Looks up and stores the cached results of one function.
+
+    A lookup returns an `Execution`, which ends with an error if the result is not in the cache.
+    """
 
     def __init__(self, function: Function) -> None: ...
     def ask(
@@ -231,10 +240,10 @@ class Results:
 
 @final
 class Plan:
-    """Tells the cluster how many calls are still queued here, so the job's progress includes them.
+    """Tells the cluster how many calls are yet to be sent, so the job's progress counts them.
 
-    The count is withdrawn when this object is dropped. It has no effect unless the program was
-    already connected when this object was created.
+    Dropping this object removes those calls from the job's total. If it is created before the
+    program connects to the cluster, it does nothing.
     """
 
     def set(self, total: int | None) -> None:
@@ -279,8 +288,7 @@ def shared_parcels() -> list[_Parcel]:
 def stay_ready(function: Callable[..., Any]) -> None:
     """Let the Rust extension call `function` directly for the remaining tasks of this batch.
 
-    That skips the Python code that unpickles calls, so it applies only to tasks with simple
-    arguments, such as numbers.
+    This fast path applies only to tasks whose arguments need no unpickling, such as numbers.
     """
 
 def note_output() -> None:
@@ -308,7 +316,7 @@ def name_files(paths: list[str]) -> str:
 def retire() -> None:
     """Make this executor process exit after its current task.
 
-    An idle process notices this request only when a signal interrupts its wait for tasks.
+    If the process is idle, the caller must also send it a signal to wake it up.
     """
 
 def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

@@ -31,9 +31,11 @@ SHARING = {ISOLATION: "job", _CHAIN: ""}
 
 
 class Ancestry(NamedTuple):
-    """How deeply a call is nested in other tasks, and the keys of the cached calls around it.
+    """Describes the stack of calls that led to a nested call.
 
-    The keys detect a cached function that calls itself with equal arguments, which would deadlock.
+    `depth` is the number of tasks in the stack. `computing` holds the keys of its cached calls, to
+    detect a cached function that calls itself with equal arguments and would wait for itself
+    forever.
     """
 
     depth: int = 0
@@ -66,9 +68,10 @@ def is_deep() -> bool:
 
 
 def chain() -> tuple[dict[str, str], bool]:
-    """Choose the process for a deeply nested call: that of the calling task, or a new one.
+    """Decide whether a deeply nested call runs in its caller's process or in a new process.
 
-    Returns the environment variables that select the process, and True if it is the calling task's.
+    Returns `(env, is_same_process)`. Workers assign calls to processes by their environment
+    variables, so submitting the call with `env` sends it to the chosen process.
     """
     own = os.environ.get(_CHAIN, "")
     if own and (thread.link is None or thread.link.done()):

@@ -61,7 +61,8 @@ class Record(NamedTuple):
 class Said:
     """The log records and warnings that one task has emitted.
 
-    The class attributes are defaults for old instances, which allhands 0.1.0 stored in the cache.
+    Some attributes have class-level defaults, because instances pickled by allhands 0.1.0 lack
+    those attributes and may still be in the cache.
     """
 
     run = ""
@@ -206,8 +207,8 @@ def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
 def _name(logger: str, handler: logging.Handler) -> str:
     """Return an id for a log handler, made of its logger's name and its output file.
 
-    The program skips a handler if one with the same id has already written the record on the
-    worker.
+    A task's log record is handled on the worker and then again in the program. Comparing handler
+    ids keeps the record from being written to the same file twice.
     """
     kind = type(handler)
     if kind.__name__ == "QueueHandler":
@@ -271,7 +272,10 @@ def capture(is_importing: Callable[[], bool]) -> None:
 
     @functools.wraps(configure)
     def configure_for_task(**options: Any) -> None:
-        """Act like `logging.basicConfig`, but do nothing without arguments or during an import."""
+        """The version of `logging.basicConfig` that tasks call.
+
+        It does nothing if called without arguments, or while a module is being imported.
+        """
         if options and not is_importing():
             configure(**options)
 
@@ -368,7 +372,10 @@ def _module(file: str) -> str:
 
 
 def _of_text(category: type[Warning]) -> type[Warning]:
-    """Return the warning class `category`, or a subclass that undoes its custom `__str__`."""
+    """Return a warning class like `category` for which `str(warning)` is just the given message.
+
+    That is `category` itself, or a subclass if `category` overrides `__str__`.
+    """
     if category.__str__ is Warning.__str__:
         return category
     return type(category.__name__, (category,), {"__str__": Warning.__str__})

@@ -510,8 +510,8 @@ class Parallel:
 class _Outcomes:
     """Receives the results and exceptions of a running `Parallel` from the cluster.
 
-    `each` is the number of calls that were grouped into each task. Results that arrive during
-    `allhands.wait_all()` are buffered for the next `read`.
+    `each` is the number of calls per task.
+    `wait_all` receives all outstanding results, and keeps them until `read` is called.
     """
 
     def __init__(self, run: _native.Run, each: int) -> None:

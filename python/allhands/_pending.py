@@ -1,6 +1,7 @@
-"""What `call` and `call_and_shelve` of a cached `async def` return inside an event loop.
+"""Provides `Pending`, a result of a cached `async def` that works with or without `await`.
 
-joblib's users await this value, while programs for allhands 0.1.0 use it directly. Both work.
+Inside an event loop, code written for joblib uses `await cached.call(x)`, while code written for
+allhands 0.1.0 omits the `await`. To support both, `call` and `call_and_shelve` return a `Pending`.
 """
 
 import operator
@@ -17,9 +18,8 @@ from allhands._pickling import dumps
 class Pending(Coroutine[Any, Any, Any]):
     """A call of a cached `async def`. Await it, or use it directly as a proxy for its result.
 
-    If it is not awaited, the function runs when the proxy is first used or is garbage-collected,
-    and blocks the event loop. Running it that way on creation would hang functions that need the
-    loop.
+    Without `await`, the function runs when this object is first used or is garbage-collected. The
+    event loop is blocked meanwhile, so a function that needs that loop must be awaited.
     """
 
     def __init__(

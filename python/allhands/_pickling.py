@@ -187,8 +187,8 @@ def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer
 def _marshalled(code: CodeType, _identity: int) -> bytes:
     """Serialize a code object so that the same code gives the same bytes.
 
-    `_identity` is `id(code)`, and only extends the `lru_cache` key: code objects from different
-    files can compare equal.
+    Pass `id(code)` as `_identity`. Without it, this function's `lru_cache` would confuse code
+    objects that compare equal but come from different files.
     """
     try:
         return marshal.dumps(code, 2)
@@ -280,11 +280,11 @@ def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
 def _definition(
     place: _script.Place, identity: str | None, fields: object, spare: Parcel | None
 ) -> Any:
-    """Unpickle a class or function of the script, preferring this process's own definition.
+    """Unpickle a class or function of the script, reusing this process's definition if it has one.
 
-    Tries `identity`, cloudpickle's id for the class, and then `place`, its name. The name is needed
-    for cached results, because ids change when the program restarts. If both fail, the definition
-    is unpickled from `spare`.
+    `identity`: cloudpickle's id for the class, which is looked up first.
+    `place`: the module and name, looked up next. Unlike the id, they survive a program restart.
+    `spare`: the pickled definition, which is loaded if both lookups fail.
     """
     own = CLASS_OF_ID.get(identity) or _script.find(place)
     if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:

@@ -113,5 +113,8 @@ _TYPES: dict[str, tuple[Any, str]] = {
 
 
 def is_of_one_call(policy: Mapping[str, Any]) -> bool:
-    """Whether `policy` sets a timeout or retries, which rules out grouping calls into one task."""
+    """Whether `policy` sets a timeout or retries.
+
+    Both apply to each call separately, so such calls must not be grouped into one task.
+    """
     return "timeout" in policy or "retries" in policy

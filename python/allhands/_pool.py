@@ -202,10 +202,10 @@ class Pool:
         return True
 
     def wait_all(self) -> None:
-        """Wait for the calls of every `Executor.map` that is not currently reading its iterable.
+        """Wait until the submitted calls of every `Executor.map` have finished.
 
-        In a future's callback this returns at once: callbacks run on the thread that collects
-        results, so waiting there would deadlock.
+        To avoid deadlocks, this skips any `map` that is in the middle of reading its input, and
+        does not wait at all when called from a future's callback.
         """
         with self._lock:
             while threading.current_thread().name != _THREAD and not all(
@@ -239,9 +239,10 @@ class Pool:
         return self.round_trip > FAR_SECONDS and self._open < self._limit
 
     def surplus(self) -> float:
-        """Return the ratio of unfinished calls to their usual number, at least 1.
+        """Return the factor by which unfinished calls exceed the number needed on a fast network.
 
-        It exceeds 1 only on a slow network, where extra calls are sent to keep workers busy.
+        On a slow network, extra calls are sent to keep workers busy: 2 means twice as many calls.
+        The factor is never below 1.
         """
         usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
         return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
@@ -257,7 +258,10 @@ class Pool:
         self._watch.give(0)
 
     def attend(self, future: Future, timeout: float | None) -> Outcome | None:
-        """Wait for a future's result and set it on the calling thread, to save a thread switch."""
+        """Wait for the call behind `future`, and complete the future on the current thread.
+
+        That is faster than waiting for the pool's background thread to complete it.
+        """
         sent, outcome = future._work, None
         if not isinstance(sent, Sent) or not self._watch.remove(future._number):
             return None

@@ -52,8 +52,8 @@ class _Node:
 class _Tree:
     """The tasks of one `Parallel.reduce`: leaves run the calls, and other nodes combine results.
 
-    Only its parent reads a node's result. So a result that is lost with its worker can safely be
-    recomputed, even if the function is not deterministic.
+    If a node's result is lost with its worker, the node and its ancestors run again. No other task
+    has read the lost result, so it does no harm if the new result differs.
     """
 
     def __init__(self, caller: Caller, function: Callable[[Any, Any], Any]) -> None:
@@ -124,7 +124,7 @@ class _Tree:
         return None
 
     def _rerun(self, siblings: list[_Node], error: ResultLostError) -> None:
-        """Resubmit the tasks `siblings` after a lost result, and all tasks that depend on them."""
+        """Recompute lost results: resubmit the tasks in `siblings` and their dependent tasks."""
         for node in siblings:
             node.losses += 1
             if node.losses > LOSSES_MAX or not self._caller.is_idempotent:

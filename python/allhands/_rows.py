@@ -121,10 +121,10 @@ class Rows:
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
     def feed(self, calls: Iterator[Call]) -> bool:
-        """Send calls from the iterator, and return False once it is exhausted.
+        """Send calls from the iterator, and return whether it may have more.
 
-        Unless local queueing is allowed, this stops at the limit on calls in flight, or after
-        `TURN_SECONDS`.
+        If calls may be queued in this process, the whole iterator is consumed. Otherwise this
+        returns once the maximum number of calls is in flight, or after `TURN_SECONDS`.
         """
         run, until = self._run, time.monotonic() + TURN_SECONDS
         run.send()
@@ -204,10 +204,10 @@ class Rows:
         return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
-        """Find or create the batch for calls of `function`. There is one per function name.
+        """Find or create the batch for calls of `function`. Returns `(batch, has_function)`.
 
-        Also returns whether the batch's pickled function is `function`. If it only has the same
-        name, as two lambdas do, `function` must be pickled with the call.
+        Functions with the same name, such as two lambdas, share a batch, but the batch stores only
+        one of them. If `has_function` is False, `function` must be pickled with each call.
         """
         if self._part is not None and _is_same(function, self._part):
             return self._part, True
@@ -246,9 +246,10 @@ class Rows:
         return part
 
     def _refreshed(self, part: _Part) -> _Part:
-        """Return the batch `part`, or a new batch if its copy of the program's context is stale.
+        """Return the batch `part`, or a replacement if the program's context has since changed.
 
-        That happens, for example, when pickling an argument imports a module that workers need.
+        A batch carries the program's working directory, import path and modules as they were when
+        it was created. Even pickling an argument can change those, by importing a module.
         """
         setup = self._caller.look_around()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
@@ -268,10 +269,10 @@ class Rows:
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
-        """Append a call with a pickle of its own, which omits the batch's function and globals.
+        """Pickle one call's arguments on their own, and add the call to the batch `part`.
 
-        Returns False, appending nothing, if the arguments cannot be pickled separately: for
-        example, if one of them is a list that the function also uses as a global.
+        Returns False, adding nothing, if the arguments must be pickled together with the function:
+        for example, if an argument is a list that the function also uses as a global.
         """
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)

@@ -246,10 +246,10 @@ class _Runner:
             _native.retire()
 
     def _adopt_settings(self) -> None:
-        """Apply, once, the program's warning filters and its changes to module globals.
+        """Copy the program's warning filters and assignments like `config.DEBUG = True`, once.
 
-        This runs after the first call's modules are imported, to match the usual order in a
-        program: import first, then configure.
+        This process applies them after importing the modules of its first call, because a program
+        usually imports its modules first and configures them afterwards.
         """
         if self._settings and not self._has_settings:
             _settings.adopt(*unpack(self._settings))

@@ -150,8 +150,9 @@ _CHANGERS = {"STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "setdefault", "update"
 def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
     """Whether the program may assign or clear the global `name` between two `Parallel` calls.
 
-    It searches the script's code for uses of `name`, skipping the functions in `of_tasks` because
-    those run on workers. Always true in a notebook, whose future cells are unknown.
+    This is a guess, based on where the script's code uses `name`. `of_tasks` names the functions
+    that run on workers, whose uses do not count. In a notebook the answer is always True, because
+    any later cell could assign the global.
     """
     found = namespace(script) or {}
     if "__file__" not in found or "get_ipython" in found:

@@ -261,7 +261,7 @@ def is_embedded() -> bool:
 def directory() -> str:
     """Return the working directory, as a path on the program's machine.
 
-    On a worker that lacks the program's working directory, this still returns that directory.
+    In a task, that path may not exist on the worker.
     """
     if entered is not None and not FILES_ROOT and not os.path.isdir(entered.folder):
         return entered.folder
@@ -276,7 +276,10 @@ def slots() -> int:
 
 
 def may_exceed(calls: int) -> bool:
-    """Whether more than `calls` tasks could run at once. True on any cluster: it may grow."""
+    """Whether more than `calls` tasks could run at once.
+
+    Always true when connected to a cluster, because more workers may join it.
+    """
     return not is_embedded() or slots() > calls
 
 

@@ -65,10 +65,10 @@ def watch(spec: ModuleSpec) -> None:
 
 
 def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
-    """Snapshot a module's globals again once it is reloaded.
+    """Snapshot a module's globals after its reload, to detect the program's later changes to them.
 
-    `is_patched`: IPython's `%autoreload` is loaded, which also updates the functions that other
-    modules got with `from module import name`.
+    `is_patched`: IPython's `%autoreload` is loaded. Unlike with a plain reload, functions imported
+    earlier by `from module import name` then get the new code too.
     """
     loader: Any = spec.loader
 
@@ -105,10 +105,10 @@ def _end(module: str) -> None:
 
 
 def _note_lengths() -> None:
-    """Check module-level containers for size changes, and ignore those that an import caused.
+    """Record the sizes of modules' global containers, to tell which changes come from imports.
 
-    Only the program's own changes must be sent to workers. If importing a plugin adds it to a
-    registry dict, for example, the same import does so on the worker.
+    For example, importing a plugin may add an entry to another module's registry dict. Such a
+    change is not sent to workers, because they run the same import themselves.
     """
     for path, (value, length) in list(_containers.items()):
         if len(value) != length:
@@ -158,8 +158,8 @@ def _mark(value: Any) -> Mark:
 def of_program() -> tuple[list[Setting], list[Any]] | None:
     """Return the module globals that the program has changed, and its warning filters.
 
-    Tasks need the filters only to turn warnings into exceptions, so the list is cut off after the
-    last "error" filter.
+    Tasks only need to know which warnings to raise as exceptions. Filters after the last one with
+    the action "error" cannot affect that, and are left out.
     """
     settings: list[Setting] = []
     for module, marks in list(_marks.items()):

@@ -85,7 +85,10 @@ def loaded_text(module: str) -> bytes | None:
 
 
 def may_import(package: str) -> bool:
-    """Whether the program has imported the package at this path, or its code mentions the name."""
+    """Whether the program may use the package in the folder `package`.
+
+    True if the package is already imported, or if its name appears in the program's source.
+    """
     word, script = os.fsencode(os.path.basename(package)), _script_text()
     if script is None or word in script:
         return True
@@ -214,9 +217,10 @@ class Sources:
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
     def last_patch(self) -> float:
-        """Return a timestamp that changes when IPython reloads a package with extension modules.
+        """Return the newest mtime that IPython's `%autoreload` has seen in compiled packages.
 
-        It is the newest file modification time that `%autoreload` has recorded for such packages.
+        These are the program's own packages that contain extension modules. A change in the
+        returned time means that one of them was reloaded.
         """
         if AUTORELOAD not in sys.modules or len(self._staying) == 1:
             return 0
@@ -297,10 +301,11 @@ class Sources:
             self._room -= len(self.files[name][1])
 
     def _add_mentioned_secrets(self) -> None:
-        """Add modules that may hold credentials, like `secrets.py`, if the program mentions them.
+        """Add files like `secrets.py` to the sources for workers, but only if tasks may need them.
 
-        This concerns only modules that the program has not imported. A notebook's code cannot be
-        searched for mentions, so a notebook sends all of them to workers.
+        A module that may hold credentials, and has not been imported, is sent only if its name
+        appears in the program's source. A notebook has no source file to search, so it always sends
+        such modules.
         """
         script = _script_text()
         for name, (path, word) in self._secrets.items():

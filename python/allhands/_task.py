@@ -283,7 +283,7 @@ def _fits(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str,
 
 
 def _recall_or_invoke(key: str, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Return the result cached under `key`, a key in allhands 0.1.0's format, or run the task."""
+    """Return the result that allhands 0.1.0 cached under `key`. If there is none, run the task."""
     assert task._caching is not None
     entry = Entry(task._caching.function(task._namespace), task._caching.name, key)
     found = entry.read(entry.find())
