@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_the_missing_setting() {
+    fn error_explains_a_missing_or_invalid_cluster_environment_variable() {
         let error = place(Some("a:1".into()), None).unwrap_err().to_string();
         assert!(error.contains("ALLHANDS_IDENTITY"), "{error}");
         for (value, says) in [

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_accepts_only_the_data_directory_it_used_last() {
+    fn coordinator_refuses_a_data_directory_other_than_the_one_it_used_last() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
         used(&first, &identity, false).unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn merely_opening_a_data_directory_does_not_record_it_as_last_used() {
+    fn coordinator_still_accepts_its_old_data_directory_if_a_new_one_was_never_used() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
         Directory::open(&second, &identity, true).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn data_directory_from_the_first_release_is_accepted_and_recorded_as_last_used() {
+    fn coordinator_adopts_a_data_directory_written_by_the_first_release() {
         let (_root, [first, second, identity]) = directories();
         fs::create_dir_all(first.join("raft/log")).unwrap();
         used(&first, &identity, false).unwrap();

@@ -81,7 +81,7 @@ def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path)
     until(lambda: not os.listdir(tmp_path / "new"))
 
 
-def test_large_value_written_to_the_temp_folder_twice_has_the_same_fingerprint(tmp_path):
+def test_writing_a_large_value_to_the_temp_folder_twice_gives_the_same_hash(tmp_path):
     call(abs, 1)
     arrays, table = Arrays(folder=Folder(str(tmp_path))), list(range(1000))
     first, again = (pack(table, arrays, 100)[1][0].fingerprint() for _ in range(2))
@@ -164,7 +164,7 @@ def test_task_can_pass_arrays_to_nested_calls(matrix):
     np.testing.assert_array_equal(call(outer, matrix), 3 * matrix + 3)
 
 
-def test_later_call_sees_changes_to_an_array_that_is_also_in_initargs():
+def test_array_modified_after_use_in_initargs_reaches_later_calls_with_new_values():
     table = np.zeros(200_000)
     with allhands.Executor(1, initializer=len, initargs=(table,)) as executor:
         table[:] = 1

@@ -206,7 +206,7 @@ def test_recursive_call_with_the_same_cache_key_does_not_deadlock(memory):
     assert run(2) == [1, 1]
 
 
-def test_cache_key_ignores_a_functions_changes_to_its_own_closure(memory):
+def test_function_that_modifies_its_own_captured_variables_still_hits_the_cache(memory):
     calls, settings = [], {"rate": 1}
     run = memory.cache(lambda: calls.append(1) or settings["rate"])
     assert [run(), run(), len(calls)] == [1, 1, 1]
@@ -242,7 +242,7 @@ def test_new_package_version_keeps_cached_results(program):
 
 
 @pytest.mark.parametrize("which", ["released", "digest"])
-def test_result_cached_by_the_previous_release_moves_to_its_new_key(tmp_path, which):
+def test_result_cached_under_the_key_format_of_the_previous_release_is_migrated(tmp_path, which):
     def run(function):
         return uuid4()
 

@@ -8,12 +8,12 @@ FIRST_SEED = {"embedded": 0, "remote": PROGRAMS}
 
 
 @pytest.mark.parametrize("number", range(PROGRAMS))
-def test_generated_program_prints_the_same_with_and_without_allhands(cluster, number, tmp_path):
+def test_random_program_prints_the_same_output_with_and_without_allhands(cluster, number, tmp_path):
     if report := differential.difference(FIRST_SEED[cluster] + number, tmp_path):
         pytest.fail(report, pytrace=False)
 
 
-def test_generated_programs_cover_every_scenario():
+def test_random_programs_cover_every_scenario_of_their_generator():
     texts = [differential.generate(seed)["main.py"] for seed in range(2 * PROGRAMS)]
     for scene in differential.SCENES:
         assert any(f"# {scene.__name__}\n" in text for text in texts), scene.__name__

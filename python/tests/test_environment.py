@@ -155,7 +155,7 @@ def test_tasks_see_the_current_contents_of_files_passed_to_init(laptop):
     assert printed[6:] == ["credentials"]
 
 
-def test_sent_files_are_read_only_but_a_tasks_copies_of_them_are_writable(laptop):
+def test_task_cannot_write_to_files_sent_by_the_program_but_can_write_to_copies(laptop):
     laptop.write("data/table.txt", "")
     printed = laptop.run("""
         import os, shutil, tempfile, allhands
@@ -224,7 +224,7 @@ def test_zip_files_on_sys_path_are_sent_to_workers(laptop):
     assert laptop.run(text, PYTHONPATH="early.zip") == "early\nlate\n"
 
 
-def test_child_of_a_task_can_import_a_single_file_editable_install(laptop):
+def test_subprocess_of_a_task_can_import_a_module_installed_in_editable_mode(laptop):
     hook = f"MAPPING = {{'hooked': '{laptop.project}/other/hooked'}}"
     laptop.write(laptop.packages / "__editable___finder.py", hook)
     laptop.write(laptop.packages / "editable.pth", str(laptop.project / "repository"))
@@ -239,7 +239,7 @@ def test_child_of_a_task_can_import_a_single_file_editable_install(laptop):
     assert printed == "0 0 1\n"
 
 
-def test_editable_install_sends_namespace_packages_but_not_unrelated_folders(tmp_path):
+def test_scan_of_an_editable_install_finds_namespace_packages_but_no_other_folders(tmp_path):
     for file in "corp/two/__init__.py", "scripts/run.py", "src/loose/one.py", "src/runs/a.csv":
         (tmp_path / file).parent.mkdir(parents=True)
         (tmp_path / file).touch()

@@ -75,7 +75,7 @@ def test_futures_honour_timeout_cancel_and_shutdown(tmp_path):
     assert (first.result(), third.cancelled(), (tmp_path / "ran").exists()) == (True, True, False)
 
 
-def test_pending_future_runs_with_its_initializer_before_the_program_exits(program):
+def test_exiting_program_waits_for_pending_calls_of_an_executor_with_an_initializer(program):
     ended = program("""
         import allhands
         base = None

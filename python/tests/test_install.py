@@ -58,7 +58,9 @@ def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can start tasks as another user")
-def test_worker_with_the_user_flag_finds_python_next_to_the_allhands_binary(program, tmp_path):
+def test_worker_running_tasks_as_another_user_finds_python_next_to_its_own_binary(
+    program, tmp_path
+):
     text = """
         import sys, allhands
         sys.executable = "/nowhere/python"

@@ -176,11 +176,11 @@ RELEASED = [
 
 
 @pytest.mark.parametrize(("value", "digest"), RELEASED)
-def test_cache_keys_of_the_previous_release_are_unchanged(value, digest):
+def test_cache_keys_are_the_same_as_in_the_previous_release(value, digest):
     assert key(value).digest[:16] == digest
 
 
-def test_cache_key_includes_attributes_of_a_local_function_and_of_its_modules():
+def test_cache_key_of_a_lambda_covers_its_attributes_and_module_variables_it_reads():
     settings = types.ModuleType("settings")
     settings.__file__, settings.scale = "/project/settings.py", 1
     function = defined("it = lambda x: x * settings.scale", settings=settings)
@@ -197,7 +197,7 @@ def test_cache_key_includes_the_annotations_of_a_local_class():
     assert key(defined(text, kind=int)).digest != key(defined(text, kind=str)).digest
 
 
-def test_cache_key_changes_when_a_call_mutates_a_function_passed_as_argument():
+def test_cache_key_of_a_function_argument_changes_when_its_global_state_changes():
     sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
     first = key(sampler)
     sampler()

@@ -150,7 +150,7 @@ def test_delayed_does_not_leak_its_function():
     until(lambda: gc.collect() >= 0 and gone() is None)
 
 
-def test_generator_accepts_infinite_input():
+def test_parallel_that_returns_a_generator_accepts_infinite_input():
     results = allhands.Parallel(return_as="generator")(map(delayed(abs), itertools.count()))
     assert list(itertools.islice(results, 500)) == list(range(500))
     results.close()
@@ -166,7 +166,7 @@ def test_slow_calls_after_many_fast_ones_each_run_exactly_once(tmp_path):
     assert allhands.Parallel()(map(delayed(once), range(310))) == list(range(310))
 
 
-def test_stop_iteration_does_not_cut_the_results_short():
+def test_stop_iteration_raised_by_a_task_becomes_a_runtime_error():
     with pytest.raises(RuntimeError, match="StopIteration"):
         allhands.Parallel()([delayed(next)(iter(()))])
 

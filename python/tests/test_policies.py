@@ -143,7 +143,7 @@ def test_calls_unfinished_at_the_deadline_fail_with_a_deadline_error():
     assert all(isinstance(one, allhands.TaskError) for one in results)
 
 
-def test_scheduling_options_apply_even_with_n_jobs_1():
+def test_env_option_applies_even_with_n_jobs_1():
     assert parallel(os.getenv, ["COLOUR"], n_jobs=1, env={"COLOUR": "red"}) == ["red"]
 
 
@@ -238,7 +238,7 @@ def test_task_method_accepts_an_explicit_self():
     assert not shop.is_same(Shop(), shop)
 
 
-def test_newer_call_replaces_a_delayed_call_with_the_same_defer_key():
+def test_postponed_call_is_replaced_by_a_newer_call_with_the_same_defer_option():
     later = allhands.task(str).options(start_at=datetime.now() + timedelta(seconds=2), defer="key")
     assert [one.result() for one in [later.submit(1), later.submit(2)]] == ["2", "2"]
 

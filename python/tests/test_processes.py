@@ -295,7 +295,9 @@ def test_tasks_share_the_queues_conditions_and_memory_of_the_program(embedded, p
     """)
 
 
-def test_map_does_not_deadlock_if_its_input_waits_for_the_same_executor(cluster, program):
+def test_map_does_not_deadlock_if_its_input_generator_submits_to_the_same_executor(
+    cluster, program
+):
     program("""
         import concurrent.futures, allhands
         executor, thread = allhands.Executor(2), concurrent.futures.ThreadPoolExecutor()

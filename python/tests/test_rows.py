@@ -81,7 +81,7 @@ def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
 
 
 @each_way
-def test_each_call_gets_a_fresh_copy_of_its_closure_or_bound_object(run):
+def test_calls_do_not_see_each_others_changes_to_captured_variables_or_to_self(run):
     class Model:
         def __init__(self):
             self.seen = []
@@ -115,7 +115,7 @@ def test_large_shared_argument_is_not_pickled_for_each_call():
     assert len(pickles) < 30
 
 
-def test_slow_calls_get_their_own_copies_of_an_argument():
+def test_slow_calls_do_not_see_each_others_changes_to_a_shared_argument():
     def grow(rows):
         rows.append(0)
         time.sleep(0.25)
@@ -124,7 +124,7 @@ def test_slow_calls_get_their_own_copies_of_an_argument():
     assert listed(grow, [list(range(5000))] * 6) == [5001] * 6
 
 
-def test_object_both_passed_and_captured_arrives_as_one_object():
+def test_argument_that_the_function_also_captures_keeps_its_identity_in_the_task():
     rows = [[n] for n in range(100)]
     places = listed(lambda row: [one is row for one in rows].index(True), rows)
     assert places == list(range(100))
@@ -207,7 +207,7 @@ def test_calls_grouped_by_batch_size_or_chunksize_share_one_copy_of_an_object(po
             assert list(executor.map(function, [item] * 10, chunksize=4)) == expected
 
 
-def test_wait_all_covers_calls_of_a_parallel_generator_and_of_executor_map(tmp_path):
+def test_wait_all_also_waits_for_calls_whose_results_come_through_an_iterator(tmp_path):
     def touch(n):
         time.sleep(0.05)
         (tmp_path / str(n)).touch()

@@ -128,9 +128,7 @@ def test_module_edit_takes_effect_after_reload(program, tmp_path, imports):
     """)
 
 
-def test_tasks_run_a_module_as_imported_even_if_edited_before_allhands_was_imported(
-    program, tmp_path
-):
+def test_tasks_run_the_imported_version_of_a_module_whose_file_was_edited_since(program, tmp_path):
     (tmp_path / "shop.py").write_text("def price(): return 1")
     program("""
         import pathlib, shop
@@ -239,7 +237,7 @@ def test_spawned_child_process_can_submit_functions_of_the_main_script(program):
     """)
 
 
-def test_each_parallel_begins_with_the_globals_of_the_program(program):
+def test_changes_that_tasks_make_to_globals_do_not_carry_over_to_the_next_run(program):
     program("""
         import random
         from allhands import Parallel, delayed
@@ -260,7 +258,7 @@ def test_each_parallel_begins_with_the_globals_of_the_program(program):
     """)
 
 
-def test_global_loaded_by_a_task_is_reused_until_a_global_it_depends_on_changes(program):
+def test_lazily_loaded_global_is_reused_until_the_globals_used_to_load_it_change(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -281,7 +279,7 @@ def test_global_loaded_by_a_task_is_reused_until_a_global_it_depends_on_changes(
     """)
 
 
-def test_globals_that_tasks_compute_from_arguments_are_reset_between_runs(program):
+def test_global_that_a_task_derives_from_its_arguments_is_reset_before_the_next_run(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -349,7 +347,7 @@ def test_initializer_state_survives_changes_to_other_globals(program):
     """)
 
 
-def test_tasks_see_class_state_set_by_metaclasses_and_other_class_creation_hooks(script):
+def test_tasks_see_the_effects_of_metaclasses_and_init_subclass_in_the_script(script):
     script("""
         import dataclasses, enum, functools
         KINDS, MADE = [], []
@@ -382,7 +380,7 @@ def test_tasks_see_class_state_set_by_metaclasses_and_other_class_creation_hooks
     """)
 
 
-def test_task_sees_sys_argv_and_globals_named_in_a_string_passed_to_eval(script):
+def test_task_can_read_sys_argv_and_use_globals_of_the_program_inside_eval(script):
     script("""
         import sys
         limit, hidden, name = 5, 1, "hidden"
@@ -493,7 +491,7 @@ def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it
     """)
 
 
-def test_rng_set_by_an_initializer_is_not_reset_when_the_program_uses_its_own(program):
+def test_global_rng_set_by_an_initializer_is_not_overwritten_by_the_programs_rng(program):
     program("""
         import random, allhands
         rng = random.Random(0)
@@ -585,7 +583,7 @@ def test_warning_names_the_module_global_that_cannot_be_pickled(program, tmp_pat
     assert "value of config.guard" in ended.stderr
 
 
-def test_name_imported_from_a_module_keeps_its_old_value_in_tasks_after_a_reload(program, tmp_path):
+def test_tasks_keep_the_old_value_of_a_from_import_after_its_module_is_reloaded(program, tmp_path):
     (tmp_path / "units.py").write_text("BASE = 1\ndef scale(): return 1")
     (tmp_path / "model.py").write_text("from units import *\ndef f(): return BASE, scale()")
     program("""
@@ -617,7 +615,7 @@ def test_executor_task_inherits_a_filter_that_turns_warnings_into_errors(program
     """)
 
 
-def test_ipython_autoreload_updates_a_task_imported_with_from_import(program, tmp_path):
+def test_ipython_autoreload_updates_a_task_function_that_was_imported_by_name(program, tmp_path):
     (tmp_path / "shop.py").write_text(
         "import allhands\n@allhands.task\ndef price():\n    return 1\n"
     )

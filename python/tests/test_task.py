@@ -43,7 +43,7 @@ def test_task_handles_work_as_arguments_and_results_of_tasks():
     assert again({"x": double.submit(3)})[0].result() == 12
 
 
-def test_wait_option_delays_a_task_until_its_arguments_finish():
+def test_wait_option_delays_a_task_until_the_tasks_passed_to_it_have_finished():
     never = task(abs, delay=1000).submit(1)
     both = task(lambda a, b: (a[0].done(), b.done()), wait="a")
     assert both([task(abs, delay=0.3).submit(1)], b=never) == (True, False)
@@ -89,7 +89,7 @@ def test_wait_all_includes_what_tasks_have_submitted(tmp_path):
     assert (tmp_path / "ran").exists()
 
 
-def test_calling_a_task_from_another_thread_of_a_task_raises():
+def test_calling_a_task_from_a_thread_started_by_another_task_raises():
     @task
     def elsewhere(function, argument):
         with ThreadPoolExecutor() as threads:

@@ -42,7 +42,7 @@ def uv(tmp_path):
     }
 
 
-def test_successive_executors_each_use_their_own_initializer_and_task_limit(remote):
+def test_each_executor_uses_its_own_initializer_and_max_tasks_per_child(remote):
     text = """
         import os, time, allhands
         def prepare(value):

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_worker_stays_available_for_tasks_until_its_data_is_copied_elsewhere() {
+    fn worker_past_its_idle_timeout_accepts_tasks_until_its_blobs_are_copied_elsewhere() {
         let looks = [
             (10, Tie::Data),
             (900, Tie::Data),

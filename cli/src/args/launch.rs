@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_argument_may_include_an_address() {
+    fn ssh_host_argument_parses_as_a_name_with_an_optional_ip_address() {
         let read = |text: &str| text.parse().map(|Destination { name, address }| (name, address));
         assert_eq!(read("me@a"), Ok(("me@a".into(), None)));
         assert_eq!(read("a=[fd00::1]"), Ok(("a".into(), Some("[fd00::1]".into()))));

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_tells_an_idle_cluster_apart_from_a_cluster_without_a_leader() {
+    fn unreachable_cluster_counts_as_shut_down_only_if_its_idle_timeout_was_nearly_over() {
         let after = |minutes| end(Duration::from_mins(minutes), Duration::from_mins(60));
         assert_eq!([0, 50].map(after), [End::NoLeader, End::NoLeader]);
         assert_eq!([59, 60].map(after), [End::Forgotten, End::Forgotten]);

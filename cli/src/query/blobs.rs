@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blob_listing_names_the_first_workers_with_a_copy_and_counts_the_rest() {
+    fn blob_listing_names_a_few_of_the_workers_that_have_the_blob_and_counts_the_rest() {
         let view = BlobsView::new(admin::Blobs {
             blobs: vec![admin::BlobView {
                 blob: BlobId([0xab; 32]),

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn autoscaler_counts_starting_workers_toward_demand_and_the_maximum() {
+    fn autoscaler_counts_workers_that_are_still_starting_before_it_starts_another() {
         let one = Census { starting: 1, workers: 1, ..Census::default() };
         assert!(one.needs_another(2, 3));
         assert!(!one.needs_another(1, 3) && !one.needs_another(2, 2));

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_on_ipv4_gets_an_ipv4_address() {
+    fn source_ip_is_ipv4_if_the_worker_listens_on_ipv4() {
         let both = vec![(Ipv6Addr::LOCALHOST, 7100).into(), (Ipv4Addr::LOCALHOST, 7100).into()];
         let listen = (Ipv4Addr::UNSPECIFIED, 7102).into();
         assert_eq!(source_ip(both, Some(listen)), Some(Ipv4Addr::LOCALHOST.into()));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_counts_its_own_stored_data_as_available_disk_space() {
+    fn default_disk_quota_of_a_worker_counts_the_space_of_its_own_blobs_as_free() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let mut file = std::fs::File::create(dir.path().join("blobs/one")).unwrap();

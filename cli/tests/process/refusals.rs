@@ -33,7 +33,7 @@ fn error_names_a_port_in_use() {
 }
 
 #[test]
-fn coordinator_refuses_to_start_with_the_certificate_of_another() {
+fn coordinator_refuses_to_start_with_the_certificate_of_another_coordinator() {
     let cluster = cluster_of_one();
     let (code, error) = coordinator(cluster.path(), "2", "127.0.0.1:0", "2=127.0.0.1:1");
     assert_eq!(code, Some(1));

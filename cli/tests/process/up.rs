@@ -151,7 +151,7 @@ fn ssh_logins_prompt_on_the_terminal_one_at_a_time() {
 }
 
 #[test]
-fn down_command_also_stops_a_joined_worker_that_has_an_idle_timeout() {
+fn down_command_also_stops_a_worker_that_joined_with_a_token_and_an_idle_timeout() {
     let laptop = Laptop::new();
     output(&mut laptop.command("up --host-dir hosts --dedicated a=127.0.0.1"));
     let line = output(&mut laptop.command("token create"));

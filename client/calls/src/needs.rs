@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_tasks_that_read_the_same_data_share_one_locality_hint() {
+    fn list_of_data_that_tasks_need_has_one_entry_for_adjacent_tasks_with_the_same_data() {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_all_tasks_read_appears_in_every_locality_hint() {
+    fn data_shared_by_a_whole_batch_is_listed_as_needed_by_each_of_its_tasks() {
         let mut gathering = Gathering::default();
         let common = parts(9, 0, 100);
         assert_eq!(runs(&gathering.take(7, &common).unwrap()), [(7, vec![(9, 0, 100)])]);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn locality_hints_over_the_limit_are_merged_and_still_cover_all_data() {
+    fn overlong_list_of_data_that_tasks_need_is_shortened_by_merging_adjacent_entries() {
         let mut gathering = Gathering::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
         (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn locality_hint_lists_only_the_largest_inputs_of_a_task() {
+    fn only_the_four_largest_inputs_of_a_task_are_reported_for_choosing_its_worker() {
         let mut gathering = Gathering::default();
         let mut many = ChunkNeeds::default();
         (0..8).for_each(|blob| many.add_all(&parts(blob, 0, u32::from(blob) + 1)));

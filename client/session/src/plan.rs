@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expected_task_total_is_the_sum_over_all_runs_unless_one_is_unknown() {
+    fn expected_task_count_of_a_job_is_the_sum_of_its_runs_or_unknown_if_any_is_unknown() {
         let session = Arc::new(Session::default());
         let (mut first, mut second) = (session.plan(), session.plan());
         first.set(Some(5000));

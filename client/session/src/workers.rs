@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duplicate_worker_name_is_shown_with_its_number() {
+    fn workers_with_the_same_name_are_shown_with_their_ids() {
         let mut workers = Workers::default();
         let name = |workers: &Workers, id| workers.name(WorkerId(id));
         assert_eq!(name(&workers, 1), None);

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn task_handle_is_recognized_as_a_return_type_only_alone_or_as_the_ok_type() {
+    fn return_type_counts_as_a_task_handle_only_if_the_handle_is_bare_or_wrapped_in_ok() {
         assert_eq!(of::<Execution<u8>>(), Layers::Execution);
         assert_eq!(of::<Execution<Execution<u8>>>(), Layers::Execution);
         assert_eq!(of::<Result<Execution<u8>, String>>(), Layers::ResultOfExecution);

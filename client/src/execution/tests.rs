@@ -118,7 +118,7 @@ fn timed_wait_reports_a_timeout() {
 }
 
 #[test]
-fn task_handle_returned_by_another_task_gives_access_to_the_final_value() {
+fn task_handle_returned_by_a_task_can_be_resolved_to_its_value() {
     fn leads(to: Execution<u64>) -> Execution<u64> {
         to
     }

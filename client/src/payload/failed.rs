@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn returned_task_handle_is_detected_only_if_bare_or_wrapped_in_ok() {
+    fn return_value_counts_as_a_task_handle_only_if_the_handle_is_bare_or_wrapped_in_ok() {
         let task = TaskId { batch: allhands_common::id::BatchId([7; 16]), index: 3 };
         let execution = || crate::execution::tests::unknown::<u8>(task);
         assert_eq!(forwarded(&execution()), Some(task));

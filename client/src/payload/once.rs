@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn small_or_mutable_arguments_are_not_deduplicated() {
+    fn serialized_argument_is_not_cached_if_it_is_small_or_mutable_or_not_in_an_arc() {
         assert!(write(Codec::Bincode, &Arc::new(vec![1u8; 100])).unwrap().is_none());
         let inner = Arc::new(Mutex::new(vec![1u8; 100_000]));
         assert!(write(Codec::Bincode, &inner).unwrap().is_none());

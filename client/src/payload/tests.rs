@@ -138,7 +138,7 @@ fn conditionally_skipped_field_is_rejected_by_bincode_but_works_in_cbor() {
 }
 
 #[test]
-fn serialize_and_deserialize_mismatch_is_detected_by_a_round_trip() {
+fn field_that_is_serialized_but_not_deserialized_fails_in_bincode_but_not_in_cbor() {
     round(Codec::Bincode, &Halved { a: 1, b: 2 }).unwrap_err();
     assert_eq!(round(Codec::Cbor, &Halved { a: 1, b: 2 }), Ok(Halved { a: 0, b: 2 }));
 }

@@ -186,7 +186,7 @@ fn total(array: Arc<Vec<u8>>, n: u64) -> u64 {
 }
 
 #[allhands::test]
-fn a_long_array_behind_an_arc_is_stored_once_for_all_calls() {
+fn large_vector_in_an_arc_can_be_passed_to_thousands_of_calls() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let array = Arc::new(vec![3u8; 8 << 20]);
     let calls = (0..5_000u64).map(|n| delayed(total)(Arc::clone(&array), n));
@@ -265,7 +265,7 @@ fn error_of_a_failed_run_includes_large_results_finished_so_far() {
 }
 
 #[allhands::test]
-fn changing_an_array_file_that_all_tasks_of_a_run_share_fails_the_remaining_tasks() {
+fn remaining_tasks_of_a_run_fail_once_the_file_of_their_shared_array_is_modified() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();

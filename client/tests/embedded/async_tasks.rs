@@ -321,7 +321,7 @@ async fn looks(n: u64) -> Result<(Vec<Option<TaskId>>, Vec<Option<String>>, Vec<
 }
 
 #[allhands::test]
-fn async_task_keeps_its_id_and_log_attribution_across_threads() {
+fn async_task_and_its_log_lines_keep_the_same_task_id_across_threads() {
     let cluster = Cluster::from_env().unwrap();
     let (tell, told) = std::sync::mpsc::channel();
     cluster.listen(move |note| _ = tell.send(note)).unwrap();

@@ -274,7 +274,7 @@ fn failure_to_clear_the_cache_is_reported() {
 }
 
 #[allhands::test]
-fn timeout_of_a_cached_call_fails_identical_calls_unless_their_timeout_is_longer() {
+fn identical_cached_calls_time_out_together_except_those_with_a_longer_timeout() {
     let place = Place::new();
     let cluster = place.cluster();
     let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
@@ -620,7 +620,7 @@ fn result_that_contains_task_handles_is_not_cached() {
 }
 
 #[allhands::test]
-fn cache_does_not_trust_files_left_by_a_crash() {
+fn result_is_recomputed_if_a_crash_left_its_cache_file_without_a_database_entry() {
     let ask = |place: &Place, n| {
         let found = place.cluster().submit(long::delayed(n, &place.counts)).unwrap();
         found.result().unwrap() == (0..LONG).map(|at| n * at).collect::<Vec<u64>>()

@@ -158,7 +158,7 @@ fn cancelling_a_named_group_also_cancels_members_submitted_by_tasks() {
 }
 
 #[allhands::test]
-fn misuse_of_the_options_memo_and_defer_and_group_is_reported() {
+fn memo_or_defer_in_a_parallel_run_and_invalid_group_names_are_errors() {
     let refused =
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {

@@ -49,7 +49,7 @@ fn oom_killer_prefers_a_task_to_the_program_that_submitted_it() {
 
 /// The attribute of the other tests is enough.
 #[test]
-fn one_allhands_test_attribute_lets_all_tests_of_the_binary_run_tasks() {
+fn plain_test_can_run_tasks_if_another_test_has_the_allhands_test_attribute() {
     assert_eq!(Parallel::new().map(0..3u64, |n| n + 1).unwrap(), [1, 2, 3]);
 }
 

@@ -183,7 +183,7 @@ fn recursive_functions_are_supported() {
 }
 
 #[test]
-fn function_that_delayed_rejects_works_when_wrapped_in_a_closure() {
+fn function_with_an_unsupported_signature_can_be_delayed_through_a_closure() {
     fn count(text: &str) -> usize {
         text.len()
     }
@@ -380,7 +380,7 @@ fn task_can_be_defined_inside_a_function() {
 }
 
 #[test]
-fn types_of_literals_and_options_are_inferred() {
+fn argument_types_of_a_task_call_are_inferred_for_literals_and_none() {
     #[task]
     fn many(a: f32, b: Option<u8>, c: Vec<String>, d: (u8, f64)) -> String {
         format!("{a} {b:?} {c:?} {d:?}")

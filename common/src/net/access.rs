@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_link_types_share_a_frame_kind() {
+    fn each_type_of_link_uses_its_own_message_type_codes_in_frame_headers() {
         let mut kinds: Vec<_> = Purpose::ALL
             .into_iter()
             .flat_map(|purpose| <[Kind; 2]>::from(purpose.kinds()))

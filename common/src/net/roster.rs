@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_link_to_a_discovered_coordinator_is_closed() {
+    fn second_link_is_closed_when_two_addresses_lead_to_the_same_coordinator() {
         let mut roster = Roster::new(&places(&["a:1"]));
         let named = roster.learn(&members(0, &[(1, "10.0.0.1:1")]));
         assert_eq!(numbers(&named), (vec![1], &[][..]), "nobody has answered at a:1 yet");

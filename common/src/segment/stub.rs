@@ -81,13 +81,13 @@ mod tests {
     const ORIGIN: Origin = Origin::Outcomes(AttemptId { term: Term(2), number: 3 });
 
     #[test]
-    fn placeholders_for_segments_that_bypass_the_leader_cannot_be_concatenated() {
+    fn segment_placeholders_cannot_be_concatenated() {
         let stubs = [0, 5].map(|first| Stub::segment(ORIGIN, TaskRange::new(first, first + 5), 99));
         assert_eq!(Segment::concat(&stubs), None);
     }
 
     #[test]
-    fn slicing_a_segment_placeholder_keeps_its_origin_and_scales_its_byte_count() {
+    fn slice_of_a_segment_placeholder_has_the_same_source_and_a_proportional_size() {
         let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
         let stub = Stub { origin: ORIGIN, first: 10, task_bytes: 100 };
@@ -103,7 +103,7 @@ mod tests {
 
     /// Stubs are in logs and snapshots.
     #[test]
-    fn placeholder_for_directly_sent_data_matches_golden_bytes() {
+    fn encoding_of_a_segment_placeholder_matches_golden_bytes() {
         let stub = Stub::segment(ORIGIN, TaskRange::new(10, 12), 200);
         assert_eq!(stub[..2], [1, 255]);
         assert_eq!(stub[28..], [1, 2, 3, 10, 100]);

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_printed_line_is_shown_as_it_was_printed() {
+    fn line_that_a_task_prints_to_stdout_is_displayed_without_log_formatting() {
         let line = Line::new(Level::Info, "fetching", &[(PRINTED, &"stdout")]);
         assert_eq!((line.to_string().as_str(), line.origin()), ("fetching", "stdout"));
     }

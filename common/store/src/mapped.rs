@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_range_of_a_file_is_in_use_until_it_is_both_closed_and_unmapped() {
+    fn byte_range_counts_as_in_use_until_its_file_is_closed_and_its_memory_map_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, [7; 5 * 4096]).unwrap();

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_error_explains_a_pid_clash_with_another_container() {
+    fn database_error_explains_that_another_container_holds_the_lock_with_the_same_pid() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         if let Some(closing) = heed::env_closing_event(dir.path().canonicalize().unwrap()) {

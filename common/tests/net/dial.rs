@@ -47,7 +47,7 @@ fn deaf(ip: impl Into<std::net::IpAddr>) -> std::net::UdpSocket {
 }
 
 #[tokio::test]
-async fn dialler_exchanges_messages_until_its_event_handler_returns_false() {
+async fn outgoing_link_exchanges_messages_until_its_event_handler_returns_false() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "coordinator-7"));
     let dialler = dialler(&authority, server.address);

@@ -42,7 +42,7 @@ async fn answer(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicUs
 
 /// To open another link takes a way there and back, which a heartbeat may not have time for.
 #[tokio::test]
-async fn link_to_a_peer_is_reused_after_a_reply_that_missed_its_timeout() {
+async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_out() {
     let authority = Authority::create(ClusterId([1; 16])).unwrap();
     let (one, two) = (bind(&authority, 1), bind(&authority, 2));
     let place = Place::new(&two.local_address().unwrap().to_string()).unwrap();

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_counts_as_starved_only_while_its_timers_are_late_repeatedly() {
+    fn coordinator_counts_as_short_of_cpu_only_while_its_timers_keep_firing_late() {
         let mut lateness = Lateness::default();
         lateness.add(Duration::from_mins(1));
         assert!(!lateness.is_starved());

@@ -443,13 +443,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commit_index_gets_its_own_message_only_if_no_log_append_can_carry_it() {
+    async fn raft_commit_index_is_sent_separately_only_if_no_new_log_entries_follow() {
         let requests = vec![append(0, 1, 0), append(1, 0, 1), append(1, 2, 1), append(3, 0, 3)];
         assert_eq!(heard(TrafficClass::Append, requests).await, [(1, 0), (2, 1), (0, 3)]);
     }
 
     #[tokio::test]
-    async fn heartbeat_and_first_empty_append_to_a_follower_are_sent_without_delay() {
+    async fn raft_heartbeat_or_first_message_to_a_follower_is_sent_even_without_log_entries() {
         let requests = || vec![append(1, 0, 1), append(1, 1, 1)];
         assert_eq!(heard(TrafficClass::Heartbeat, requests()).await, [(0, 1), (1, 1)]);
         assert_eq!(heard(TrafficClass::Append, requests()).await, [(0, 1), (1, 1)]);

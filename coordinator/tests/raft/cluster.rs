@@ -255,7 +255,7 @@ async fn propose_many(cluster: &Cluster) -> Option<(u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_that_overtake_each_other_are_put_in_order() {
+async fn raft_entries_are_applied_in_order_even_if_the_network_reorders_their_messages() {
     let cluster = Cluster::start(3).await;
     cluster.jitter(20);
     let (first, last) = hang(async {

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn embedded_worker_retains_a_blob_for_pending_calls_after_the_program_drops_it() {
+    fn worker_inside_the_program_retains_a_dropped_blob_while_calls_still_need_it() {
         let dir = tempfile::tempdir().unwrap();
         let (store, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let blobs = Blobs::embedded(StorePlace { dir: store, cluster, quota_bytes: 64 << 20 });

@@ -37,7 +37,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn byte_range_is_widened_for_memory_mapping_but_not_past_the_end_of_the_blob() {
+    fn memory_map_is_rounded_out_to_aligned_boundaries_but_ends_within_the_blob() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_or_out_of_bounds_byte_range_is_not_widened_for_mapping() {
+    fn memory_map_of_an_empty_or_out_of_bounds_byte_range_is_not_rounded_out() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(3..3, 9), 3..3);
         assert_eq!(around(3..10, 9), 3..10);
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn mapped_window_size_is_a_small_fraction_of_the_store_quota() {
+    fn blobs_are_memory_mapped_in_pieces_much_smaller_than_the_store_quota() {
         assert_eq!(bytes_in(1 << 40), GIB);
         assert_eq!(bytes_in(10 * GIB), GIB / 8);
         assert_eq!(bytes_in(0), 1 << 20, "not less than a chunk");

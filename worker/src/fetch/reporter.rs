@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_reports_a_blob_on_request_even_if_nothing_changed() {
+    fn worker_reports_whether_it_has_a_blob_when_asked_even_if_it_did_so_before() {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1)]);
         reporter.report_now(id(1));

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_download_temporarily_avoids_the_kind_of_source_that_was_unreachable() {
+    fn program_download_avoids_all_workers_for_a_while_after_one_was_unreachable() {
         let holder =
             |role| Some(Holder { node: Node { role, name: String::new() }, addresses: Vec::new() });
         let holders = Holders { worker: holder(Role::Worker), relay: holder(Role::Coordinator) };

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_stops_following_the_old_leader_even_if_the_new_one_is_unreachable() {
+    fn worker_disconnects_from_a_replaced_leader_even_if_the_new_one_is_unreachable() {
         let mut tracker = LeaderTracker::default();
         tracker.up(Peer(0), Some(id(1)));
         tracker.leader(Term(1), id(1));

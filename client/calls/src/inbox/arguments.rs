@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_stored_as_blobs_count_toward_backpressure_until_their_tasks_end() {
+    fn blob_arguments_count_toward_the_limit_on_pending_bytes_until_their_tasks_end() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
         pending.commit(2, 1);
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn raised_backpressure_limit_applies_to_inline_arguments_but_not_to_blobs() {
+    fn higher_limit_on_pending_bytes_allows_more_inline_arguments_but_no_more_blobs() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from(vec![0; 40]), 100);
         assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));
     }
 
     #[test]
-    fn count_of_uncommitted_argument_bytes_drops_when_their_tasks_finish() {
+    fn arguments_of_finished_tasks_no_longer_count_as_waiting_for_a_raft_commit() {
         let mut pending = three();
         pending.commit(30, 1);
         assert_eq!(pending.uncommitted_bytes(), 30);

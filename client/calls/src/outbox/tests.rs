@@ -58,7 +58,7 @@ fn only_the_first_of_several_queued_tasks_wakes_the_sending_thread() {
 }
 
 #[test]
-fn data_locality_hints_are_sent_with_the_arguments_they_describe() {
+fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     let parts = |blob| {
         let offloaded = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
         ChunkNeeds::of(&[], [offloaded])
@@ -124,7 +124,7 @@ fn no_function_can_be_added_once_the_batch_is_submitted() {
 }
 
 #[test]
-fn batch_refuses_more_functions_once_its_description_would_be_too_large() {
+fn batch_refuses_another_function_if_its_metadata_would_exceed_the_size_limit() {
     let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function {
@@ -139,7 +139,7 @@ fn batch_refuses_more_functions_once_its_description_would_be_too_large() {
 }
 
 #[test]
-fn a_stopped_batch_takes_no_tasks() {
+fn stopped_batch_refuses_new_tasks() {
     let outbox = outbox();
     outbox.stop();
     assert_eq!(push(&outbox, b"a", false), Notify::Stopped);

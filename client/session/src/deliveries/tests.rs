@@ -163,7 +163,7 @@ fn abandoning_a_batch_cancels_the_downloads_that_only_it_needs() {
 }
 
 #[test]
-fn final_status_of_a_batch_is_preserved_while_its_results_download() {
+fn failure_that_ended_a_batch_is_delivered_after_its_results_have_been_downloaded() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
     let failed = allhands_common::failure::Failed {

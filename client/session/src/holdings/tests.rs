@@ -84,7 +84,7 @@ fn data_that_tasks_still_need_is_served_after_its_handles_are_dropped() {
 
 /// A put that has begun finds its bytes there already, and then the last guard of those is dropped.
 #[test]
-fn data_survives_if_its_last_handle_is_dropped_while_it_is_stored_again() {
+fn storing_a_blob_again_succeeds_even_if_its_old_handle_is_dropped_meanwhile() {
     let (holdings, session) = holdings();
     let bytes = vec![4; 2 * MIB];
     let mut guard = Some(holdings.put_bytes(&bytes).unwrap());
@@ -174,7 +174,7 @@ fn shared_file_that_changed_is_reported_and_no_longer_served() {
 }
 
 #[test]
-fn data_is_served_from_an_identical_file_if_the_first_file_changes() {
+fn blob_shared_from_two_identical_files_is_still_served_after_one_of_them_changes() {
     let (holdings, session) = holdings();
     let folder = tempfile::tempdir().unwrap();
     let guards = ["one", "two"].map(|name| {
@@ -286,7 +286,7 @@ fn blob_used_as_both_argument_and_result_is_kept_until_both_handles_are_dropped(
 }
 
 #[test]
-fn result_matching_a_local_file_is_copied_from_it() {
+fn result_identical_to_a_file_that_the_program_shares_is_copied_without_a_download() {
     let (holdings, _session) = holdings();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("array");

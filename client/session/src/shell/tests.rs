@@ -93,7 +93,7 @@ fn successful_connection_clears_an_earlier_connection_error() {
 }
 
 #[test]
-fn coordinator_failure_reason_survives_later_connection_errors() {
+fn reason_why_a_coordinator_stopped_is_not_overwritten_by_later_connection_errors() {
     let LinkEvent::Down { peer, why } = down(0, true) else { unreachable!() };
     let why = NoLink { last_words: Some("the disk is full".into()), ..why };
     // Refused by all in the end, nobody waits any more.

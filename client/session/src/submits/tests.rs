@@ -104,7 +104,7 @@ fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
 }
 
 #[test]
-fn calls_to_a_distant_cluster_are_buffered_for_an_eighth_of_the_round_trip() {
+fn client_collects_calls_for_an_eighth_of_the_network_round_trip_before_sending() {
     let session = session();
     session.round_trip_us.store(80_000, std::sync::atomic::Ordering::Relaxed);
     let first = submit(&session, "one", &[]).unwrap();
@@ -118,7 +118,7 @@ fn calls_to_a_distant_cluster_are_buffered_for_an_eighth_of_the_round_trip() {
 }
 
 #[test]
-fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
+fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencies() {
     let session = session();
     let a = submit(&session, "one", &[]).unwrap();
     let b = submit(&session, "other", &[&a]).unwrap();
@@ -138,7 +138,7 @@ fn calls_share_a_batch_and_are_sent_after_their_dependencies() {
 }
 
 #[test]
-fn single_task_runs_share_a_batch_that_is_forgotten_once_it_is_closed() {
+fn client_forgets_a_batch_of_several_one_task_runs_once_the_batch_is_closed() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);
@@ -206,7 +206,7 @@ fn all_handles_of_a_task_receive_its_result() {
 }
 
 #[test]
-fn wait_for_cache_hits_ends_once_the_cluster_confirms_the_hits_found_locally() {
+fn client_can_wait_until_the_cluster_has_confirmed_its_local_cache_hits() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));

@@ -61,7 +61,7 @@ fn dependent_task_receives_the_value_of_its_dependency_unchanged() {
 }
 
 #[test]
-fn parameter_type_decides_if_a_task_gets_the_ok_value_or_the_whole_result_enum() {
+fn ok_value_of_a_dependency_is_unwrapped_unless_the_parameter_takes_ok_or_err() {
     type Loaded = Result<u64, String>;
     let execution = unknown::<Loaded>(task(1));
     let (value, needs) = filling_of(&given::<u64>(&execution));
@@ -75,7 +75,7 @@ fn parameter_type_decides_if_a_task_gets_the_ok_value_or_the_whole_result_enum()
 }
 
 #[test]
-fn dependency_that_returns_a_task_handle_supplies_the_value_of_that_task() {
+fn task_handle_returned_by_a_dependency_is_resolved_to_its_value_for_the_dependant() {
     let (filling, needs) = filling_of(&given::<u8>(&unknown::<Execution<u8>>(task(1))));
     assert_eq!((filling.plain, needs), (true, vec![(task(1), Need::Returned, 0)]));
     let fallible = &unknown::<Result<Execution<u8>, String>>(task(1));
@@ -150,7 +150,7 @@ fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
 }
 
 #[test]
-fn handle_of_a_task_that_returns_a_handle_can_be_passed_as_the_inner_handle() {
+fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handle() {
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.

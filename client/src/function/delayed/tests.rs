@@ -70,14 +70,14 @@ fn function_switches_to_cbor_once_bincode_rejects_its_arguments() {
 }
 
 #[test]
-fn result_type_unfit_for_bincode_is_detected_before_the_first_call() {
+fn first_call_already_uses_cbor_if_bincode_cannot_decode_its_return_type() {
     let call = delayed(json)("x".into());
     assert_eq!(call.call.codec(), Codec::Cbor);
     assert_eq!(run(&call), serde_json::json!({ "text": "x" }));
 }
 
 #[test]
-fn argument_encoding_error_is_deferred_until_run() {
+fn delayed_call_saves_the_error_of_an_unserializable_argument_to_report_it_later() {
     for _ in 0..2 {
         let mut call = delayed(stubborn)(1, Stubborn);
         let error = call.call.take_error().unwrap();
@@ -166,7 +166,7 @@ fn delayed_call_is_not_evaluated_until_it_runs() {
 }
 
 #[test]
-fn wait_option_delays_a_call_until_the_tasks_passed_as_handles_have_ended() {
+fn wait_option_makes_a_call_wait_for_the_tasks_whose_handles_are_its_arguments() {
     use allhands_common::id::{BatchId, TaskId};
 
     let [a, b] = [1, 2].map(|index| {

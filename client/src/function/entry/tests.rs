@@ -85,7 +85,7 @@ fn forged_function_ids_are_refused() {
 }
 
 #[test]
-fn function_lookup_rejects_data_that_only_has_the_right_magic_number() {
+fn function_lookup_rejects_a_forged_entry_even_if_its_magic_number_is_right() {
     // A whole record's worth of bytes in the data of the program that begins with the magic.
     #[repr(align(16))]
     struct Forged([u8; size_of::<Entry>()]);

@@ -77,7 +77,7 @@ fn run_collect_continues_after_a_task_fails() {
 }
 
 #[test]
-fn returned_err_fails_try_run_but_is_an_ordinary_result_elsewhere() {
+fn try_run_fails_when_a_task_returns_err_but_run_returns_the_err_as_a_value() {
     let all = inline().run((0..3).map(delayed(even))).unwrap();
     assert_eq!(all, [Ok(0), Err(Odd(1)), Ok(2)]);
     assert_eq!(inline().try_run([2, 4].into_iter().map(delayed(even))).unwrap(), [2, 4]);

@@ -175,7 +175,7 @@ fn single_task_run_gets_its_own_batch_if_it_has_a_deadline_or_prefers_threads() 
 }
 
 #[test]
-fn batch_shared_by_single_task_runs_stays_within_the_segment_size_limit() {
+fn large_arguments_of_separate_runs_are_never_merged_into_an_oversized_segment() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
@@ -190,7 +190,7 @@ fn batch_shared_by_single_task_runs_stays_within_the_segment_size_limit() {
 }
 
 #[test]
-fn run_split_into_batches_by_differing_timeouts_passes_n_jobs_to_each_batch() {
+fn each_batch_of_a_run_that_is_split_into_several_gets_the_n_jobs_of_the_run() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
@@ -200,7 +200,7 @@ fn run_split_into_batches_by_differing_timeouts_passes_n_jobs_to_each_batch() {
 }
 
 #[test]
-fn fixed_batch_size_overrides_the_read_ahead_limit() {
+fn run_reads_enough_input_to_fill_its_batch_size_even_beyond_the_read_ahead_limit() {
     let cluster = cluster(Manner { whole: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster).batch_size(1000);
     let results = parallel.run_iter((0..10_500).map(delayed(square)));

@@ -229,7 +229,7 @@ proptest! {
 }
 
 #[test]
-fn worker_hands_back_a_task_cancelled_during_dispatch_instead_of_failing_it() {
+fn worker_returns_a_task_to_the_leader_if_it_was_assigned_without_its_arguments() {
     let (mut agent, _) = owing(&[1]);
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };

@@ -195,7 +195,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
 }
 
 #[test]
-fn client_retains_blobs_at_the_request_of_a_leader_and_tells_the_next_leader_so() {
+fn client_tells_a_new_leader_which_blobs_the_previous_leader_asked_it_to_retain() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
@@ -330,7 +330,7 @@ fn client_stops_sending_tasks_while_too_many_bytes_are_uncommitted() {
 }
 
 #[test]
-fn client_opens_a_batch_without_tasks_if_they_would_not_fit_in_the_same_log_entry() {
+fn client_sends_a_new_batch_and_its_tasks_separately_if_together_they_are_too_large() {
     for (context, tasks_with_it) in [(SEGMENT_BYTES_MAX / 2, 1), (SEGMENT_BYTES_MAX / 2 + 1, 0)] {
         let mut bench = Bench::attached();
         let (batch, sequence) = bench.names.next_batch();
@@ -366,7 +366,7 @@ fn client_opens_a_batch_without_tasks_if_they_would_not_fit_in_the_same_log_entr
 }
 
 #[test]
-fn client_limits_its_open_batches_so_that_one_reconnect_message_can_list_them_all() {
+fn client_opens_no_more_batches_than_it_can_list_in_one_reconnect_message() {
     let mut bench = Bench::attached();
     bench.one_task();
     let opened = |actions: &[Action]| -> Vec<u32> {
@@ -400,7 +400,7 @@ fn client_limits_its_open_batches_so_that_one_reconnect_message_can_list_them_al
 }
 
 #[test]
-fn batch_that_timed_out_waiting_for_a_leader_is_cancelled_when_one_appears() {
+fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.step(Event::LinkDown { peer: LEADER });
@@ -451,7 +451,7 @@ fn client_ends_a_batch_at_its_deadline_even_if_no_leader_is_reachable() {
 }
 
 #[test]
-fn client_starts_no_timeout_on_losing_the_leader_if_its_batches_have_finished() {
+fn client_without_unfinished_batches_does_not_time_out_when_the_leader_is_lost() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
@@ -544,7 +544,7 @@ fn refused(batch: Option<BatchId>) -> ToClient {
 }
 
 #[test]
-fn partly_refused_batch_is_cancelled_on_the_cluster() {
+fn client_cancels_the_whole_batch_if_the_leader_refuses_some_of_its_tasks() {
     for named in [true, false] {
         let mut bench = Bench::attached();
         let (batch, _) = bench.open();
@@ -634,7 +634,7 @@ proptest! {
 /// A coordinator that leads again reads what was said to it before. Had that opened a batch of executions without its
 /// first segment, the one with it would change nothing, and who names those tasks would name what nobody knows.
 #[test]
-fn task_never_reaches_the_log_before_its_dependency_despite_leader_changes() {
+fn task_is_never_committed_to_the_raft_log_before_its_dependency_across_elections() {
     let hear = |who| Do::Hear(who, false);
     let read = |who| Do::Read(who, false);
     let steps = [

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn lazily_allocated_collection_equals_the_default_when_allocated_but_empty() {
+    fn empty_lazy_collection_compares_equal_whether_or_not_it_has_allocated_memory() {
         let mut room = Rare::<Vec<u32>>::default();
         room.reserve(3);
         assert!(room.0.is_some());

@@ -231,7 +231,7 @@ fn published_with(
 }
 
 #[test]
-fn only_the_first_result_of_a_task_is_written_to_the_cache() {
+fn result_that_is_reported_twice_is_written_to_the_cache_only_once() {
     let mut leader = Leader::new();
     leader.attach(&[]);
     leader.open_job(0);

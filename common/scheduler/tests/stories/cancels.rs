@@ -122,7 +122,7 @@ fn cancelled_non_idempotent_task_is_not_dispatched() {
 }
 
 #[test]
-fn non_idempotent_task_is_still_dispatched_if_another_in_its_range_is_cancelled() {
+fn cancelling_a_non_idempotent_task_does_not_stop_the_rest_of_its_range() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     let policy = Policy { idempotent: false, batch_size: Some(2), ..Policy::default() };
@@ -183,7 +183,7 @@ fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
 }
 
 #[test]
-fn cancel_does_not_spread_through_a_task_handle_that_was_received_as_an_argument() {
+fn cancelling_a_task_spares_another_task_whose_handle_it_was_given_and_returned() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);

@@ -84,7 +84,7 @@ fn worker_declared_lost_rejoins_on_its_next_message() {
 }
 
 #[test]
-fn task_is_retried_even_if_a_rejoined_worker_still_reports_its_failed_attempt() {
+fn stale_heartbeat_that_lists_a_failed_attempt_does_not_prevent_the_retry() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..single() });
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
@@ -232,7 +232,7 @@ fn attempt_numbers_do_not_wrap_at_32_bits() {
 }
 
 #[test]
-fn batch_keeps_running_even_if_a_reconnect_message_from_its_client_omits_it() {
+fn batch_keeps_running_even_if_its_client_does_not_list_it_when_reconnecting() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
     leader.attach(&[]);
@@ -412,7 +412,7 @@ fn worker_that_rejoins_during_its_removal_stays_registered() {
 }
 
 #[test]
-fn batch_that_is_submitted_again_with_more_tasks_gains_those_tasks_once() {
+fn resubmitting_a_batch_with_more_tasks_adds_them_without_duplicates() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open(JobId(0), 0, Policy::default());
     let again = |tasks: u32, sealed| FromClient::OpenBatch {

@@ -69,7 +69,7 @@ fn failed_call_is_not_memoized() {
 }
 
 #[test]
-fn memoized_result_is_forgotten_with_the_last_batch_that_uses_it() {
+fn memoized_result_is_dropped_when_the_last_batch_that_uses_it_is_removed() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], memo());
     leader.done(1, attempt(0), task(0, 0));
@@ -184,7 +184,7 @@ fn new_leader_replaces_an_unstarted_debounced_call_with_the_newer_call() {
 }
 
 #[test]
-fn debounced_call_runs_if_its_replacement_is_cancelled_before_taking_effect() {
+fn debounced_call_still_runs_if_the_call_about_to_replace_it_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, true, &[], deferred());
     leader.keep(1, 1, true, &[value(0, task(0, 0))], Policy::default());
@@ -236,7 +236,7 @@ fn memoized_call_that_returns_its_own_handle_fails_with_a_cycle_error() {
 }
 
 #[test]
-fn memo_option_has_no_effect_on_a_batch_whose_tasks_have_no_handles() {
+fn leader_ignores_the_memo_option_for_tasks_not_submitted_individually() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, memo());
     leader.submit(1, 1, memo());

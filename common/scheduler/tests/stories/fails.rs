@@ -35,7 +35,7 @@ fn only_the_panicked_task_is_retried_after_its_backoff() {
 }
 
 #[test]
-fn retry_is_dispatched_without_waiting_for_enough_tasks_to_fill_the_batch_size() {
+fn retry_of_a_single_task_is_dispatched_even_if_the_fixed_batch_size_is_larger() {
     let mut leader = one_slot();
     leader.open(JobId(0), 0, retrying(1));
     let given = runs(&leader.append(0, range(0, 5)));

@@ -211,7 +211,7 @@ fn result_is_deleted_once_neither_its_client_nor_a_dependent_task_needs_it() {
 }
 
 #[test]
-fn outcomes_that_reference_each_other_are_removed_together() {
+fn finished_batches_whose_results_hold_handles_to_each_other_are_removed_together() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 2, &[]);
     leader.kept(1, 1, &[]);
@@ -265,7 +265,7 @@ fn client_awaiting_a_task_by_id_gets_an_answer_even_if_the_task_is_unknown() {
 }
 
 #[test]
-fn new_leader_does_not_announce_the_end_of_a_batch_that_the_client_acknowledged() {
+fn new_leader_does_not_tell_a_client_again_that_its_batch_has_ended() {
     let mut leader = waiting(&[Need::Value]);
     leader.done(1, attempt(0), task(0, 0));
     let mut leader = leader.succeed();
@@ -278,7 +278,7 @@ fn new_leader_does_not_announce_the_end_of_a_batch_that_the_client_acknowledged(
 }
 
 #[test]
-fn ready_tasks_do_not_wait_for_tasks_with_dependencies_to_fill_the_batch_size() {
+fn fewer_tasks_than_batch_size_are_dispatched_if_the_rest_wait_for_dependencies() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 1, &[]);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };

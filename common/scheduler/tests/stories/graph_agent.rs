@@ -137,7 +137,7 @@ fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed(
 }
 
 #[test]
-fn data_of_a_crashed_task_is_retained_until_its_child_calls_are_committed() {
+fn worker_retains_the_blobs_of_a_crashed_task_until_the_leader_confirms_its_calls() {
     let mut worker = working(Policy::default());
     worker.other.clear();
     hear(&mut worker, ExecutorEvent::Called(call(task(0, 0), attempt(0), 0)));
@@ -178,7 +178,7 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
 }
 
 #[test]
-fn worker_needs_a_separate_confirmation_for_each_attempt_that_makes_a_child_call() {
+fn confirming_the_child_call_of_one_attempt_does_not_confirm_that_of_another() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
@@ -453,7 +453,7 @@ fn child_task_with_a_timeout_does_not_run_in_the_process_of_its_blocked_parent()
 }
 
 #[test]
-fn worker_ignores_a_result_for_a_child_call_that_is_not_yet_committed() {
+fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_call() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));

@@ -57,7 +57,7 @@ fn blocked_task_yields_its_slot_to_its_children() {
 }
 
 #[test]
-fn tasks_queued_behind_a_blocked_task_are_reassigned_without_resending_batch_data() {
+fn unstarted_tasks_of_a_range_are_assigned_again_when_an_earlier_task_blocks() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
@@ -114,7 +114,7 @@ fn restarted_worker_gets_no_results_that_its_old_tasks_waited_for() {
 }
 
 #[test]
-fn late_result_from_a_worker_presumed_lost_does_not_cancel_its_child_tasks() {
+fn children_of_a_task_keep_running_if_a_worker_presumed_lost_reports_its_result() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -177,7 +177,7 @@ fn child_call_from_a_finished_task_is_ignored() {
 }
 
 #[test]
-fn leader_resends_a_result_if_the_task_waiting_for_it_is_still_blocked() {
+fn leader_resends_a_result_if_a_heartbeat_shows_that_a_task_still_waits_for_it() {
     let (mut leader, parent) = with_parent();
     let on = child(parent, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -344,7 +344,7 @@ fn retried_task_is_told_which_of_its_earlier_child_calls_failed() {
 }
 
 #[test]
-fn leader_throttles_new_tasks_while_many_blocked_tasks_each_occupy_a_process() {
+fn leader_starts_tasks_more_slowly_while_many_blocked_tasks_each_occupy_a_process() {
     let mut leader = Leader::with_workers(1, 1);
     let parent = task(0, 0);
     let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;

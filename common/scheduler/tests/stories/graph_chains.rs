@@ -101,7 +101,7 @@ fn result_of_a_task_is_discarded_if_its_dependency_was_cancelled_meanwhile() {
 }
 
 #[test]
-fn result_of_a_task_is_discarded_if_its_dependency_was_rerun_on_another_worker() {
+fn result_computed_from_a_superseded_attempt_of_its_dependency_is_discarded() {
     let (mut leader, first) = chained(Policy::default());
     let one = range(0, 1);
     // The worker falls silent, another runs the first of them, and then the worker is heard again.
@@ -130,7 +130,7 @@ fn worker_may_report_part_of_a_sequence_of_dependent_tasks() {
 }
 
 #[test]
-fn task_is_not_dispatched_along_with_one_dependency_while_another_is_unfinished() {
+fn task_is_dispatched_with_its_dependency_only_if_its_other_dependencies_are_done() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));

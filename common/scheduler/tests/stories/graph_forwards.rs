@@ -31,7 +31,7 @@ fn chain_of_returned_task_handles_resolves_to_its_last_task_in_one_step() {
 }
 
 #[test]
-fn waiting_through_ten_thousand_returned_task_handles_takes_linear_time() {
+fn chain_of_ten_thousand_returned_task_handles_resolves_in_linear_time() {
     // From the first each time these are 50 million steps for each of the two who wait.
     const TASKS: u32 = 10_000;
     let mut leader = with_all(TASKS);

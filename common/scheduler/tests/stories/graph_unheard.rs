@@ -10,7 +10,7 @@ use allhands_scheduler::{Action, Event};
 use crate::support::*;
 
 #[test]
-fn timeout_for_an_unknown_dependency_runs_separately_for_each_dependent_task() {
+fn each_task_that_depends_on_a_task_not_yet_submitted_gets_its_own_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
@@ -23,7 +23,7 @@ fn timeout_for_an_unknown_dependency_runs_separately_for_each_dependent_task() {
 }
 
 #[test]
-fn timeout_for_an_unknown_task_starts_when_the_client_begins_to_await_it() {
+fn client_awaiting_a_task_not_yet_submitted_gets_a_full_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4000);
@@ -80,7 +80,7 @@ fn bereaved() -> Leader {
 }
 
 #[test]
-fn task_survives_the_deletion_of_its_dependency_if_its_worker_reconnects_in_time() {
+fn task_running_on_a_reconnected_worker_finishes_even_if_its_input_was_deleted() {
     let mut leader = bereaved();
     let held = held_blocked(attempt(1), task(1, 0), &[task(2, 0)]);
     leader.register(1, Resources::cpus(4), vec![held.clone()]);

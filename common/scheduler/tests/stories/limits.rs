@@ -70,7 +70,7 @@ fn new_worker_gets_no_tasks_while_other_workers_use_all_threads_that_n_jobs_allo
 }
 
 #[test]
-fn new_leader_respects_n_jobs_without_knowing_how_many_threads_each_worker_runs() {
+fn new_leader_counts_threads_assigned_by_the_previous_leader_toward_n_jobs() {
     let mut leader = Leader::with_workers(3, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
     let mut leader = leader.succeed();

@@ -268,7 +268,7 @@ fn task_runs_elsewhere_if_the_worker_with_its_data_is_busy_for_an_unknown_time()
 }
 
 #[test]
-fn task_leaves_the_worker_with_its_data_once_waiting_costs_more_than_copying() {
+fn queued_task_changes_worker_once_waiting_costs_more_than_copying_its_data() {
     let (mut leader, given) = busy_holder(10);
     let (id, tasks) = given[0];
     submit(&mut leader, 2, 1, whole(1, 256));

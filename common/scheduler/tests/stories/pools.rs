@@ -35,7 +35,7 @@ fn scarcest_resource_decides_how_many_more_workers_are_requested() {
 }
 
 #[test]
-fn queued_tasks_create_demand_for_workers_only_as_far_as_n_jobs_allows() {
+fn autoscaler_is_not_asked_for_workers_for_tasks_that_n_jobs_keeps_from_running() {
     for (n_jobs, tasks) in [(-1, 3), (3, 1), (2, 0), (1, 0)] {
         let mut leader = Leader::with_workers(1, 2);
         leader.submit(0, 5, Policy { n_jobs, ..Policy::default() });

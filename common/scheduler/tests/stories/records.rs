@@ -273,7 +273,7 @@ fn timeline_outlives_its_job_and_is_bounded() {
 }
 
 #[test]
-fn each_part_of_a_split_timeline_entry_lists_the_dependencies_of_its_own_tasks() {
+fn timeline_lists_the_right_dependencies_for_a_range_that_finishes_in_several_parts() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     leader.done(1, attempt(0), task(0, 0));

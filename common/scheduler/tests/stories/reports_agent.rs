@@ -60,13 +60,13 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
 }
 
 #[test]
-fn worker_buffers_results_of_a_large_range_until_a_heartbeat_or_until_a_task_fails() {
+fn worker_delays_reporting_results_of_a_large_range_until_a_heartbeat_or_a_failure() {
     let joined = [&[][..], &[], &[(0, 2)], &[], &[(2, 3), (3, 4)], &[], &[(4, 6)]];
     assert_eq!(reports(20, false), joined);
 }
 
 #[test]
-fn worker_reports_results_at_once_if_the_range_is_small_or_its_tasks_have_handles() {
+fn worker_reports_results_at_once_for_small_ranges_and_individually_submitted_tasks() {
     for steps in [reports(5, false), reports(20, true)] {
         let each = [&[(0, 1)][..], &[(1, 2)], &[], &[(2, 3)], &[(3, 4)], &[(4, 5)], &[(5, 6)]];
         assert_eq!(steps, each);

@@ -107,7 +107,7 @@ fn gpu_is_never_assigned_twice() {
 }
 
 #[test]
-fn new_leader_takes_back_a_queued_task_whose_gpu_is_used_by_a_running_task() {
+fn new_leader_requeues_an_unstarted_task_if_its_gpu_is_also_given_to_a_running_task() {
     let mut leader = gpus(1);
     leader.submit(0, 2, gpu());
     let mut leader = leader.succeed();
@@ -180,7 +180,7 @@ fn one_child_task_fails_when_waiting_parents_hold_all_gpus_that_their_children_n
 }
 
 #[test]
-fn children_run_one_at_a_time_if_their_waiting_parent_holds_the_memory_they_need() {
+fn child_tasks_take_turns_borrowing_the_memory_reserved_by_their_blocked_parent() {
     let mut leader = with(Resources::cpus(4).memory(10));
     let parent = starts(&mut leader, 0, memory(8));
     leader.call(1, (0..2).map(|number| called(parent, number, 1, memory(8))).collect());

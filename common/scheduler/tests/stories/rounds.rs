@@ -147,7 +147,7 @@ fn next_run_of_a_recurrent_task_does_not_cancel_children_of_the_previous_run() {
 }
 
 #[test]
-fn children_left_by_a_crashed_attempt_of_a_recurrent_task_are_removed_after_a_retry() {
+fn successful_retry_of_a_recurrent_task_removes_the_children_of_its_crashed_attempt() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);

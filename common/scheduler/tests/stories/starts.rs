@@ -27,7 +27,7 @@ fn filled() -> Leader {
 }
 
 #[test]
-fn another_job_may_use_the_slots_of_a_job_whose_processes_are_still_starting() {
+fn slots_are_lent_to_another_job_while_the_executors_of_the_first_job_are_starting() {
     let mut leader = filled();
     assert_eq!(runs(&leader.submit_in(JobId(1), 1, 9, singly())), []);
     let given = given_out(&starting(&mut leader, 1, &[attempt(0), attempt(1)]));
@@ -37,7 +37,7 @@ fn another_job_may_use_the_slots_of_a_job_whose_processes_are_still_starting() {
 }
 
 #[test]
-fn leader_stops_sharing_a_slot_once_its_executor_is_no_longer_reported_as_starting() {
+fn slot_is_no_longer_lent_to_other_jobs_once_its_executor_has_started() {
     let mut leader = filled();
     starting(&mut leader, 1, &[attempt(0), attempt(1)]);
     leader.heartbeat(1, 1, 0, Vec::new());
@@ -52,7 +52,7 @@ fn task_waiting_for_its_process_to_start_counts_toward_n_jobs() {
 }
 
 #[test]
-fn queued_task_moves_to_a_worker_that_is_only_waiting_for_an_executor_to_start() {
+fn worker_steals_tasks_of_another_job_while_it_waits_for_an_executor_to_start() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open_job(1);
     leader.submit(0, 2, singly());

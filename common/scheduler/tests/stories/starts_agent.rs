@@ -137,7 +137,7 @@ fn measured(did: &Did) -> Vec<Measurement> {
 }
 
 #[test]
-fn slot_shared_between_jobs_during_executor_startup_runs_one_task_at_a_time() {
+fn newly_started_executor_waits_for_the_task_that_borrowed_its_slot_to_finish() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(machine.run(1, 1, 1).spawned, []);
@@ -152,7 +152,7 @@ fn slot_shared_between_jobs_during_executor_startup_runs_one_task_at_a_time() {
 }
 
 #[test]
-fn job_whose_processes_start_slowly_starts_no_more_of_them_than_there_are_slots() {
+fn worker_starts_at_most_one_executor_per_slot_for_a_job_even_if_startup_is_slow() {
     let mut machine = Machine::new(2);
     assert_eq!(machine.run(0, 9, 1).spawned.len(), 2);
     assert_eq!(machine.wait(60_000).spawned, []);
@@ -212,7 +212,7 @@ fn worker_reports_starting_processes_only_to_leaders_that_support_the_report() {
 }
 
 #[test]
-fn slot_of_a_starting_executor_goes_to_another_user_only_after_a_longer_delay() {
+fn worker_waits_longer_before_lending_an_idle_slot_to_the_job_of_another_user() {
     let mut machine = Machine::new(1);
     let of_ann = machine.run(0, 1, 1).spawned[0];
     machine.ready(of_ann);

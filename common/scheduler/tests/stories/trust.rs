@@ -76,7 +76,7 @@ fn invalid_token_error_gives_the_reason() {
 }
 
 #[test]
-fn certificate_name_in_use_can_be_issued_again_only_to_a_worker() {
+fn only_a_worker_can_get_a_second_certificate_under_the_same_name() {
     let mut log = Log::default();
     log.add(Role::Worker, 9, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
@@ -95,7 +95,7 @@ fn certificate_name_in_use_can_be_issued_again_only_to_a_worker() {
 }
 
 #[test]
-fn certificate_issued_after_its_name_was_revoked_is_valid() {
+fn revoking_a_name_does_not_invalidate_certificates_issued_for_it_later() {
     let mut log = Log::default();
     log.add(Role::Client, 9, NOW.0);
     log.issue("a", "1", Role::Client, NOW.0).unwrap();

@@ -65,7 +65,7 @@ fn dispatch_pauses_while_the_client_is_far_behind_in_downloading_results() {
 }
 
 #[test]
-fn batch_does_not_pause_for_a_client_that_downloads_no_results_at_all() {
+fn limit_on_undownloaded_results_does_not_apply_to_a_client_that_never_downloads() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 20, policy));

@@ -63,7 +63,7 @@ fn fits(answer: &Answer) {
 }
 
 #[test]
-fn job_view_lists_some_batches_and_counts_all() {
+fn job_details_list_a_limited_number_of_batches_but_the_totals_include_all() {
     let mut leader = Leader::new();
     let (session, begin) = job(0);
     leader.apply(begin.into());

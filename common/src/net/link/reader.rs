@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_reader_merges_tiny_fragments_so_that_their_packets_can_be_freed() {
+    fn receive_buffer_merges_tiny_pieces_of_a_message_to_limit_its_memory_use() {
         let mut scattered = Scattered::default();
         let packet = |at: u32| Bytes::from(vec![at as u8; 1200]);
         (0..100_000).for_each(|at| scattered.push(packet(at).slice(7..8)));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_address_keeps_its_list_position_when_discovery_reorders_the_list() {
+    fn known_coordinators_keep_their_indices_when_their_addresses_are_rediscovered() {
         let mut addresses = names("a:1 b:1 c:1");
         reassign(&mut addresses, &names("c:1 d:1 a:1"));
         assert_eq!(addresses, names("a:1 d:1 c:1"));

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_line_parses_as_a_host_and_an_optional_command() {
+    fn line_of_the_ssh_gateway_file_parses_as_a_host_and_an_optional_command() {
         let lines: Vec<_> = parse("# bastion\nme@a\n\n b\t '/my home/allhands'\n")
             .iter()
             .map(Gateway::to_string)

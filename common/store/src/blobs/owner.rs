@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_of_blob_pins_round_trip_as_text() {
+    fn id_of_the_owner_that_pins_a_blob_round_trips_as_text() {
         for owner in [Owner::Job(JobId(7)), Owner::Cache, Owner::Lease(u64::MAX)] {
             assert_eq!(owner.to_string().parse(), Ok(owner));
         }

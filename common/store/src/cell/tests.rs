@@ -59,7 +59,7 @@ fn worker_can_withdraw_a_task_only_before_the_executor_starts_it() {
 }
 
 #[test]
-fn shared_memory_shows_the_worker_the_task_and_start_time_of_each_executor_thread() {
+fn worker_sees_in_shared_memory_which_task_each_executor_thread_runs_and_since_when() {
     let (worker, executor) = twice();
     worker.arm(5, 9);
     executor.take(5, 0, false);

@@ -97,7 +97,7 @@ fn file_replaced_by_rename_has_a_new_identity() {
 }
 
 #[test]
-fn hash_is_cached_once_the_file_stops_changing() {
+fn hash_of_a_file_is_cached_only_if_the_file_was_not_modified_just_before() {
     let (_dir, path) = file(b"some bytes");
     let file = FileInPlace::open(&path).unwrap();
     let changed_ns = file.identity().changed_ns;

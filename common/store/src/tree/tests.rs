@@ -117,7 +117,7 @@ fn credential_files_are_sent_to_workers_only_if_listed_explicitly() {
 }
 
 #[test]
-fn only_a_new_or_edited_package_is_packed_again() {
+fn only_new_or_edited_python_packages_are_archived_again_for_sending_to_workers() {
     let rig = Rig::new(1 << 30);
     ["a/x.py", "c/x.py"].iter().for_each(|path| rig.write(path, "1"));
     let first = rig.scan(&[""], Kind::Packages);

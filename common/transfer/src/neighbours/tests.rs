@@ -73,7 +73,7 @@ async fn store_gets_a_blob_from_another_store_on_the_same_machine() {
 }
 
 #[tokio::test]
-async fn blob_from_a_writable_local_file_is_copied_and_verified_instead_of_shared() {
+async fn blob_in_a_writable_file_on_the_same_machine_is_copied_instead_of_hard_linked() {
     let machine = tempfile::tempdir().unwrap();
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(&content(), 0).unwrap();

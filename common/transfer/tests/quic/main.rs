@@ -54,7 +54,7 @@ async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chained_download_closes_its_connection_when_done_and_the_next_one_reconnects() {
+async fn node_in_a_chain_of_downloaders_closes_its_connection_after_each_download() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));

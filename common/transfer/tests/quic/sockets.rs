@@ -14,7 +14,7 @@ fn threads(count: usize) -> Runtime {
 }
 
 #[test]
-fn a_node_with_four_sockets_serves_and_fetches_from_nodes_with_one_or_two() {
+fn nodes_with_different_numbers_of_sockets_can_exchange_blobs() {
     let (cluster, runtimes) = (Cluster::new(), [1, 2, 4].map(threads));
     let store = TestStore::new();
     let large = runtimes[2].block_on(async { cluster.worker("large", &store) });
@@ -48,7 +48,7 @@ fn a_node_with_four_sockets_serves_and_fetches_from_nodes_with_one_or_two() {
 }
 
 #[test]
-fn outgoing_connections_rotate_over_one_socket_per_thread() {
+fn outgoing_connections_are_spread_over_as_many_sockets_as_there_are_threads() {
     for count in [1, 4] {
         threads(count).block_on(async {
             let cluster = Cluster::new();

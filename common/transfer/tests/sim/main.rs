@@ -80,7 +80,7 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
-    fn source_uploads_about_one_copy_of_a_blob_that_all_workers_fetch(seed in seeds()) {
+    fn blob_that_all_workers_fetch_is_sent_only_about_once_by_its_original_source(seed in seeds()) {
         assert_about_once(&broadcast(seed, Faults::default(), Config::default()), &[]);
     }
 
@@ -131,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn workers_that_fetch_disjoint_slices_of_a_blob_transfer_about_one_copy_in_total(seed in seeds()) {
+    fn each_chunk_is_sent_about_once_when_workers_fetch_disjoint_slices_of_a_blob(seed in seeds()) {
         let faults = Faults::default();
         let config = Config::default();
         let setup = Setup { seed, nodes: WORKERS + 1, chunks: CHUNKS, faults, config };
@@ -187,7 +187,7 @@ proptest! {
 
 /// There a chunk takes longer from the source to the first who pass it on than others wait for it at once.
 #[test]
-fn source_uploads_about_one_copy_of_a_broadcast_even_over_slow_links() {
+fn original_source_sends_a_broadcast_blob_only_about_once_even_over_slow_links() {
     assert_about_once(&broadcast(1800542053995265208, Faults::default(), Config::default()), &[]);
     for seed in [3839991528126197210, 12589887055499032671] {
         assert_about_once(&broadcast(seed, one_dies(), Config::default()), &[3]);

@@ -39,7 +39,7 @@ fn copy(from: &Journal, to: &mut Journal) -> usize {
 }
 
 #[test]
-fn damaged_journal_is_repaired_from_another_coordinator() {
+fn damaged_job_history_file_is_repaired_from_another_coordinator() {
     let dir = tempfile::tempdir().unwrap();
     let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
     (0..3).for_each(|job| one.add_summary(&summary(job, NOW_MS)).unwrap());
@@ -75,7 +75,7 @@ fn expired_jobs_are_not_restored_by_log_replay() {
 }
 
 #[test]
-fn history_replica_with_a_smaller_quota_copies_only_the_newest_jobs() {
+fn coordinator_with_little_space_for_job_history_copies_only_the_newest_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let (mut large, mut small) = (open(dir.path(), 1, 16_000), open(dir.path(), 2, 2000));
     for job in 0..1000 {
@@ -107,7 +107,7 @@ fn history_of_a_huge_job_is_truncated_without_evicting_other_jobs() {
 
 /// A change of these checksums is a new kind of frame.
 #[test]
-fn journal_format_is_stable() {
+fn file_format_of_the_job_history_is_stable() {
     let summary = frames::write(SUMMARY, JobId(7), NOW_MS, &summary(7, NOW_MS));
     let details = frames::write(DETAILS, JobId(0), NOW_MS, &details(vec![ran(0, 1, 0..1)]));
     let checksum = |frame: Vec<u8>| u64::from_le_bytes(*frame.first_chunk().unwrap());

@@ -171,7 +171,7 @@ fn large_lookup_is_answered_in_parts() {
 }
 
 #[test]
-fn cache_lookup_gives_each_task_its_own_result_even_if_some_tasks_are_skipped() {
+fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2], 1, 0);
@@ -535,7 +535,7 @@ fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
 }
 
 #[test]
-fn coordinator_copies_the_cache_of_another_page_by_page() {
+fn coordinator_copies_the_result_cache_from_another_coordinator_in_pages() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let open = |place: usize| Cache::new(config(dirs[place].path(), u64::MAX));
     let (mut one, mut other) = (open(0), open(1));

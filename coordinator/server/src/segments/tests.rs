@@ -148,7 +148,7 @@ fn flipped_bit_in_a_segment_header_loses_only_that_segment() {
 }
 
 #[test]
-fn damaged_file_header_is_an_error_but_an_unfinished_one_is_ignored() {
+fn corrupt_header_of_a_segment_file_is_an_error_but_a_half_written_one_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     stored(&dir, 0..4);
     damage(&dir, 20);
@@ -183,7 +183,7 @@ fn file_is_deleted_once_all_its_segments_are_discarded() {
 }
 
 #[test]
-fn compacted_file_is_unlinked_only_after_a_sync() {
+fn compaction_deletes_the_old_segment_file_only_after_the_new_copy_is_synced() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);
@@ -202,7 +202,7 @@ fn compacted_file_is_unlinked_only_after_a_sync() {
 }
 
 #[test]
-fn file_emptied_during_compaction_is_unlinked_only_after_a_sync() {
+fn compacted_file_stays_until_the_next_sync_even_if_all_its_segments_are_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let segments = small(&dir);
     fill(&segments, 0..8);

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn only_outcomes_of_long_tasks_wait_to_share_an_entry_of_a_busy_log() {
+    fn busy_leader_groups_raft_writes_by_delaying_only_the_results_of_long_tasks() {
         let waits_until = |now_us, task_us| {
             let finish = Command::Finish {
                 batch: BatchId([1; 16]),

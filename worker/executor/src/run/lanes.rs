@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_resume_at_the_same_time_never_share_a_concurrency_permit() {
+    fn tasks_that_resume_at_the_same_time_each_get_a_different_permit_to_run() {
         let (lanes, _) = taken();
         let all: Vec<_> = (0..LANES_BEYOND)
             .map(|_| {

@@ -54,7 +54,7 @@ fn client_resends_only_recent_cancels_to_a_new_leader() {
 }
 
 #[test]
-fn client_does_not_resend_a_group_cancel_after_submitting_newer_tasks() {
+fn client_does_not_resend_the_cancellation_of_a_group_once_it_has_made_newer_calls() {
     let mut bench = Bench::attached();
     bench.one_task();
     let (all, say_all) = group();

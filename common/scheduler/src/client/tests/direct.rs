@@ -61,7 +61,7 @@ fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
 }
 
 #[test]
-fn arguments_bypass_the_leader_only_if_large_enough_to_justify_the_extra_latency() {
+fn client_sends_arguments_directly_to_workers_only_if_they_are_large_enough() {
     let bypass = |round_trip_ms, tasks, task_bytes| {
         let (mut bench, batch) = opened(Some(round_trip_ms));
         stubs(&append(&mut bench, batch, tasks, task_bytes)) == [true]
@@ -81,7 +81,7 @@ fn large_arguments_go_through_the_leader_if_no_worker_connects_in_time() {
 }
 
 #[test]
-fn client_declines_results_from_workers_while_its_buffer_is_full() {
+fn client_refuses_results_sent_directly_by_workers_while_its_buffer_is_full() {
     let (mut bench, batch) = opened(Some(0));
     let (long, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
     let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &long)).count();
@@ -92,7 +92,7 @@ fn client_declines_results_from_workers_while_its_buffer_is_full() {
 }
 
 #[test]
-fn batch_fails_if_a_result_is_committed_but_its_bytes_never_reached_the_client() {
+fn batch_fails_if_a_result_that_a_worker_sent_directly_to_the_client_never_arrived() {
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
     assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");

@@ -68,7 +68,7 @@ fn client_without_blob_handles_sends_no_request_to_retain_blobs() {
 }
 
 #[test]
-fn client_saves_its_reports_of_downloaded_results_until_a_leader_is_available() {
+fn client_tells_the_next_leader_which_results_it_downloaded_while_there_was_none() {
     let mut bench = Bench::new();
     let batch = BatchId([4; 16]);
     let fetched = |start, end| Event::Fetched { batch, tasks: TaskRange::new(start, end) };

@@ -10,7 +10,7 @@ use allhands_common::wire::needs::{BlobPart, Needs, Run};
 use super::*;
 
 #[test]
-fn client_tells_the_leader_which_chunks_tasks_need_before_it_sends_the_tasks() {
+fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     let needs = |blob| {

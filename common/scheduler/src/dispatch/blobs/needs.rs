@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn splitting_a_range_by_the_chunks_its_tasks_need_puts_each_task_in_one_part() {
+    fn range_is_split_without_gaps_into_groups_of_tasks_that_need_the_same_chunks() {
         let needs = needs(&[5, 5, 1]);
         let all =
             [(0, 10, None), (10, 15, Some(0)), (15, 20, None), (20, 21, Some(2)), (21, 99, None)];

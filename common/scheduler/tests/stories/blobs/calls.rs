@@ -96,7 +96,7 @@ fn new_leader_asks_to_retain_a_blob_only_while_unfinished_child_tasks_need_it() 
 }
 
 #[test]
-fn worker_that_repeats_a_call_retains_its_blob_although_the_first_holder_seems_alive() {
+fn two_workers_that_submit_the_same_child_call_both_retain_its_argument_blob() {
     let (mut leader, parent) = with_parent(3, None);
     let first = leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     assert_eq!(words(&leader.call(3, vec![given(parent, attempt(0), 0, true)])), [(3, true)]);
@@ -126,7 +126,7 @@ fn worker_that_reruns_a_parent_task_retains_the_blob_that_its_children_need() {
 }
 
 #[test]
-fn worker_that_recreates_a_lost_blob_retains_it_even_if_a_replica_is_pending() {
+fn worker_retains_a_lost_blob_that_it_recreated_even_if_another_was_told_to_copy_it() {
     let (mut leader, parent) = with_parent(3, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.
@@ -139,7 +139,7 @@ fn worker_that_recreates_a_lost_blob_retains_it_even_if_a_replica_is_pending() {
 }
 
 #[test]
-fn worker_rather_than_client_retains_a_blob_for_child_tasks_of_a_detached_job() {
+fn argument_blob_of_a_child_task_in_a_detached_job_is_retained_by_a_worker() {
     let (mut leader, parent) = with_parent(1, Some(60_000));
     assert_eq!(leader.state.holder_for(JobId(0)), None);
     offer(&mut leader);

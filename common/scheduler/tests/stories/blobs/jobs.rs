@@ -118,7 +118,7 @@ fn new_leader_waits_for_all_workers_before_adding_replicas() {
 }
 
 #[test]
-fn new_leader_replicates_a_blob_of_a_job_once_the_client_offers_it_again() {
+fn new_leader_replicates_a_blob_once_the_client_reports_again_that_it_has_the_blob() {
     let mut leader = opened(2);
     offer(&mut leader);
     persist(&mut leader, 2);
@@ -208,7 +208,7 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
 }
 
 #[test]
-fn request_to_retain_blobs_for_a_job_fails_over_the_limit_or_from_another_client() {
+fn job_retains_a_limited_number_of_blobs_and_only_at_the_request_of_its_own_client() {
     let mut leader = opened(1);
     let some = |from: usize, many: usize| {
         let one = |number| BlobRef { id: blob(number), bytes: 1 };

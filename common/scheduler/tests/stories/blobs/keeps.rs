@@ -102,7 +102,7 @@ fn worker_that_created_a_blob_retains_it_until_its_last_handle_is_dropped() {
 }
 
 #[test]
-fn spare_copy_of_a_blob_is_retained_while_the_worker_with_the_main_copy_is_offline() {
+fn second_worker_is_told_to_retain_its_copy_of_a_blob_while_the_first_is_offline() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     assert_eq!(words(&have(&mut leader, 2, true)), []);

@@ -60,7 +60,7 @@ fn unrecoverable_blob_fails_the_task() {
 }
 
 #[test]
-fn task_fails_once_its_client_can_no_longer_recompute_a_lost_input_blob() {
+fn task_whose_input_blob_is_lost_fails_if_the_client_cannot_have_it_recomputed() {
     let mut leader = with_a_task(Policy::default());
     keep(&mut leader, true);
     assert_eq!(loss_notices(&lose_it(&mut leader, 0)), 1);

@@ -54,7 +54,7 @@ fn echoed(actions: &[Action]) -> Vec<(TaskId, bool)> {
 }
 
 #[test]
-fn storing_a_cache_entry_needs_no_worker_and_wakes_the_callers_waiting_for_it() {
+fn result_that_a_caller_stores_in_the_cache_wakes_the_other_callers_waiting_for_it() {
     let mut callers = Callers::new();
     let second = callers.contend();
     let (find, actions) = callers.step(1, CacheStep::Find);

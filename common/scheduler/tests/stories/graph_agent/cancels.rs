@@ -13,7 +13,7 @@ fn cancels(worker: &mut TestWorker) -> Vec<Option<String>> {
 }
 
 #[test]
-fn worker_resends_job_cancels_to_a_new_leader_but_sends_group_cancels_only_once() {
+fn worker_resends_the_cancellation_of_a_job_to_a_new_leader_but_not_that_of_a_group() {
     let mut worker = working(Policy::default());
     let late = Some("late".to_owned());
     let ends = |group: &Option<String>| {

@@ -15,7 +15,7 @@ fn isolated() -> TestWorker {
 }
 
 #[test]
-fn worker_starts_another_process_for_new_tasks_while_an_isolated_task_is_blocked() {
+fn blocked_task_that_asked_for_its_own_process_does_not_share_it_with_new_tasks() {
     let mut worker = isolated();
     worker.loads.clear();
     block(&mut worker, task(0, 0));
@@ -25,7 +25,7 @@ fn worker_starts_another_process_for_new_tasks_while_an_isolated_task_is_blocked
 }
 
 #[test]
-fn worker_stops_an_executor_at_the_end_of_a_job_only_in_task_isolation_mode() {
+fn executor_is_stopped_at_the_end_of_its_job_only_if_the_job_isolates_its_tasks() {
     for (mut worker, stops) in [(isolated(), true), (working(Policy::default()), false)] {
         worker.run_one(Instant(0));
         worker.step(Instant(0), AgentEvent::Leader(ToWorker::Jobs(vec![JobId(0)])));

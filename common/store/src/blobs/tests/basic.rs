@@ -128,7 +128,7 @@ fn store_of_another_cluster_or_format_cannot_be_opened() {
 }
 
 #[test]
-fn blob_stays_pinned_after_a_restart_only_if_a_job_pinned_it() {
+fn restart_of_a_store_unpins_all_blobs_except_those_pinned_by_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let owners = [Owner::Job(JobId(1)), Owner::Job(JobId(2)), Owner::Cache, Owner::Lease(1)];
     {

@@ -157,7 +157,7 @@ impl Spy for Sealed {
 }
 
 #[test]
-fn blob_left_read_only_but_incomplete_by_a_crash_is_completed_in_a_new_file() {
+fn partial_blob_is_completed_in_a_new_file_if_a_crash_left_the_old_one_unwritable() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 5);
     let id = stored(&open(dir.path()), &content).id();

@@ -273,7 +273,7 @@ fn full_disk_is_detected_at_allocation() {
 
 /// What is gone takes its space as long as somebody has it mapped: who keeps maps is told, and the next blob waits.
 #[test]
-fn write_to_a_full_disk_waits_for_deleted_files_to_be_unmapped() {
+fn write_to_a_full_disk_succeeds_once_unmapping_deleted_files_has_freed_their_space() {
     #[derive(Debug)]
     struct Crowded(Arc<AtomicBool>);
     impl Spy for Crowded {
@@ -354,7 +354,7 @@ fn failed_disk_write_aborts_storing_an_endless_stream() {
 }
 
 #[test]
-fn data_is_kept_when_sync_runs_out_of_descriptors() {
+fn blob_is_not_discarded_if_syncing_it_fails_with_too_many_open_files() {
     #[derive(Debug)]
     struct Short(Mutex<Option<PathBuf>>);
     impl Spy for Short {
@@ -390,7 +390,7 @@ fn data_is_kept_when_sync_runs_out_of_descriptors() {
 
 /// Some file systems need space to free some, and may stop halfway: what is left are zeros.
 #[test]
-fn chunk_counts_as_missing_if_freeing_its_disk_space_fails_halfway() {
+fn store_marks_evicted_chunks_as_missing_even_if_erasing_them_from_disk_fails() {
     #[derive(Debug)]
     struct Halfway;
     impl Spy for Halfway {
@@ -483,7 +483,7 @@ fn bytes_that_change_while_they_are_stored_are_refused() {
 
 /// Space is taken ahead of a stream, and a disk may give some of it before it is full.
 #[test]
-fn streamed_blob_has_exact_length_on_a_nearly_full_disk() {
+fn streamed_blob_is_stored_intact_even_if_preallocating_disk_space_partly_fails() {
     #[derive(Debug)]
     struct NearlyFull;
     impl Spy for NearlyFull {

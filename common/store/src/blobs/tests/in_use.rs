@@ -219,7 +219,7 @@ proptest! {
 
     /// As long as all that is used at one time fits, there is room at once, and what is used stays.
     #[test]
-    fn store_neither_waits_for_space_nor_evicts_chunks_in_use_while_they_fit_its_quota(steps in prop::collection::vec(step(), 1..40)) {
+    fn store_makes_room_without_waiting_as_long_as_the_chunks_in_use_fit_its_quota(steps in prop::collection::vec(step(), 1..40)) {
         const ROOM: usize = 7;
         let dir = tempfile::tempdir().unwrap();
         let quota = ROOM as u64 * CHUNK_U64 + 2 * 4096;

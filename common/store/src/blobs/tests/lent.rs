@@ -51,7 +51,7 @@ fn blob_made_from_a_file_is_not_evicted_while_a_handle_is_open() {
 
 /// Not even where this user may write to any file.
 #[test]
-fn store_with_damaged_metadata_does_not_modify_a_file_shared_with_another_store() {
+fn recovery_from_damaged_metadata_leaves_a_file_shared_with_another_store_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let content = content(1, SIZE);
@@ -70,7 +70,7 @@ fn store_with_damaged_metadata_does_not_modify_a_file_shared_with_another_store(
 }
 
 #[test]
-fn file_shared_by_two_stores_is_never_evicted_in_part() {
+fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_store() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let (long, other) = (content(1, SIZE), content(2, SIZE));
@@ -122,7 +122,7 @@ fn store_repairs_a_corrupt_hard_linked_blob_in_a_copy_of_its_own() {
 }
 
 #[test]
-fn store_copies_only_the_needed_chunks_of_a_blob_too_large_to_share_by_hard_link() {
+fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     let mut content = content(1, SIZE);

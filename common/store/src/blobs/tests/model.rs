@@ -530,12 +530,12 @@ fn check(chunks: u64, operations: &[Operation]) {
 }
 
 #[test]
-fn storing_a_blob_from_a_stream_may_evict_an_earlier_copy_of_the_same_blob() {
+fn nearly_full_store_stays_consistent_when_a_blob_it_has_reserved_is_streamed_in() {
     check(3, &[Operation::Reserve(5), Operation::Pin(5, Owner::Cache), Operation::PutStream(5)]);
 }
 
 #[test]
-fn reserved_blob_without_any_data_is_dropped_when_space_runs_out() {
+fn full_store_evicts_a_blob_for_which_space_was_reserved_but_nothing_was_written() {
     let pinned = Operation::Pin(3, Owner::Job(JobId(1)));
     let again = [Operation::Reopen, Operation::Put(3), pinned, Operation::Reserve(5)];
     check(2, &[&[Operation::Reserve(5)][..], &again].concat());

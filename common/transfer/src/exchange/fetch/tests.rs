@@ -170,7 +170,7 @@ fn manifest_requests_count_toward_the_request_limit() {
 }
 
 #[test]
-fn chained_download_fetches_chunks_in_order_and_only_from_its_upstream_node() {
+fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_only() {
     let exchange = Exchange::new(Config { place: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_arrange_the_requesters_of_a_chunk_in_a_binary_tree() {
+    fn each_peer_that_requested_a_chunk_gets_two_later_requests_redirected_to_it() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
             .map(|asker| recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true).unwrap().0)
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_chunk_request_is_redirected_only_to_a_peer_that_asked_earlier() {
+    fn peer_that_retries_a_chunk_request_is_redirected_only_to_an_earlier_requester() {
         let mut recent = line_of(5);
         let without = |failed: u32| move |peer: Peer| peer.0 != failed;
         let again = recent.redirect_target(Instant(0), KEY, Peer(3), &without(2));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn no_request_is_redirected_to_a_peer_that_withdrew_its_own() {
+    fn chunk_request_is_not_redirected_to_a_peer_that_cancelled_its_download() {
         let mut recent = line_of(1);
         recent.withdraw(KEY, Peer(0));
         assert_eq!(recent.redirect_target(Instant(0), KEY, Peer(1), &|_| true), None);

@@ -92,7 +92,7 @@ fn no_request_is_redirected_to_a_peer_that_disconnected_while_waiting() {
 }
 
 #[test]
-fn node_serves_a_chunk_that_arrives_while_the_store_is_being_searched_for_it() {
+fn node_retries_a_failed_chunk_lookup_if_the_chunk_was_stored_during_the_lookup() {
     let mut asked = Asked::new();
     asked.is_asked(0, ticket(0, 1));
     asked.hears(1, Event::Stored { request: Request(5), blob: BLOB, chunk: CHUNK });

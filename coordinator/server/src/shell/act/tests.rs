@@ -60,7 +60,7 @@ fn too_long() -> Action {
 }
 
 #[test]
-fn leader_acknowledges_earlier_tasks_before_refusing_those_too_large_for_the_log() {
+fn leader_confirms_the_accepted_tasks_of_a_batch_before_it_refuses_oversized_ones() {
     let mut rig = rig();
     let entry = Entry { at: ClusterTime(1), commands: opened() };
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
@@ -76,7 +76,7 @@ fn leader_acknowledges_earlier_tasks_before_refusing_those_too_large_for_the_log
 }
 
 #[test]
-fn uncommitted_batch_is_cancelled_if_its_tasks_do_not_fit_in_a_log_entry() {
+fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
     let mut rig = rig();
     opened().into_iter().for_each(|command| rig.shell.act(Action::Propose(command)));
     rig.shell.act(too_long());
@@ -88,7 +88,7 @@ fn uncommitted_batch_is_cancelled_if_its_tasks_do_not_fit_in_a_log_entry() {
 }
 
 #[test]
-fn leader_that_stepped_down_leads_again_only_after_its_pending_proposals_finish() {
+fn former_leader_cannot_lead_again_while_its_earlier_raft_writes_are_pending() {
     let mut rig = rig();
     let (shell, leader) = (&mut rig.shell, Some(Leader { term: 7, id: CoordinatorId(1) }));
     (shell.leadership, shell.applied_leader) = (Leadership { leader, am_leader: true }, leader);

@@ -164,7 +164,7 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn program_is_uploaded_by_one_client_and_served_only_after_it_is_on_disk() {
+async fn leader_gets_an_executable_from_only_one_client_and_saves_it_before_serving_it() {
     let mut rig = rig();
     rig.shell.want_program(FIRST, program(BYTES));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
@@ -338,7 +338,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
 }
 
 #[tokio::test]
-async fn worker_with_a_current_protocol_is_told_to_fetch_the_program_from_a_peer() {
+async fn worker_is_told_to_fetch_the_program_from_a_peer_unless_its_protocol_is_too_old() {
     let (mut rig, id) = with_long_program().await;
     let first_answer = |rig: &mut Rig, worker, version| {
         let mut heard = register(&mut rig.shell, WorkerId(worker), version);

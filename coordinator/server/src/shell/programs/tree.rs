@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn worker_asks_its_parent_in_the_download_tree_for_a_program_then_its_ancestors() {
+    fn each_retry_of_a_program_download_asks_a_worker_closer_to_the_original_source() {
         let mut tree = Tree::default();
         let mut above = |worker| tree.above(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
         let first: Vec<_> = (10..17).map(|worker| above(worker).first().copied()).collect();

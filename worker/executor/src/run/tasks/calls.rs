@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_numbers_its_identical_child_calls_and_refuses_calls_over_the_limit() {
+    fn identical_child_calls_get_distinct_numbers_and_too_many_calls_are_an_error() {
         let mut calls = Calls { made: CALLS_MAX - 3, ..Calls::default() };
         let numbers = [[1; 32], [2; 32], [1; 32]].map(|hash| calls.add(hash));
         assert_eq!(numbers, [Ok(1), Ok(1), Ok(2)]);

@@ -55,7 +55,7 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
 }
 
 #[test]
-fn timeline_remembers_when_a_task_became_ready_even_if_adjacent_tasks_start_first() {
+fn time_at_which_a_task_became_ready_is_kept_when_adjacent_tasks_start() {
     let mut records = Records::default();
     records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
     records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
@@ -75,7 +75,7 @@ fn timeline_entry_is_small_in_memory() {
 }
 
 #[test]
-fn job_history_records_a_long_running_attempt_even_if_newer_ones_fill_the_timeline() {
+fn long_attempt_reaches_the_job_history_even_after_many_newer_attempts_have_ended() {
     let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
