@@ -6,7 +6,6 @@
 //! The data directory survives a crash: identity, `log/`, `snapshots/`, and the segment files next to them.
 
 mod bytes_in;
-mod candidacy;
 mod compaction;
 pub mod config;
 pub mod error;

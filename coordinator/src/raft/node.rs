@@ -26,7 +26,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::candidacy;
 use super::compaction::Compactor;
 use super::config::{self, Config};
 use super::error::{MembershipError, ProposeError, ReadIndexError, StartError, StoppedError};
@@ -67,14 +66,13 @@ pub struct Node {
     server: Arc<Server>,
     leadership: watch::Receiver<Leadership>,
     members: watch::Receiver<Members>,
-    may_stand: watch::Sender<bool>,
     _guards: Arc<NodeGuards>,
 }
 
 /// Tasks and the directory lock, kept as long as a clone of the node lives.
 #[derive(Debug)]
 struct NodeGuards {
-    _tasks: [AbortOnDropHandle<()>; 4],
+    _tasks: [AbortOnDropHandle<()>; 3],
     _claim: Claim,
 }
 
@@ -140,12 +138,7 @@ impl Node {
             snapshots: snapshots.clone(),
             bounds: config.compaction,
         };
-        let may_stand = watch::Sender::new(config.may_stand);
         let tasks = [
-            AbortOnDropHandle::new(tokio::spawn(candidacy::govern(
-                raft.clone(),
-                may_stand.subscribe(),
-            ))),
             AbortOnDropHandle::new(tokio::spawn(leadership::follow(raft.clone(), seen))),
             AbortOnDropHandle::new(tokio::spawn(leadership::beat(raft.clone()))),
             AbortOnDropHandle::new(tokio::spawn(compactor.run())),
@@ -158,14 +151,8 @@ impl Node {
             receiver: Receiver::new(segments, snapshots),
         };
         let guards = NodeGuards { _tasks: tasks, _claim: claim };
-        let node = Self {
-            raft,
-            server: Arc::new(server),
-            leadership,
-            members,
-            may_stand,
-            _guards: Arc::new(guards),
-        };
+        let node =
+            Self { raft, server: Arc::new(server), leadership, members, _guards: Arc::new(guards) };
         node.elect_if_alone().await?;
         Ok(node)
     }
@@ -264,7 +251,6 @@ impl Node {
 
     /// Allows or forbids this node to stand for election.
     pub(crate) fn may_stand(&self, yes: bool) {
-        self.may_stand.send_replace(yes);
         self.raft.runtime_config().elect(yes);
     }
 
