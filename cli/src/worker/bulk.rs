@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(two, [bound("10.0.0.8:72"), bound("127.0.0.1:73")]);
         let many: Vec<String> = (1..=9).map(|port| format!("127.0.0.1:{port}")).collect();
         let error = announced(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
-        assert!(error.contains("names 9 addresses"), "{error}");
+        assert!(error.contains("resolves to 9 addresses"), "{error}");
     }
 
     #[test]
