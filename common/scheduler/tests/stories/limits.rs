@@ -33,6 +33,14 @@ fn threads(actions: &[Action]) -> BTreeMap<u64, u16> {
 }
 
 #[test]
+fn late_task_goes_to_the_worker_with_an_idle_thread() {
+    let mut leader = Leader::with_workers(2, 1);
+    leader.open(JobId(0), 0, threaded(7));
+    assert_eq!(threads(&leader.append(0, range(0, 6))), [(1, 4), (2, 3)].into());
+    assert_eq!(threads(&leader.append(0, range(6, 7))), [(2, 3)].into());
+}
+
+#[test]
 fn thread_counts_given_to_the_workers_add_up_to_exactly_n_jobs() {
     let given = |workers, n_jobs| {
         let mut leader = Leader::with_workers(workers, 2);

@@ -50,7 +50,7 @@ impl Placer<'_> {
         }
         // A worker that runs the call may take another range with as many threads. It gets fewer if a new leader has
         // overestimated them, so that the total returns to the cap.
-        lanes.iter().find_map(|(worker, threads)| {
+        let choices = lanes.iter().filter_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
             let worker_state =
                 self.workers.get(worker).filter(|worker_state| worker_state.usable())?;
@@ -59,7 +59,16 @@ impl Placer<'_> {
             let room =
                 able && threads > 0 && worker_state.has_room(&class.need, Some(batch.job), false);
             room.then_some(assign(*worker, thread_count(threads)))
-        })
+        });
+        // Otherwise a task that comes late could queue behind others that wait for it.
+        choices.min_by_key(|choice| !self.has_idle_thread(choice))
+    }
+
+    /// Whether the chosen worker has more threads than unfinished tasks.
+    fn has_idle_thread(&self, choice: &Assignment) -> bool {
+        let held = self.workers.get(&choice.worker).into_iter().flat_map(|it| &it.attempts);
+        let attempts = held.filter_map(|id| self.attempts.get(id)).filter(|it| it.occupies());
+        attempts.map(|attempt| u64::from(attempt.open.len())).sum::<u64>() < choice.threads.into()
     }
 }
 
