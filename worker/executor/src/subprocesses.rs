@@ -1,8 +1,8 @@
 //! Notices that the kernel may have killed a task's subprocess for lack of memory.
 //!
 //! Such a task often returns a truncated result as if all were well. The kernel does not say whom it has killed, so every
-//! executor that had a subprocess at the time is suspect. It kills itself before it reports the outcome, and its worker then
-//! treats it like one that the kernel has killed.
+//! executor that had a subprocess at the time is suspect. It kills itself before it sends an outcome or a call. Its worker
+//! then treats it like one that the kernel has killed.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};

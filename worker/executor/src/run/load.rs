@@ -344,7 +344,7 @@ impl Load {
 
     /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its tasks run again.
     #[inline]
-    fn die_with_subprocess(&self, executor: &Executor) {
+    pub(super) fn die_with_subprocess(&self, executor: &Executor) {
         if self.batch.idempotent && executor.subprocesses.may_be_killed() {
             watch::end_group();
         }

@@ -130,6 +130,8 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
     let (parent, context, segment) = (current.begun(), context.into(), segment.into());
     let submitted =
         Submitted { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
+    // A call may carry truncated output to other tasks, or into the cache.
+    current.active.load.die_with_subprocess(executor);
     executor.outcomes.say(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }
