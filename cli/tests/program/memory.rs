@@ -94,7 +94,7 @@ pub(crate) fn task_runs_again_if_the_kernel_kills_its_subprocess() {
     let Some(group) = Group::limited_to(AS_PARENT, 200 << 20) else {
         return println!("skipped: cannot make a control group of version 1");
     };
-    assert_eq!(group.run(&[AS_PARENT]).trim(), "whole");
+    assert_eq!(group.run(&[AS_PARENT]).trim(), "whole\n\nwhole");
 }
 
 /// Returns the output of a script, and ignores its status. The first time, a child of the script fills the memory while
@@ -105,9 +105,24 @@ fn read_script(worker: u32, mark: PathBuf) -> String {
     String::from_utf8(ended.unwrap().stdout).unwrap()
 }
 
+/// Passes the script's output to another task. Returns the first output that any such task has got.
+fn pass_on(worker: u32, mark: PathBuf) -> String {
+    let call = delayed(keep_first)(mark.join("first"), read_script(worker, mark));
+    call.submit().unwrap().result().unwrap()
+}
+
+fn keep_first(file: PathBuf, text: String) -> String {
+    if !file.exists() {
+        std::fs::write(&file, text).unwrap();
+    }
+    std::fs::read_to_string(file).unwrap()
+}
+
 pub(crate) fn be_parent() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::embedded().slots(1).start().unwrap();
+    let cluster = Cluster::embedded().slots(2).start().unwrap();
+    let call = delayed(pass_on)(std::process::id(), folder.path().join("passed"));
+    println!("{}", cluster.submit(call).unwrap().result().unwrap());
     let call = delayed(read_script)(std::process::id(), folder.path().join("ran"));
     println!("{}", cluster.submit(call).unwrap().result().unwrap());
 }
