@@ -42,15 +42,45 @@ def test_killed_run_is_resumed(cluster, program, tmp_path):
     (tmp_path / "program.py").write_text(KILLED)
     with subprocess.Popen([sys.executable, "program.py", name], cwd=tmp_path) as first:
         until(lambda: ran.exists() and sum(int(n) >= 10 for n in ran.read_text().split()) == 2)
-        if cluster == "embedded":
-            listed = [COMMAND, "cache", "ls", "--json"]
-            until(lambda: f'"run:{name}"' in subprocess.check_output(listed, text=True))
         first.send_signal(signal.SIGKILL)
     (tmp_path / "gate").touch()
     if cluster == "remote":
         until(lambda: len(ran.read_text().split()) == 20)
     assert program(KILLED, name).stdout == f"{[n * n for n in range(20)]}\n"
-    assert len(ran.read_text().split()) < (21 if cluster == "remote" else 32)
+    assert len(ran.read_text().split()) == (20 if cluster == "remote" else 22)
+
+
+@pytest.mark.parametrize("is_cleared", [False, True])
+def test_killed_run_repeats_no_finished_call_unless_the_cache_is_cleared(
+    monkeypatch, program, tmp_path, is_cleared
+):
+    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+    monkeypatch.setenv("ALLHANDS_CACHE", str(tmp_path / "cache"))
+    script = textwrap.dedent("""
+        import os, signal
+        from allhands import Parallel, delayed
+
+        def step(n):
+            with open("ran", "a") as file:
+                print(n, file=file)
+            if n == 500 and not os.path.exists("before"):
+                os.kill(os.getppid(), signal.SIGKILL)
+                signal.pause()
+            return n
+
+        print(Parallel(2, name="quick")(delayed(step)(n) for n in range(1000)) == [*range(1000)])
+    """)
+    (tmp_path / "program.py").write_text(script)
+    first = subprocess.run([sys.executable, "program.py"], cwd=tmp_path, check=False)
+    assert first.returncode == -signal.SIGKILL
+    before = (tmp_path / "ran").rename(tmp_path / "before")
+    if is_cleared:
+        subprocess.run([COMMAND, "cache", "clear", "--namespace", "run:quick"], check=True)
+    assert program(script).stdout == "True\n"
+    again = set((tmp_path / "ran").read_text().split())
+    twice = again.intersection(before.read_text().split())
+    assert len(again) == 1000 if is_cleared else 1 <= len(twice) <= 2
+    assert not list((tmp_path / "cache/spools").iterdir())
 
 
 def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):

@@ -138,6 +138,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
     let history = history.map(|history| (history, entrance.clone()));
     let mut command = ExecutorCommand::own(config.arguments);
     command.has_history = history.is_some();
+    command.cache = std::path::absolute(&results).ok();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
         // Its calls bring the changes since now.

@@ -1,4 +1,4 @@
-//! The records of which the files of a history consist.
+//! The records of which the files of a history or a spool consist.
 //!
 //! ```text
 //! checksum u64 | kind u32 | payload bytes u32 | job u64 | milliseconds since 1970 u64 | payload
@@ -25,6 +25,10 @@ pub const REPORT: u32 = 3;
 pub const INTERIM: u32 = 4;
 /// Without a cluster: the payload is the path of the socket on which the program answers.
 pub const SOCKET: u32 = 5;
+/// In a [spool](crate::spool): the payload is the owner of its results, and their `Caching`.
+pub(crate) const SPOOLED_BATCH: u32 = 6;
+/// In a spool: the payload is one result.
+pub(crate) const SPOOLED_RESULT: u32 = 7;
 
 const HEADER_BYTES: usize = 32;
 
@@ -82,6 +86,16 @@ pub fn write(
 ) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = vec![0; HEADER_BYTES];
     codec::encode(value, &mut bytes)?;
+    Ok(with_header(kind, job, at_ms, bytes))
+}
+
+/// Encodes a frame that belongs to no job.
+pub(crate) fn of_pieces(kind: u32, at_ms: u64, [a, b, c]: [&[u8]; 3]) -> Vec<u8> {
+    with_header(kind, JobId(0), at_ms, [&[0; HEADER_BYTES], a, b, c].concat())
+}
+
+/// Fills in the header, for which `bytes` has room at its start.
+fn with_header(kind: u32, job: JobId, at_ms: u64, mut bytes: Vec<u8>) -> Vec<u8> {
     let length = (bytes.len() - HEADER_BYTES) as u32;
     bytes[8..12].copy_from_slice(&kind.to_le_bytes());
     bytes[12..16].copy_from_slice(&length.to_le_bytes());
@@ -89,5 +103,5 @@ pub fn write(
     bytes[24..32].copy_from_slice(&at_ms.to_le_bytes());
     let checksum = XxHash3_64::oneshot(&bytes[8..]);
     bytes[..8].copy_from_slice(&checksum.to_le_bytes());
-    Ok(bytes)
+    bytes
 }

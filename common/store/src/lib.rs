@@ -7,7 +7,7 @@
 //! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others,
 //!   between processes. [`stack`] has an executor write the stack of a task.
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
-//! * [`frames`] are the records of a history's files.
+//! * [`frames`] are the records of a history's files, and of a [`spool`] of results.
 //! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses.
 //!   [`elf`] and [`glibc`] read glibc versions.
 //!
@@ -33,6 +33,7 @@ pub mod pieces;
 pub mod program;
 pub mod room;
 pub mod scratch;
+pub mod spool;
 pub mod stack;
 pub mod table;
 mod threads;

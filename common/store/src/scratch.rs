@@ -53,6 +53,14 @@ impl Directory {
         Ok(Self { path, _lock: None, remover: None })
     }
 
+    /// Locks the existing directory `path`, for this user alone. It stays if this process is killed. Returns `None` if another
+    /// process has locked or removed it.
+    pub(crate) fn take_over(path: PathBuf) -> io::Result<Option<Self>> {
+        let Some(lock) = lock(&path)? else { return Ok(None) };
+        lock.set_permissions(Permissions::from_mode(OWN))?;
+        Ok(Some(Self { path, _lock: Some(lock), remover: None }))
+    }
+
     /// A directory of this process among the system's temporary files (`TMPDIR`), for this user alone. What earlier
     /// processes of this user left there when they were killed is removed first.
     ///

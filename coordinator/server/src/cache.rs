@@ -38,7 +38,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheLimits, CacheQuestion, CacheSelection, Caching,
+    CacheAnswer, CacheKey, CacheLimits, CacheQuestion, CacheSelection, Caching, RUN_PREFIX,
 };
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
 use allhands_common::names::blobs_of;
@@ -201,6 +201,10 @@ pub(crate) enum Request {
         since: SegmentId,
         responder: Option<Responder>,
     },
+    /// Let the executors of an embedded cluster [spool](allhands_store::spool) the results of a named run's batch.
+    BeginSpool { batch: BatchId, owner: String, caching: Caching },
+    /// Write the results, and remove the batch's spool.
+    EndSpool { batch: BatchId },
     /// Report the blobs that results need.
     Needed,
     /// Report the statistics of functions.
@@ -288,6 +292,8 @@ pub(crate) struct Cache {
     asked: usize,
     /// Blobs held for each batch in the embedded worker's store.
     lent: BTreeMap<BatchId, Vec<Blob>>,
+    /// Batches that have a spool.
+    spooled: BTreeSet<BatchId>,
     /// Callers waiting for the result of a `ReduceCache` entry, by its number.
     pub(crate) waiting: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
@@ -308,6 +314,7 @@ impl Cache {
             later: VecDeque::new(),
             asked: 0,
             lent: BTreeMap::new(),
+            spooled: BTreeSet::new(),
             waiting: BTreeMap::new(),
             numbered: 0,
             found_soon: BTreeSet::new(),
@@ -385,11 +392,30 @@ impl Cache {
     /// Releases the blobs held for a batch.
     pub(crate) fn forget(&mut self, batch: &BatchId) {
         drop(self.lent.remove(batch));
+        self.end_spool(*batch);
+    }
+
+    /// Gives a batch its spool, if it needs one. Call it before each lookup, which precedes the start of the tasks.
+    fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
+        let is_embedded = self.config.local_store.is_some();
+        if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled.insert(batch) {
+            self.ask(Request::BeginSpool { batch, owner: owner.into(), caching: caching.clone() });
+        }
+    }
+
+    /// Removes the spool of a batch that is over. Results of its cancelled tasks must not be recovered.
+    pub(crate) fn end_spool(&mut self, batch: BatchId) {
+        if self.spooled.remove(&batch) {
+            self.ask(Request::EndSpool { batch });
+        }
     }
 
     /// Sends a request to the service, and starts its thread on first use.
     pub(crate) fn ask(&mut self, request: Request) {
-        self.asked += usize::from(matches!(request, Request::LookUp { .. }));
+        if let Request::LookUp { batch, owner, caching, .. } = &request {
+            self.asked += 1;
+            self.begin_spool(*batch, owner, caching);
+        }
         if self.service.is_none() {
             let (requests, taken) = mpsc::channel();
             let (config, unpublished) = (self.config.clone(), Arc::clone(&self.unpublished));

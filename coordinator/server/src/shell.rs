@@ -590,6 +590,7 @@ impl Shell {
                 Effect::SessionClosed { session } => {
                     self.recording.reports.forget_session(*session);
                 }
+                Effect::BatchOver { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
                 Effect::Trust { change, refused } => self.trust_changed(change, refused.as_ref()),
                 _ => {}

@@ -14,7 +14,7 @@
 //! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
 //! * `surroundings` gives the process the directory, locale and log level of the calling program.
 //!
-//! Nothing here survives a crash. The worker reads from the cell which tasks a dead executor had taken.
+//! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor had taken.
 
 pub mod calls;
 mod collect;

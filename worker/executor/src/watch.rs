@@ -7,6 +7,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::OnceLock;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -17,9 +18,22 @@ use rustix::process::{
 
 use crate::END;
 
+/// The link in `/proc` to the worker's executable, if this process may read it.
+static WORKER_EXE: OnceLock<String> = OnceLock::new();
+
+/// Whether the worker lives. A dying process loses its executable before it closes any file, so no task notices its death sooner.
+pub(super) fn is_worker_alive() -> bool {
+    let error = WORKER_EXE.get().and_then(|exe| std::fs::read_link(exe).err());
+    error.is_none_or(|error| error.kind() != io::ErrorKind::NotFound)
+}
+
 /// Asks the kernel to end this process with the worker.
 pub(super) fn bind_to(worker: Pid) -> io::Result<()> {
     set_parent_process_death_signal(Some(END))?;
+    let exe = format!("/proc/{}/exe", worker.as_raw_pid());
+    if std::fs::read_link(&exe).is_ok() {
+        _ = WORKER_EXE.set(exe);
+    }
     if getppid() != Some(worker) {
         return Err(io::Error::other("the worker has already exited"));
     }

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
-use allhands_store::open_files;
+use allhands_store::{open_files, spool};
 
 use super::{PoolConfig, gpus};
 use crate::helper;
@@ -69,6 +69,8 @@ pub struct ExecutorCommand {
     pub environment: Environment,
     /// Whether executors describe their calls, for a history.
     pub has_history: bool,
+    /// The directory of the result cache, where executors find their [spools](spool).
+    pub cache: Option<PathBuf>,
 }
 
 impl ExecutorCommand {
@@ -81,6 +83,7 @@ impl ExecutorCommand {
             args,
             environment: Environment::Inherited,
             has_history: false,
+            cache: None,
         }
     }
 }
@@ -126,6 +129,7 @@ impl PoolConfig {
                 if let Environment::Cleared(variables) = &own.environment {
                     command.env_clear().envs(variables.iter().cloned());
                 }
+                command.envs(own.cache.iter().map(|cache| (spool::CACHE_VARIABLE, cache)));
                 command
             }
             Launch::Stored(stored) => stored.command(spawn, tmpdir),

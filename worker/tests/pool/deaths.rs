@@ -139,7 +139,8 @@ fn task_process_killed_by_the_worker_is_reported_as_cancelled() {
 fn program_that_never_calls_init_is_refused() {
     let environment = Environment::Inherited;
     let exe = "/bin/false".into();
-    let command = ExecutorCommand { exe, args: Vec::new(), environment, has_history: false };
+    let command =
+        ExecutorCommand { exe, args: Vec::new(), environment, has_history: false, cache: None };
     with_launch(Launch::Own(command), async |rig| {
         rig.spawn(ExecutorId(1), 1);
         let Death { running, cause, .. } = rig.death().await;
@@ -162,6 +163,7 @@ fn error_names_a_missing_program() {
         args: Vec::new(),
         environment,
         has_history: false,
+        cache: None,
     };
     with_launch(Launch::Own(command), async |rig| {
         rig.spawn(ExecutorId(1), 1);

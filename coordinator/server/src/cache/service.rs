@@ -2,6 +2,7 @@
 //! it, even one that is not written yet.
 
 mod copy;
+mod spools;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -24,6 +25,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::ARITY_MAX;
 use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::Blob;
+use allhands_store::spool::Spool;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::entry::{self, Head, Outcome, hour_of};
@@ -72,6 +74,7 @@ pub(super) struct Service {
     stale: Stale,
     /// Long results of an embedded cluster.
     long_results: LongResults,
+    spools: BTreeMap<BatchId, Spool>,
     unpublished: Arc<AtomicUsize>,
     answers: UnboundedSender<Answer>,
 }
@@ -114,6 +117,7 @@ impl Service {
             names: BTreeMap::new(),
             stale: Stale::default(),
             long_results: LongResults::default(),
+            spools: BTreeMap::new(),
             unpublished,
             answers,
         }
@@ -160,6 +164,8 @@ impl Service {
                 | Request::Peek { .. }
                 | Request::Publish { .. }
                 | Request::Outdate { .. }
+                | Request::BeginSpool { .. }
+                | Request::EndSpool { .. }
                 | Request::Find { .. } => {
                     self.take_or_answer(request);
                     if self.has_much() {
@@ -268,6 +274,10 @@ impl Service {
                 }
                 self.pending_refresh.extend(pending_refresh);
             }
+            Request::BeginSpool { batch, owner, caching } => {
+                self.begin_spool(batch, &owner, &caching)
+            }
+            Request::EndSpool { batch } => self.end_spool(batch),
             Request::Needed => {
                 self.write();
                 let needed = self.table().map(|table| table.needed().unwrap_or_default());
@@ -600,7 +610,9 @@ impl Service {
         room: CacheLimits,
         now_ms: u64,
     ) -> Result<u64, String> {
+        self.recover_spools();
         self.finish();
+        Spool::empty_all(&self.config.directory);
         let table = self.opened()?;
         let gone = match which {
             CacheSelection::Call { key, .. } => table.remove(&[*key]),

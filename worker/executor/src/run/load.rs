@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::context;
+use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::Earlier;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::stub::Stub;
-use allhands_common::segment::{DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment};
+use allhands_common::segment::{
+    ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment,
+};
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
+use allhands_store::spool;
 use bytes::Bytes;
 
 use super::call::{self, Completion, Functions, Identity};
@@ -45,11 +49,15 @@ pub(super) struct Batch {
     kept: bool,
     recorded: bool,
     env: Vec<(String, String)>,
+    spool: Option<Mutex<spool::Writer>>,
 }
 
 impl Batch {
     pub(super) fn new(common: executor::Common) -> Self {
+        let cache = std::env::var_os(spool::CACHE_VARIABLE).filter(|_| !common.kept);
+        let spool = cache.and_then(|cache| spool::Writer::of(cache.as_ref(), common.batch));
         Self {
+            spool: spool.map(Mutex::new),
             id: common.batch,
             functions: Functions::find(&common),
             context: common.context.bytes,
@@ -320,6 +328,7 @@ impl Load {
                 self.end_late(current, codec, ended, out, &names, executor);
                 return LoadExit::Waited;
             }
+            self.spool(current, codec, &ended, out, &names, executor);
             executor.waiters.forget(current.begun());
             executor.notes.end(executor, current.begun());
             let Completion { tag, named } = ended;
@@ -350,17 +359,53 @@ impl Load {
         }
     }
 
+    /// Appends a result to the batch's spool, if it has one. Results that refer to other data would be of no use there.
+    #[inline]
+    fn spool(
+        &self,
+        current: &Current,
+        codec: u8,
+        ended: &Completion,
+        value: &[u8],
+        names: &[u8],
+        executor: &Executor,
+    ) {
+        let Some(spool) = &self.batch.spool else { return };
+        let task = current.begun();
+        let is_plain = ended.tag == DONE && ended.named.is_empty() && names.is_empty();
+        // A task may return a partial result when it cannot reach its program any more, or when it is cancelled.
+        if !watch::is_worker_alive() {
+            watch::end_group();
+        }
+        if is_plain
+            && !executor.waiters.is_cancelled(task)
+            && let Some(key) = self.key(task.place)
+        {
+            // After a failure the result only takes the usual way.
+            _ = spool.lock().unwrap_or_else(PoisonError::into_inner).append(&key, codec, value);
+        }
+    }
+
+    /// The cache key of the task at `place`, whose batch is cached.
+    fn key(&self, place: u32) -> Option<CacheKey> {
+        let (tasks, segment) = self.segments.iter().find(|(tasks, _)| tasks.contains(place))?;
+        let mut strings = [&[][..]; ARITY_MAX];
+        let (_, arity) = segment.row(place - tasks.start, &mut strings)?;
+        key_of(&strings[..arity])
+    }
+
     /// Reports the outcome of a task that had blocked.
     fn end_late(
         &self,
         current: &Current,
         codec: u8,
-        Completion { tag, named }: Completion,
+        ended: Completion,
         out: &mut Vec<u8>,
         names: &[u8],
         executor: &Executor,
     ) {
-        let task = current.begun();
+        self.spool(current, codec, &ended, out, names, executor);
+        let (task, Completion { tag, named }) = (current.begun(), ended);
         executor.waiters.forget(task);
         executor.notes.end(executor, task);
         let description = self.description(task.place, tag);

@@ -185,6 +185,10 @@ impl Waiters {
         !state.cancelled.contains(&task)
     }
 
+    pub(super) fn is_cancelled(&self, task: Begun) -> bool {
+        self.state().cancelled.contains(&task)
+    }
+
     /// Marks a task as cancelled, and wakes it.
     pub(super) fn cancel(&self, task: Begun) {
         let mut state = self.state();

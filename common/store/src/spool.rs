@@ -1,0 +1,211 @@
+//! Spools: files that hold the newest results of a named run until the cache of an embedded cluster has written them.
+//!
+//! On their way to the cache, results wait in buffers that die with the program. So an executor appends each one to its spool
+//! before it starts the next task. Nothing is synced, and only the spools of a killed program are ever read.
+//!
+//! ```text
+//! spools/BATCH/        locked by the program, and removed when the batch's results are written
+//!     batch            one frame: whose results these are
+//!     PID-N            frames of one executor: key [32] | codec u8 | value
+//! ```
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use allhands_common::caching::{CacheKey, Caching};
+use allhands_common::codec;
+use allhands_common::id::{BatchId, JobId};
+
+use crate::frames::{self, Frame};
+use crate::scratch::Directory;
+
+/// The variable that tells an executor the directory of its cluster's cache.
+pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
+
+/// An executor keeps its last two files of this length. The cache writes whenever it has collected as much.
+const FILE_BYTES: usize = 4 << 20;
+
+const BATCH_FILE: &str = "batch";
+
+fn root(cache: &Path) -> PathBuf {
+    cache.join("spools")
+}
+
+fn directory_of(cache: &Path, batch: BatchId) -> PathBuf {
+    root(cache).join(format!("{:032x}", u128::from_be_bytes(batch.0)))
+}
+
+fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+fn result_files(spool: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    children(spool).filter(|path| !path.ends_with(BATCH_FILE))
+}
+
+/// The spool of one batch. Dropping it removes its files.
+#[derive(Debug)]
+pub struct Spool(Directory);
+
+/// A result that was read from a spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Spooled<'a> {
+    pub key: CacheKey,
+    pub codec: u8,
+    pub value: &'a [u8],
+    /// When its task ended, by the wall clock.
+    pub at_ms: u64,
+}
+
+impl Spool {
+    /// Lets executors spool the results of `batch`.
+    ///
+    /// # Errors
+    /// The cache's directory cannot be written.
+    pub fn create(
+        cache: &Path,
+        batch: BatchId,
+        owner: &str,
+        caching: &Caching,
+    ) -> io::Result<Self> {
+        let path = directory_of(cache, batch);
+        // Until it is locked, another program may take it for abandoned.
+        let directory = loop {
+            fs::create_dir_all(&path)?;
+            if let Some(directory) = Directory::take_over(path.clone())? {
+                break directory;
+            }
+            std::thread::yield_now();
+        };
+        let frame = frames::write(frames::SPOOLED_BATCH, JobId(0), 0, &(owner, caching));
+        fs::write(path.join(BATCH_FILE), frame.map_err(io::Error::other)?)?;
+        Ok(Self(directory))
+    }
+
+    /// The spools that killed programs have left.
+    pub fn abandoned(cache: &Path) -> impl Iterator<Item = Self> + use<> {
+        children(&root(cache)).filter_map(|path| Directory::take_over(path).ok()?.map(Self))
+    }
+
+    /// Empties all spools, so that results which are removed from the cache do not come back.
+    pub fn empty_all(cache: &Path) {
+        for file in children(&root(cache)).flat_map(|spool| result_files(&spool)) {
+            // Its executor may have removed it.
+            _ = File::options().write(true).truncate(true).open(file);
+        }
+    }
+
+    /// The owner and the settings of its results. `None` if they are unreadable.
+    pub fn batch(&self) -> Option<(String, Caching)> {
+        let bytes = fs::read(self.0.path().join(BATCH_FILE)).ok()?;
+        let frame = Frame::read(&bytes).filter(|frame| frame.kind == frames::SPOOLED_BATCH)?;
+        codec::decode(frame.payload).ok()
+    }
+
+    /// Calls `visit` with each intact result.
+    pub fn read(&self, visit: &mut dyn FnMut(Spooled<'_>)) {
+        for bytes in result_files(self.0.path()).filter_map(|path| fs::read(path).ok()) {
+            for frame in Frame::all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT) {
+                if let Some((key, [codec, value @ ..])) = frame.payload.split_first_chunk() {
+                    visit(Spooled {
+                        key: CacheKey(*key),
+                        codec: *codec,
+                        value,
+                        at_ms: frame.at_ms,
+                    });
+                }
+            }
+        }
+    }
+}
+
+/// An executor's end of a spool.
+#[derive(Debug)]
+pub struct Writer {
+    directory: PathBuf,
+    file: Option<File>,
+    /// The number of that file, and the bytes written to it.
+    number: u64,
+    bytes: usize,
+}
+
+impl Writer {
+    /// `None` if `batch` has no spool.
+    pub fn of(cache: &Path, batch: BatchId) -> Option<Self> {
+        let directory = directory_of(cache, batch);
+        directory.is_dir().then_some(Self { directory, file: None, number: 0, bytes: 0 })
+    }
+
+    /// Appends a result.
+    ///
+    /// # Errors
+    /// The disk is full, or the spool was removed.
+    #[expect(clippy::disallowed_methods, reason = "a result's age outlives its program")]
+    pub fn append(&mut self, key: &CacheKey, codec: u8, value: &[u8]) -> io::Result<()> {
+        let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
+        let file = match &mut self.file {
+            Some(file) if self.bytes < FILE_BYTES => file,
+            file => {
+                _ = fs::remove_file(path(self.number.saturating_sub(1)));
+                (self.number, self.bytes) = (self.number + 1, 0);
+                file.insert(File::options().create(true).append(true).open(path(self.number))?)
+            }
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let payload = [&key.0[..], &[codec], value];
+        let frame = frames::of_pieces(frames::SPOOLED_RESULT, now.as_millis() as u64, payload);
+        self.bytes += frame.len();
+        file.write_all(&frame)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BATCH: BatchId = BatchId([7; 16]);
+
+    fn create(cache: &Path) -> (Spool, Writer) {
+        let (function, version, namespace) = Default::default();
+        let caching = Caching { function, version, namespace, max_age_ms: None, refresh: false };
+        let spool = Spool::create(cache, BATCH, "ann", &caching).unwrap();
+        assert_eq!(spool.batch(), Some(("ann".into(), caching)));
+        (spool, Writer::of(cache, BATCH).unwrap())
+    }
+
+    fn keys(spool: &Spool) -> Vec<u8> {
+        let mut keys = Vec::new();
+        spool.read(&mut |result| keys.push(result.key.0[0]));
+        keys.sort_unstable();
+        keys
+    }
+
+    #[test]
+    fn spool_keeps_only_the_newest_results() {
+        let cache = tempfile::tempdir().unwrap();
+        let (spool, mut writer) = create(cache.path());
+        (0..7).for_each(|n| writer.append(&CacheKey([n; 32]), 1, &vec![n; 2 << 20]).unwrap());
+        assert_eq!(keys(&spool), [4, 5, 6]);
+    }
+
+    #[test]
+    fn emptied_spool_still_records_new_results() {
+        let cache = tempfile::tempdir().unwrap();
+        let (spool, mut writer) = create(cache.path());
+        writer.append(&CacheKey([1; 32]), 1, b"old").unwrap();
+        Spool::empty_all(cache.path());
+        writer.append(&CacheKey([2; 32]), 1, b"new").unwrap();
+        assert_eq!(keys(&spool), [2]);
+    }
+
+    #[test]
+    fn spool_of_a_running_program_does_not_count_as_abandoned() {
+        let cache = tempfile::tempdir().unwrap();
+        let (spool, _) = create(cache.path());
+        assert_eq!(Spool::abandoned(cache.path()).count(), 0);
+        drop(spool);
+        assert!(Writer::of(cache.path(), BATCH).is_none());
+    }
+}
