@@ -321,6 +321,8 @@ pub struct Agent {
     reports: Vec<Ended>,
     /// Those of them that [may wait](Self::may_wait) for the next message, by attempt and first task.
     waiting_reports: SortedSet<(AttemptId, u32)>,
+    /// Descriptions of calls that wait for the next report.
+    observations: Vec<(AttemptId, Observation)>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
     abandoned: Vec<(AttemptId, TaskRange)>,
 }
@@ -369,6 +371,7 @@ impl Agent {
             next_balance: None,
             reports: Vec::new(),
             waiting_reports: SortedSet::new(),
+            observations: Vec::new(),
             abandoned: Vec::new(),
         }
     }
@@ -389,7 +392,10 @@ impl Agent {
         self.schedule(now, out);
         self.drain_blocked(now, out);
         self.flush_calls(out);
-        let is_sending = out[earlier..].iter().any(|action| matches!(action, AgentAction::Send(_)));
+        let is_sending = out[earlier..].iter().any(|action| match action {
+            AgentAction::Send(message) => !matches!(message, FromWorker::Observed(..)),
+            _ => false,
+        });
         self.flush_reports(is_sending, out);
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));

@@ -302,9 +302,7 @@ impl Agent {
                 {
                     executor.watched.note_call((attempt, task.index), text);
                 }
-                if self.registered {
-                    out.push(AgentAction::Send(FromWorker::Observed(attempt, what)));
-                }
+                self.report_observation(attempt, what, out);
             }
             ExecutorEvent::Watches { attempt, index, of } => {
                 self.watch(id, (attempt, index), of, now, out);

@@ -7,6 +7,7 @@ use allhands_common::id::AttemptId;
 use allhands_common::limit::{BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, HEARTBEAT_MS, RANGE_MS};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, Segment};
+use allhands_common::wire::history::Observation;
 use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
 
 use super::holdings::Owed;
@@ -23,6 +24,23 @@ impl Agent {
         }
         self.reports.push(owed.report(id));
         self.keep_owed(id, owed);
+    }
+
+    /// Tells the leader what the history should keep. Only the first call of a range is urgent: it shows when the range began.
+    pub(super) fn report_observation(
+        &mut self,
+        id: AttemptId,
+        what: Observation,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let first = self.attempts.get(&id).map(|attempt| attempt.range.start);
+        match &what {
+            _ if !self.registered => {}
+            Observation::Call { task, .. } if Some(task.index) != first => {
+                self.observations.push((id, what));
+            }
+            _ => out.push(AgentAction::Send(FromWorker::Observed(id, what))),
+        }
     }
 
     /// Whether outcomes may wait for the next message. Errors and results that tasks or a deadline wait for may not.
@@ -71,6 +89,12 @@ impl Agent {
     /// Sends all queued reports, or only those of attempts that have one which may not wait.
     pub(super) fn flush_reports(&mut self, all: bool, out: &mut Vec<AgentAction>) {
         let reports = self.take_due_reports(all);
+        // These go first: the leader forgets an attempt with its last report.
+        if all || !reports.is_empty() {
+            let observations = self.observations.drain(..).filter(|_| self.registered);
+            let send = |(id, what)| AgentAction::Send(FromWorker::Observed(id, what));
+            out.extend(observations.map(send));
+        }
         if reports.is_empty() || !self.registered {
             return;
         }

@@ -1,8 +1,9 @@
 //! A worker reports the values of a long range together.
 
-use allhands_common::id::JobId;
+use allhands_common::id::{JobId, TaskId};
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::policy::Policy;
+use allhands_common::wire::history::Observation;
 use allhands_common::wire::worker::{FromWorker, Order, Run, Shared};
 use allhands_scheduler::{AgentEvent, ExecutorEvent};
 use bytes::Bytes;
@@ -49,6 +50,9 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
     let mut steps = Vec::new();
     for index in 0..6 {
         let (attempt, range) = (attempt(0), range(index, index + 1));
+        let call = Observation::Call { task: TaskId { batch: batch(0), index }, text: "f".into() };
+        let began = AgentEvent::Executor(executor, ExecutorEvent::Observed(attempt, call));
+        assert_eq!(machine.step(began).sent.len(), usize::from(index == 0), "descriptions wait");
         let (segment, dependencies) = (outcomes(range, &[3]), Vec::new());
         let ended = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, dependencies };
         steps.push(reported(machine.step(AgentEvent::Executor(executor, ended))));

@@ -2,7 +2,7 @@
 //! one, within the bounds of `common::limit`.
 //!
 //! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. Outcomes of long
-//! tasks do that too if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time.
+//! ranges do that too if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -50,8 +50,8 @@ pub(crate) enum EntryError {
 /// How long a command that nobody waits for may be delayed.
 const PATIENCE: Duration = Duration::from_millis(20);
 
-/// An outcome waits for at most this part of its task's run time.
-const RUN_TIME_SHARE: u32 = 16;
+/// Outcomes wait for at most this part of their tasks' run time.
+const RUN_TIME_SHARE: u32 = 8;
 
 /// Timers are too coarse for a shorter wait.
 const SPACING_MIN: Duration = Duration::from_millis(2);
@@ -96,8 +96,9 @@ impl Proposals {
 
     /// Until when an outcome may wait for others to share its entry.
     fn deferred_until(&self, command: &Command) -> Option<Instant> {
-        let Command::Finish { task_us, .. } = command else { return None };
-        let spacing = Duration::from_micros((task_us / RUN_TIME_SHARE).into()).min(PATIENCE);
+        let Command::Finish { task_us, range, .. } = command else { return None };
+        let run_us = task_us.saturating_mul(range.len());
+        let spacing = Duration::from_micros((run_us / RUN_TIME_SHARE).into()).min(PATIENCE);
         self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
     }
 
@@ -303,9 +304,9 @@ mod tests {
             proposals.due().filter(|_| !proposals.pressing(Instant(now_us)))
         };
         assert_eq!(waits_until(1, 10_000), None);
-        assert_eq!(waits_until(1, 160_000), Some(Instant(10_000)));
+        assert_eq!(waits_until(1, 80_000), Some(Instant(10_000)));
         assert_eq!(waits_until(1, u32::MAX), Some(Instant(0) + PATIENCE));
-        assert_eq!(waits_until(10_000, 160_000), None, "the log is quiet");
+        assert_eq!(waits_until(10_000, 80_000), None, "the log is quiet");
     }
 
     #[test]
