@@ -315,7 +315,12 @@ fn cut(
         None if !policy.resources.is_plain() && active.cost.or(learned).task_ns.is_none() => lanes,
         None => {
             let slots = slots.max(lanes);
-            active.cost.range_tasks(pending.len(), slots, learned).saturating_mul(lanes)
+            let unfinished = || pending.len().saturating_add(active.held.len());
+            let tasks = match batch.sealed || batch.kept || active.cost.task_ns.is_none() {
+                true => active.cost.range_tasks(pending.len(), slots, learned),
+                false => active.cost.streamed_range_tasks(unfinished(), slots, learned),
+            };
+            tasks.saturating_mul(lanes)
         }
     };
     let mut range = TaskRange::new(first.start, first.end.min(first.start.saturating_add(tasks)));

@@ -9,6 +9,10 @@ use allhands_common::limit::{RANGE_MS, range_ms};
 
 /// Run time below which a range is not worth cutting.
 const LEAST_NS: u64 = 1_000_000;
+/// Tasks shorter than `TINY_NS` are written about as slowly as they run. While more follow, an idle slot costs nothing, and
+/// their ranges have at least `STREAMED_LEAST_NS`.
+const TINY_NS: u64 = 10_000;
+const STREAMED_LEAST_NS: u64 = 5_000_000;
 /// Length of a range without measurements. It is small because each task may take seconds, and fast tasks report back within
 /// one round trip anyway.
 const FIRST_TASKS: u32 = 2;
@@ -79,7 +83,23 @@ impl Cost {
                 share.clamp(least.min(target), target)
             }
         };
-        let fit = OUTCOME_BYTES_MAX / self.or(learned).outcome_bytes.max(1);
+        self.or(learned).within_bytes(tasks)
+    }
+
+    /// Like [`Self::range_tasks`], while the caller may append more. Its `unfinished` tasks are then a window that it refills,
+    /// so ranges need not shrink as the pending ones run out.
+    pub(in crate::dispatch) fn streamed_range_tasks(
+        self,
+        unfinished: u32,
+        slots: u32,
+        learned: Self,
+    ) -> u32 {
+        let least = self.task_ns.filter(|ns| *ns < TINY_NS).map_or(0, |ns| STREAMED_LEAST_NS / ns);
+        self.range_tasks(unfinished, slots, learned).max(self.within_bytes(least))
+    }
+
+    fn within_bytes(self, tasks: u64) -> u32 {
+        let fit = OUTCOME_BYTES_MAX / self.outcome_bytes.max(1);
         u32::try_from(tasks).unwrap_or(u32::MAX).min(fit).max(1)
     }
 }
@@ -123,6 +143,16 @@ mod tests {
             [2000, 40, 8, 1].map(|pending| cost.range_tasks(pending, 2, Cost::default())),
             [50, 10, 2, 1]
         );
+    }
+
+    #[test]
+    fn tiny_tasks_are_assigned_in_larger_groups_while_more_may_follow() {
+        let tasks = |task_us| {
+            let mut cost = Cost::default();
+            cost.measure(1, task_us);
+            [Cost::range_tasks, Cost::streamed_range_tasks].map(|of| of(cost, 400, 2, cost))
+        };
+        assert_eq!([1, 100].map(tasks), [[1000, 5000], [100, 100]]);
     }
 
     #[test]
