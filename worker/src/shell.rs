@@ -390,7 +390,10 @@ impl Shell {
                 let step = self.programs.fetch(program);
                 return self.step(step);
             }
-            AgentAction::Spawn(spawn) => self.pool.spawn(spawn),
+            AgentAction::Spawn(spawn) => {
+                self.meter.expect_change();
+                self.pool.spawn(spawn);
+            }
             AgentAction::Load { executor, load } => self.pool.load(executor, load),
             AgentAction::Take { executor, attempt, share } => {
                 return Some(AgentEvent::Executor(
@@ -516,7 +519,7 @@ impl Shell {
                         self.keep_until = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
-                        orders.iter().for_each(|order| self.apply_to_blobs(order));
+                        orders.iter().for_each(|order| self.apply_order(order));
                     }
                     ToWorker::Jobs(jobs) => self.pool.keep_jobs(jobs),
                     ToWorker::Dismiss if self.is_on_demand => {
@@ -544,16 +547,16 @@ impl Shell {
         }
     }
 
-    /// Carries out the part of an order that concerns blobs. The agent handles the rest.
-    fn apply_to_blobs(&mut self, order: &Order) {
+    /// Carries out the part of an order that concerns blobs and samples. The agent handles the rest.
+    fn apply_order(&mut self, order: &Order) {
         match order {
             Order::Forget { batch } => self.pool.forget(*batch),
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
             Order::LetGo { blobs } => self.blobs.let_go(blobs),
             Order::Fetched { batch, tasks } => self.blobs.fetched(*batch, tasks),
             Order::Committed { attempt, range } => self.blobs.settled(*attempt, *range),
-            Order::Batch(_)
-            | Order::Run(_)
+            Order::Batch(_) => self.meter.expect_change(),
+            Order::Run(_)
             | Order::Retract { .. }
             | Order::Cancel { .. }
             | Order::Give { .. }

@@ -10,8 +10,9 @@ use std::sync::{Mutex, PoisonError};
 use allhands_store::{children, machine};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Without subprocesses, the count of kills is read this rarely.
-const RECOUNT_MS: i64 = 100;
+/// Without a subprocess, the count of kills is read this rarely: that takes up to 100 µs. An old count can only make tasks run
+/// again needlessly.
+const RECOUNT_MS: i64 = 2000;
 
 /// The kernel's counters, as of the last check.
 pub(crate) struct Subprocesses {

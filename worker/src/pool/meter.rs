@@ -17,6 +17,12 @@ use tokio::time::Instant;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// While the same executors hold the same memory, the pause may grow to this.
+const STEADY_PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// A smaller change of the executors' memory counts as none.
+const STEADY_BYTES: u64 = 1 << 20;
+
 /// The first pause. A program that ends within it pays nothing.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
 
@@ -47,6 +53,14 @@ pub(crate) struct Meter {
 impl Meter {
     pub(crate) const fn due(&self) -> Option<Instant> {
         self.due
+    }
+
+    /// Ends a long pause, because other tasks are about to start.
+    pub(crate) fn expect_change(&mut self) {
+        if let Some(reader) = self.reader.as_mut().filter(|reader| reader.steady_samples > 0) {
+            (reader.steady_samples, reader.pause) = (0, reader.pause.min(PAUSE_MAX));
+            self.due = self.due.map(|due| due.min(Instant::now() + reader.pause));
+        }
     }
 
     /// Begins a sample if one is due, or plans one if it `is_wanted`.
@@ -89,6 +103,9 @@ struct Reader {
     /// When the last search began, and the newest process then.
     searched: Option<(std::time::Instant, Option<i32>)>,
     pause: Duration,
+    /// What the executors held at the last sample, and for how many samples that has not changed.
+    held_bytes: u64,
+    steady_samples: u32,
     /// Whether new processes could fill the memory before the next regular search.
     is_tight: bool,
 }
@@ -102,6 +119,8 @@ impl Reader {
             families,
             searched: None,
             pause: PAUSE_MIN,
+            held_bytes: 0,
+            steady_samples: 0,
             is_tight: false,
         }
     }
@@ -125,11 +144,20 @@ impl Reader {
         let until_full = room.free_bytes / GROWTH_BYTES_PER_MS / executors.len().max(1) as u64;
         self.is_tight = Duration::from_millis(until_full) < SEARCH_EVERY;
         let cost = thread_time().saturating_sub(began);
-        self.pause = Duration::from_millis(until_full).clamp(PAUSE_MIN, PAUSE_MAX);
+        let longest = self.longest_pause(executors.iter().map(|one| one.memory_bytes).sum());
+        self.pause = Duration::from_millis(until_full).clamp(PAUSE_MIN, longest);
         self.pause = self.pause.max(cost * COST_SHARE);
         let (total_bytes, free_bytes, may_swap) =
             (room.total_bytes, room.free_bytes, room.may_swap);
         Sample { total_bytes, free_bytes, may_swap, executors }
+    }
+
+    /// Notes what the executors hold now. Returns how long the next pause may be.
+    fn longest_pause(&mut self, held_bytes: u64) -> Duration {
+        let change = std::mem::replace(&mut self.held_bytes, held_bytes).abs_diff(held_bytes);
+        self.steady_samples =
+            if change < STEADY_BYTES { self.steady_samples.saturating_add(1) } else { 0 };
+        (PAUSE_MAX * (1 + self.steady_samples / 4)).min(STEADY_PAUSE_MAX)
     }
 
     /// A search is most of the cost of sampling, on a machine with many processes.
@@ -224,6 +252,14 @@ mod tests {
         let stat = Stat::parse("7 (a) b) S 5 6 6 0 -1 0 1 2 3 4 100 50 30 20 20 0 1").unwrap();
         let cpu_us = 200 * 1_000_000 / clock_ticks_per_second();
         assert_eq!(stat, Stat { parent: 5, group: 6, cpu_us });
+    }
+
+    #[test]
+    fn memory_is_sampled_less_often_until_it_changes() {
+        let mut reader = Reader::new();
+        let pauses: Vec<_> = (0..20).map(|_| reader.longest_pause(1 << 30)).collect();
+        assert_eq!((pauses[0], pauses[19]), (PAUSE_MAX, STEADY_PAUSE_MAX));
+        assert_eq!(reader.longest_pause(2 << 30), PAUSE_MAX);
     }
 
     #[test]
