@@ -85,7 +85,7 @@ pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
-            let left = blob_socket::deposit(task, &[bytes]).and_then(mapping::made);
+            let left = blob_socket::deposit(task, bytes).and_then(mapping::made);
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
         }
     }

@@ -42,7 +42,10 @@ use crate::wire::note::TaskMessage;
 pub const REFUSES: i32 = 78;
 
 /// Version of these messages and of the cell.
-pub const VERSION: u16 = 11;
+pub const VERSION: u16 = 12;
+
+/// The first version whose workers know [`BlobRequest::Result`].
+pub const RESULT_VERSION: u16 = 12;
 
 /// The first version whose workers honour [`Isolation`](crate::settings::Isolation).
 pub const ISOLATION_VERSION: u16 = 11;
@@ -273,7 +276,7 @@ pub const WRITERS_MAX: usize = 16;
 pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
-    /// Hands over a long result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
+    /// Hands over an array or a long result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
     Deposit {
         /// The task that returned it.
         task: Begun,
@@ -285,6 +288,8 @@ pub enum BlobRequest {
         /// The task that writes it.
         task: Begun,
     },
+    /// A [`BlobRequest::Deposit`] of a long result. Unlike an array, it has no handle by which others could ask for it.
+    Result { task: Begun, bytes: u64 },
 }
 
 /// The answer to an [`BlobRequest`].

@@ -61,7 +61,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         ));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
-    blob_socket::open(blob_fd);
+    blob_socket::open(blob_fd, version);
     let isolation = std::env::var(ISOLATION).ok().and_then(|value| Isolation::parse(&value));
     // An earlier worker would offer the same task again and again.
     let is_exclusive = isolation == Some(Isolation::Task) && version >= ISOLATION_VERSION;

@@ -108,10 +108,7 @@ impl Blobs {
         // Without seals the executor could change the bytes after they are hashed. One that runs as this user could also
         // change any file of the store.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
-        let is_like_a_blob = fstat(&file).is_ok_and(|stat| {
-            let is_own = stat.st_uid == geteuid().as_raw();
-            is_own && stat.st_mode & 0o222 == 0 && u64::try_from(stat.st_size) == Ok(bytes)
-        });
+        let is_like_a_blob = is_like_a_blob(&file, bytes);
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
             return Err(bad(
                 "cannot accept the task's result: its file is still writable, so it could change",
@@ -125,6 +122,20 @@ impl Blobs {
             false => store.put_bytes(&map),
         };
         Ok(self.hold_new(of, stored.map_err(|error| full(&error))?))
+    }
+
+    /// Like [`Self::keep`], for a result that only the program reads. In an embedded cluster it never travels, and needs no hash.
+    pub(crate) fn keep_for_program(
+        &self,
+        of: Producer,
+        file: OwnedFd,
+        bytes: u64,
+    ) -> Result<BlobRef, Cause> {
+        let stays = self.0.fetcher.is_none() && is_like_a_blob(&file, bytes);
+        match stays.then(|| self.store().ok()?.put_unhashed(file.as_fd(), bytes)).flatten() {
+            Some(blob) => Ok(self.hold_new(of, blob)),
+            None => self.keep(of, file, bytes),
+        }
     }
 
     /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array
@@ -233,6 +244,14 @@ impl Blobs {
     pub(crate) fn is_awaited(&self) -> bool {
         !self.results().by_task.is_empty() || self.has_kept()
     }
+}
+
+/// Whether a file of `bytes` bytes has the owner and the mode of the store's own.
+fn is_like_a_blob(file: &OwnedFd, bytes: u64) -> bool {
+    fstat(file).is_ok_and(|stat| {
+        let is_own = stat.st_uid == geteuid().as_raw();
+        is_own && stat.st_mode & 0o222 == 0 && u64::try_from(stat.st_size) == Ok(bytes)
+    })
 }
 
 fn full(error: &dyn std::error::Error) -> Cause {

@@ -116,7 +116,9 @@ pub(super) async fn serve(
                 }
                 &mut streams
             }
-            BlobRequest::Borrow { .. } | BlobRequest::Deposit { .. } => {
+            BlobRequest::Borrow { .. }
+            | BlobRequest::Deposit { .. }
+            | BlobRequest::Result { .. } => {
                 if requests.len() >= REQUESTS_MAX {
                     requests.join_next().await;
                 }
@@ -130,9 +132,14 @@ pub(super) async fn serve(
                 BlobRequest::Borrow { content, start, end } => {
                     lend(blobs, content, start..end, &handle, &events).await
                 }
-                BlobRequest::Deposit { task, bytes } => {
+                BlobRequest::Deposit { task, bytes } | BlobRequest::Result { task, bytes } => {
+                    let is_result = matches!(request, BlobRequest::Result { .. });
+                    let keep = match is_result && handle.is_only_for_program(task) {
+                        true => Blobs::keep_for_program,
+                        false => Blobs::keep,
+                    };
                     let keep =
-                        move |(of, file)| spawn_blocking(move || blobs.keep(of, file, bytes));
+                        move |(of, file)| spawn_blocking(move || keep(&blobs, of, file, bytes));
                     (
                         reply_when_stored(check_deposit(handle.find(task), file).map(keep)).await,
                         None,

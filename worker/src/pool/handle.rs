@@ -1,7 +1,7 @@
 //! An executor's state as the pool and its supervisor share it: its cell, its loads, and its outgoing messages.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ pub(super) struct ExecutorHandle {
     /// Whether its cluster has a history.
     has_history: bool,
     sequence: Cell<u32>,
-    /// Batches whose common part was sent to the executor.
-    batches: RefCell<BTreeSet<BatchId>>,
+    /// Batches whose common part was sent to the executor, and whether only the program reads their results.
+    batches: RefCell<BTreeMap<BatchId, bool>>,
 }
 
 /// A load that has not finished.
@@ -114,7 +114,8 @@ impl ExecutorHandle {
     pub(super) fn load(&self, load: Load) {
         let Load { attempt, range, shared, segments, chained, given, earlier, ends } = load;
         let (batch, timeout_ms) = (shared.batch, shared.spec.policy.timeout_ms);
-        if self.batches.borrow_mut().insert(batch) {
+        let is_only_for_program = !shared.kept && shared.spec.policy.caching.is_none();
+        if self.batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
             self.send(&mut ToExecutor::Batch(executor::Common {
                 batch,
                 job: shared.job,
@@ -192,7 +193,7 @@ impl ExecutorHandle {
     }
 
     pub(super) fn forget(&self, batch: BatchId) {
-        if self.batches.borrow_mut().remove(&batch) {
+        if self.batches.borrow_mut().remove(&batch).is_some() {
             self.send(&mut ToExecutor::Forget { batch });
         }
     }
@@ -255,6 +256,11 @@ impl ExecutorHandle {
             task: TaskId { batch: load.batch, index },
             timeout_ms: load.timeout_ms,
         })
+    }
+
+    /// Whether neither another task nor the cache will get the result of `task`.
+    pub(super) fn is_only_for_program(&self, task: Begun) -> bool {
+        self.find(task).is_some_and(|it| self.batches.borrow().get(&it.task.batch) == Some(&true))
     }
 
     /// The task that output is attributed to: a running one, or else the last one started.

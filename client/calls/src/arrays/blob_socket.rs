@@ -9,7 +9,7 @@ use std::io::{self, IoSlice, PipeWriter, Write as _};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Once, OnceLock};
 use std::thread;
 
@@ -17,7 +17,8 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, STORE_VARIABLE, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, RESULT_VERSION, Reply, STORE_VARIABLE,
+    WRITERS_MAX,
 };
 use allhands_store::map::FileRange;
 use allhands_store::passing;
@@ -32,8 +33,12 @@ use crate::arrays::cache;
 /// The executor's end of the blob socket.
 static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
 
+/// Whether the worker knows [`BlobRequest::Result`].
+static KNOWS_RESULTS: AtomicBool = AtomicBool::new(false);
+
 /// Sets the socket for all requests of this process.
-pub fn open(socket: OwnedFd) {
+pub fn open(socket: OwnedFd, worker_version: u16) {
+    KNOWS_RESULTS.store(worker_version >= RESULT_VERSION, Ordering::Relaxed);
     _ = SOCKET.set(socket);
 }
 
@@ -101,12 +106,24 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     }
 }
 
-/// Hands a task's long result, or an array that it has put, to the worker.
+/// Hands an array that a task has put to the worker.
 ///
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
-pub fn deposit(task: Begun, result: &[&[u8]]) -> Result<BlobRef, Cause> {
-    let bytes = result.iter().map(|piece| piece.len() as u64).sum();
+pub fn deposit(task: Begun, array: &[u8]) -> Result<BlobRef, Cause> {
+    hand_over(task, &[array], false)
+}
+
+/// Hands a task's long result, which consists of `pieces`, to the worker.
+///
+/// # Errors
+/// As [`deposit`].
+pub fn deposit_result(task: Begun, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
+    hand_over(task, pieces, KNOWS_RESULTS.load(Ordering::Relaxed))
+}
+
+fn hand_over(task: Begun, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
+    let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
         message: format!(
             "cannot pass a task's result or array ({bytes} bytes) to the worker for storage: \
@@ -114,8 +131,11 @@ pub fn deposit(task: Begun, result: &[&[u8]]) -> Result<BlobRef, Cause> {
         ),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
-    let file = in_store(result).map_or_else(|| sealed(result), Ok).map_err(failed)?;
-    let request = BlobRequest::Deposit { task, bytes };
+    let file = in_store(pieces).map_or_else(|| sealed(pieces), Ok).map_err(failed)?;
+    let request = match as_result {
+        true => BlobRequest::Result { task, bytes },
+        false => BlobRequest::Deposit { task, bytes },
+    };
     kept(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
 

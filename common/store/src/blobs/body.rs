@@ -65,8 +65,8 @@ struct State {
     chunks: ChunkStates,
     /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation proves nothing.
     generation: u64,
-    /// The start of the current [`RECHECK_AFTER`] period.
-    proven_since: Instant,
+    /// The start of the current [`RECHECK_AFTER`] period. `None` if the chunks have no hashes.
+    proven_since: Option<Instant>,
     /// The file is being replaced. Meanwhile chunks can be read, but not written or evicted.
     renewing: bool,
     /// The file became complete and was made read-only.
@@ -101,7 +101,7 @@ impl Body {
             chunks,
             generation: 0,
             renewing: false,
-            proven_since: Instant::now(),
+            proven_since: Some(Instant::now()),
             sealed,
             removed: false,
             used: Vec::new(),
@@ -388,10 +388,14 @@ impl Body {
     /// If [`RECHECK_AFTER`] has passed, marks all verified chunks for another check.
     pub(super) fn expire_proofs(&self, now: Instant) {
         let mut state = self.lock();
-        if now.saturating_duration_since(state.proven_since) >= RECHECK_AFTER {
-            state.proven_since = now;
+        if state.proven_since.is_some_and(|since| since + RECHECK_AFTER <= now) {
+            state.proven_since = Some(now);
             state.chunks.expire_proofs();
         }
+    }
+
+    pub(super) fn never_recheck(&self) {
+        self.lock().proven_since = None;
     }
 
     fn prove(&self, claimed: &[u32]) -> Result<(), ReadError> {

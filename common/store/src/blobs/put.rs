@@ -128,6 +128,21 @@ impl Store {
         }
     }
 
+    /// Like [`Store::put_file`], but the blob gets a serial number in place of a hash. So it can be mapped, but not verified, sent
+    /// or saved. Returns `None` if `file` is on another disk, or there is no room.
+    pub fn put_unhashed(&self, file: BorrowedFd<'_>, bytes: u64) -> Option<Blob> {
+        let number = |_| {
+            let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed).to_le_bytes();
+            let mut id = ChunkId([0; 32]);
+            id.0[..number.len()].copy_from_slice(&number);
+            id
+        };
+        let manifest = Manifest::new(bytes, (0..bytes.div_ceil(CHUNK)).map(number).collect());
+        let blob = self.link(&manifest.ok()?, file, ChunkState::Proven).ok()??;
+        blob.body.never_recheck();
+        Some(blob)
+    }
+
     /// The store's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {

@@ -355,7 +355,7 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     let no_task = || Cause::BadResult { message: "no task is running on this thread".into() };
     let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
     loop {
-        match blob_socket::deposit(task, result) {
+        match blob_socket::deposit_result(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < ROOM_PATIENCE => {
                 std::thread::sleep(ROOM_LOOK);
             }
