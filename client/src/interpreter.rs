@@ -4,11 +4,11 @@
 //! that runs the encoded calls of an [`UntypedRun`].
 
 use std::marker::PhantomData;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use allhands_calls::arrays::{handles, mapping};
-use allhands_calls::context::with_context;
+use allhands_calls::context;
 use allhands_calls::promise::named;
 use allhands_common::codec;
 use allhands_common::function::FunctionName;
@@ -225,7 +225,7 @@ pub fn has_expired(error: &TaskError) -> bool {
 /// The batch of the task on this thread.
 #[inline]
 pub fn batch() -> Option<[u8; 16]> {
-    with_context(|_, batch| batch.0)
+    context::batch().map(|batch| batch.0)
 }
 
 /// The time that a message takes to the leader of `cluster` and back.
@@ -268,24 +268,31 @@ pub fn name_job(name: Option<String>) {
 pub use allhands_executor::leave_stacks_to_interpreter;
 
 /// Becomes an executor that runs tasks on this thread, if a worker started this process to be one. Returns whether it was.
-///
-/// `forget` is called when a batch has ended, to drop what its tasks have shared.
-pub fn enter(forget: fn([u8; 16])) -> bool {
-    static PROGRAM: OnceLock<Interpreted> = OnceLock::new();
-    allhands_executor::enter_on_this_thread(PROGRAM.get_or_init(|| Interpreted(forget)))
+pub fn enter(hooks: &'static Hooks) -> bool {
+    allhands_executor::enter_on_this_thread(hooks)
 }
 
+/// What an executor asks of its interpreter, beside calls.
 #[derive(Debug)]
-struct Interpreted(fn([u8; 16]));
+pub struct Hooks {
+    /// Drops what the tasks of a batch have shared, when that has ended.
+    pub forget: fn([u8; 16]),
+    /// Calls its argument with the interpreter's lock.
+    pub locked: fn(&mut dyn FnMut()),
+}
 
-impl Program for Interpreted {
+impl Program for Hooks {
     fn find(&self, name: FunctionName) -> Result<&'static dyn Callable, String> {
         ThisProgram.find(name)
     }
 
     fn forget_arguments(&self, batch: BatchId) {
         ThisProgram.forget_arguments(batch);
-        self.0(batch.0);
+        (self.forget)(batch.0);
+    }
+
+    fn run_many(&self, tasks: &mut dyn FnMut()) {
+        (self.locked)(tasks);
     }
 }
 

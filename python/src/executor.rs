@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands::interpreter::{self, CallStatus, Codec};
+use allhands::interpreter::{self, CallStatus, Codec, Hooks};
 use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
@@ -37,8 +37,9 @@ struct Ready {
 
 #[pyfunction]
 pub(crate) fn enter(py: Python<'_>, runner: Py<PyAny>) -> PyResult<bool> {
+    static HOOKS: Hooks = Hooks { forget, locked: |tasks| Python::attach(|_| tasks()) };
     _ = RUNNER.set((runner, py.import("sys")?.dict().unbind()));
-    Ok(py.detach(|| interpreter::enter(forget)))
+    Ok(py.detach(|| interpreter::enter(&HOOKS)))
 }
 
 #[pyfunction]
@@ -105,12 +106,6 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
 
 /// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes. A key may follow.
 pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
-    // To decode may fetch arrays, which must not stop the threads of other tasks.
-    let handles = match strings.get(3).map(|handles| interpreter::decode::<Handles>(handles)) {
-        Some(Err(message)) => return CallStatus::BadArgument { position: 3, message },
-        Some(Ok(handles)) => handles,
-        None => Handles::default(),
-    };
     let batch = interpreter::batch();
     let status = Python::attach(|py| {
         let ready = READY.with_borrow(|ready| {
@@ -120,6 +115,12 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
             return run_plain(function.bind(py), arguments, out);
         }
         READY.take();
+        // To decode may fetch arrays, which must not stop other threads.
+        let decode = |handles| py.detach(|| interpreter::decode::<Handles>(handles));
+        let handles = match strings.get(3).copied().map(decode).transpose() {
+            Ok(handles) => handles.unwrap_or_default(),
+            Err(message) => return Ok(CallStatus::BadArgument { position: 3, message }),
+        };
         py.detach(check_context);
         let row = match strings {
             [pickle, _text, place, ..] => {

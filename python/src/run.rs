@@ -109,6 +109,13 @@ impl Run {
         if plain::Writer::new(buffer, Some(part.held.bind(py))).call(args, kwargs).is_none() {
             return Ok(None);
         }
+        if digest.is_none() && !may_queue && !is_executor() {
+            let mut state = self.state(py)?;
+            let run = state.run()?;
+            run.append_string(part.part.get()?, buffer)
+                .map_err(|error| of_cluster(error.into()))?;
+            return Ok(Some(run.has_room()));
+        }
         let digest = digest.map(|digest| digest.call0()?.extract()).transpose()?;
         let call = part.part.get()?.call(&[buffer]).with_digest(digest);
         // A task may have to wait for its worker.

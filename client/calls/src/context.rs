@@ -17,6 +17,12 @@ pub fn with_context<T>(read: impl FnOnce(&Bytes, BatchId) -> T) -> Option<T> {
     Some(read(&bytes, batch))
 }
 
+/// The batch of the task that runs on this thread.
+#[inline]
+pub fn batch() -> Option<BatchId> {
+    CONTEXT.with_borrow(|context| context.as_ref().map(|(_, batch)| *batch))
+}
+
 /// Whether a task runs on this thread.
 pub fn is_set() -> bool {
     CONTEXT.with_borrow(Option::is_some)

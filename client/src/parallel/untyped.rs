@@ -142,8 +142,21 @@ impl UntypedRun {
     /// The call cannot be sent, or the run has ended.
     #[inline]
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
-        self.outcomes.run.set_defaults(&call.part.defaults);
-        match self.give(&mut call.call, false).map_err(fail)? {
+        self.append_to(&call.part, &mut call.call)
+    }
+
+    /// Sends a call of `part` whose function gets `string`. Faster than [`Part::call`] and [`Self::append`].
+    ///
+    /// # Errors
+    /// As [`Self::append`].
+    pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
+        self.append_to(part, &mut Call::of_strings(part.entry, &[string]))
+    }
+
+    #[inline]
+    fn append_to(&mut self, part: &Part, call: &mut Call) -> Result<(), RunError> {
+        self.outcomes.run.set_defaults(&part.defaults);
+        match self.give(call, false).map_err(fail)? {
             Added::Yes => Ok(()),
             Added::Stopped => Err(self.refusal().into()),
         }

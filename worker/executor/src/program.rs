@@ -85,6 +85,11 @@ pub trait Program: fmt::Debug + Sync {
 
     /// Drops cached arguments: `batch` has ended, so no task that shares them will follow soon.
     fn forget_arguments(&self, batch: BatchId);
+
+    /// Calls `tasks`, which runs many short tasks in a row. An interpreter takes its lock once for all of them.
+    fn run_many(&self, tasks: &mut dyn FnMut()) {
+        tasks();
+    }
 }
 
 /// A function of the program.
@@ -118,5 +123,13 @@ pub(crate) fn find(name: FunctionName) -> Result<&'static dyn Callable, String> 
 pub(crate) fn forget_arguments(batch: BatchId) {
     if let Some(program) = PROGRAM.get() {
         program.forget_arguments(batch);
+    }
+}
+
+/// See [`Program::run_many`].
+pub(crate) fn run_many(tasks: &mut dyn FnMut()) {
+    match PROGRAM.get() {
+        Some(program) => program.run_many(tasks),
+        None => tasks(),
     }
 }

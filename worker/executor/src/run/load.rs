@@ -27,13 +27,16 @@ use super::stubs;
 use super::tasks::{self, Current};
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome, Urgency};
-use crate::{last_error, watch};
+use crate::{last_error, program, watch};
 
 /// How many errors of a load are formatted if only the history wants them.
 const ERROR_TEXTS_MAX: u32 = 256;
 
 /// Longer arguments are not decoded a second time for the history, unless their task fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
+
+/// The tasks of so long a load are short.
+const MANY_TASKS: u32 = 256;
 
 /// The common parts of the batches whose loads may come.
 pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
@@ -261,7 +264,14 @@ impl Load {
         executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane);
         crate::stacks::enter(&executor.cell, lane);
-        let worked = self.take_and_run(&current, lane, out, executor);
+        let mut worked = LoadExit::Exhausted;
+        let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
+        // A lock must not be held while other lanes need it, or while arguments are fetched.
+        let has_stubs = || self.segments.iter().any(|(_, segment)| Stub::of(segment).is_some());
+        match self.range.len() >= MANY_TASKS && !executor.is_several() && !has_stubs() {
+            true => program::run_many(tasks),
+            false => tasks(),
+        }
         tasks::leave();
         executor.cell.rest(current.lane());
         context::clear();
