@@ -612,6 +612,8 @@ impl Service {
     ) -> Result<u64, String> {
         self.recover_spools();
         self.finish();
+        // This program's running calls began before the request, so their results do not count either.
+        self.spools.clear();
         Spool::empty_all(&self.config.directory);
         let table = self.opened()?;
         let gone = match which {

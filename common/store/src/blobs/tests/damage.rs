@@ -1,6 +1,7 @@
 //! A bit that flipped on disk is noticed before it is served; the chunk is written again, into a new file.
 
 use std::io::ErrorKind;
+use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
@@ -177,6 +178,21 @@ fn partial_blob_is_completed_in_a_new_file_if_a_crash_left_the_old_one_unwritabl
     assert!(spy.renewed.load(Ordering::Relaxed));
     whole(&blob, &content);
     assert_eq!(*map, content[CHUNK..2 * CHUNK]);
+}
+
+#[test]
+fn blobs_stored_without_a_hash_stay_distinct_and_are_never_taken_for_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let blobs = [1, 2].map(|seed| {
+        let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
+        std::fs::write(&file, content(seed, CHUNK + 1)).unwrap();
+        (seed, store.put_unhashed(file.as_fd(), CHUNK as u64 + 1).unwrap())
+    });
+    for (seed, blob) in blobs {
+        blob.body.expire_proofs(Instant::now() + RECHECK_AFTER);
+        assert_eq!(*blob.map(0..CHUNK as u64 + 1).unwrap(), content(seed, CHUNK + 1)[..]);
+    }
 }
 
 #[test]
