@@ -177,6 +177,11 @@ def test_prefer_threads_can_run_more_calls_at_once_than_there_are_cores(tmp_path
     assert run(delayed(meet)(tmp_path, n, jobs) for n in range(jobs)) == [True] * jobs
 
 
+def test_calls_from_a_slow_generator_use_all_threads(tmp_path):
+    calls = (time.sleep(0.02) or delayed(meet)(tmp_path, n, 12) for n in range(12))
+    assert allhands.Parallel(n_jobs=12, prefer="threads")(calls) == [True] * 12
+
+
 def test_logs_and_warnings_of_threaded_calls_reach_the_program(caplog):
     def speak():
         logging.getLogger("shop").warning("sold out")

@@ -34,7 +34,7 @@ fn root(cache: &Path) -> PathBuf {
 }
 
 fn directory_of(cache: &Path, batch: BatchId) -> PathBuf {
-    root(cache).join(format!("{:032x}", u128::from_be_bytes(batch.0)))
+    root(cache).join(format!("{:032x}", u128::from_le_bytes(batch.0)))
 }
 
 fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {

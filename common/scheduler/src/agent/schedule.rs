@@ -121,6 +121,8 @@ impl Agent {
         match executor.loads().len() {
             1 => true,
             0 | PIECES_MAX.. => false,
+            // The leader sends more only for idle threads.
+            _ if executor.kind.threads > 1 => true,
             _ => self
                 .expected_ns(piece)
                 .is_some_and(|ns| executor.expected_ns().saturating_add(ns) <= SHORT_NS),

@@ -41,6 +41,21 @@ fn late_task_goes_to_the_worker_with_an_idle_thread() {
 }
 
 #[test]
+fn every_thread_gets_one_task_however_the_tasks_arrive() {
+    for step in [1, 2, 3, 4, 6, 12] {
+        let mut leader = Leader::with_workers(3, 1);
+        leader.open(JobId(0), 0, threaded(12));
+        let mut tasks = BTreeMap::new();
+        for first in (0..12).step_by(step as usize) {
+            for (worker, run) in full_runs(&leader.append(0, range(first, first + step))) {
+                *tasks.entry(worker).or_insert(0) += run.range.len();
+            }
+        }
+        assert_eq!(tasks, [(1, 4), (2, 4), (3, 4)].into(), "{step} at a time");
+    }
+}
+
+#[test]
 fn thread_counts_given_to_the_workers_add_up_to_exactly_n_jobs() {
     let given = |workers, n_jobs| {
         let mut leader = Leader::with_workers(workers, 2);

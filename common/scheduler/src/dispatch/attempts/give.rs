@@ -52,7 +52,7 @@ impl AttemptHandler<'_> {
         within: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let Assignment { class, batch: id, worker, threads } = assignment;
+        let Assignment { class, batch: id, worker, threads, idle_threads } = assignment;
         let slots = self.workers.slots();
         let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
@@ -62,8 +62,8 @@ impl AttemptHandler<'_> {
         let learned = self.backlog.learned(self.state, batch);
         let maps = self.blobs.needs.has(id);
         let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-        let cut =
-            cut(self.state, id, batch, active, Sizing { learned, slots, threads, maps }, within);
+        let sizing = Sizing { learned, slots, threads, idle_threads, maps };
+        let cut = cut(self.state, id, batch, active, sizing, within);
         let Some(Cut { range, chained }) = cut else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
@@ -284,6 +284,7 @@ struct Sizing {
     /// Slots of the cluster.
     slots: u32,
     threads: u16,
+    idle_threads: u32,
     /// Whether the tasks map blobs.
     maps: bool,
 }
@@ -297,7 +298,7 @@ fn cut(
     sizing: Sizing,
     within: TaskRange,
 ) -> Option<Cut> {
-    let Sizing { learned, slots, threads, maps } = sizing;
+    let Sizing { learned, slots, threads, idle_threads, maps } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
@@ -307,15 +308,17 @@ fn cut(
     if batch.exception(first.start).suspect {
         return Some(Cut { range: one, chained: false });
     }
+    let unfinished = || pending.len().saturating_add(active.held.len());
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
+        // There is a thread for each task, so none must queue behind others, which may wait for it.
+        None if idle_threads > 0 && unfinished() <= policy.cap(slots) => idle_threads,
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
         // Workers do not split such ranges, and each task may take seconds.
         None if !policy.resources.is_plain() && active.cost.or(learned).task_ns.is_none() => lanes,
         None => {
             let slots = slots.max(lanes);
-            let unfinished = || pending.len().saturating_add(active.held.len());
             let tasks = match batch.sealed || batch.kept || active.cost.task_ns.is_none() {
                 true => active.cost.range_tasks(pending.len(), slots, learned),
                 false => active.cost.streamed_range_tasks(unfinished(), slots, learned),

@@ -7,7 +7,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
 use super::shares::{Shares, is_shared};
-use super::{Candidate, Choice};
+use super::{ANY, Candidate, Choice};
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
@@ -55,6 +55,11 @@ impl Dispatcher {
             let Some((class, job, batch)) = queues.next(rank, &full, &passed) else { break };
             let short = self.backlog.is_short(state, batch);
             let may_queue = !shares.as_ref().is_some_and(|shares| shares.needs_idle_slot(job));
+            let others_wait = !may_queue || !full.is_empty();
+            if let Some(idle) = self.placer(now, state).idle_threads(class, batch, others_wait) {
+                self.attempt_handler(now, state).give(idle, false, ANY, out);
+                continue;
+            }
             let Some(roomy) = self.workers.roomy_worker(class, job, short, may_queue) else {
                 shares.iter().for_each(|shares| self.make_way(now, shares, job));
                 // Other jobs of the class may fit on the slots that this one lends.

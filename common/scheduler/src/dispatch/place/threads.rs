@@ -4,9 +4,11 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
 
+use crate::agent::PIECES_MAX;
 use crate::dispatch::backlog::cap::CallUsage;
 use crate::dispatch::handlers::Placer;
-use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::Worker;
+use crate::dispatch::workers::classes::{Class, ClassId};
 
 /// Where the next range of a batch goes.
 #[derive(Debug, Clone, Copy)]
@@ -16,6 +18,8 @@ pub(in crate::dispatch) struct Assignment {
     pub(in crate::dispatch) worker: WorkerId,
     /// Number of threads that share the range.
     pub(in crate::dispatch) threads: u16,
+    /// How many of those have no task. 0 for processes.
+    pub(in crate::dispatch) idle_threads: u32,
 }
 
 impl Placer<'_> {
@@ -29,13 +33,13 @@ impl Placer<'_> {
     ) -> Option<Assignment> {
         let batch = self.state.batches.get(&id)?;
         let policy = &batch.spec.policy;
-        let assign = |worker, threads| Assignment { class, batch: id, worker, threads };
+        let assign = |worker, threads| self.threaded(class, id, worker, threads);
         let cpus = self.workers.get(&worker)?.total.cpus;
         if policy.prefer == Prefer::Processes {
-            return Some(assign(worker, 1));
+            return Some(Assignment { class, batch: id, worker, threads: 1, idle_threads: 0 });
         }
         if policy.n_jobs == -1 {
-            return Some(assign(worker, thread_count(cpus)));
+            return Some(assign(worker, cpus));
         }
         let class = self.workers.class(class)?;
         let CallUsage { ranges, lanes } = self.backlog.call_usage(self.attempts, batch);
@@ -46,7 +50,7 @@ impl Placer<'_> {
         // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per slot.
         let share = if policy.n_jobs < 0 { share.min(cpus) } else { share };
         if share > 0 && !lanes.contains_key(&worker) {
-            return Some(assign(worker, thread_count(share)));
+            return Some(assign(worker, share));
         }
         // A worker that runs the call may take another range with as many threads. It gets fewer if a new leader has
         // overestimated them, so that the total returns to the cap.
@@ -58,20 +62,53 @@ impl Placer<'_> {
             let able = worker_state.suits(&class.need, &class.program);
             let room =
                 able && threads > 0 && worker_state.has_room(&class.need, Some(batch.job), false);
-            room.then_some(assign(*worker, thread_count(threads)))
+            room.then(|| assign(*worker, threads))
         });
-        // Otherwise a task that comes late could queue behind others that wait for it.
-        choices.min_by_key(|choice| !self.has_idle_thread(choice))
+        choices.min_by_key(|choice| choice.idle_threads == 0)
     }
 
-    /// Whether the chosen worker has more threads than unfinished tasks.
-    fn has_idle_thread(&self, choice: &Assignment) -> bool {
-        let held = self.workers.get(&choice.worker).into_iter().flat_map(|it| &it.attempts);
+    /// Assigns the next range of a batch to idle threads of its call, even on a worker that holds its share of ranges: tasks that
+    /// arrive one by one make a range each. If `others_wait` for room, only a batch with a thread for each task may do that.
+    pub(in crate::dispatch) fn idle_threads(
+        &self,
+        class: ClassId,
+        id: BatchId,
+        others_wait: bool,
+    ) -> Option<Assignment> {
+        let batch = self.state.batches.get(&id)?;
+        let policy = &batch.spec.policy;
+        if policy.prefer == Prefer::Processes || !policy.resources.is_plain() {
+            return None;
+        }
+        let CallUsage { ranges, mut lanes } = self.backlog.call_usage(self.attempts, batch);
+        if policy.n_jobs == -1 {
+            lanes.extend(self.attempts.lanes(self.backlog.get(&id)?));
+        }
+        let cap = policy.cap(self.workers.slots());
+        if ranges + lanes.values().sum::<u32>() > cap || others_wait && batch.tasks > cap {
+            return None;
+        }
+        let Class { need, program, .. } = self.workers.class(class)?;
+        let is_full = |worker: &Worker| {
+            let may_take = worker.usable() && worker.suits(need, program);
+            may_take && worker.attempts.len() < PIECES_MAX && !worker.has_room(need, None, false)
+        };
+        let full = lanes.iter().filter(|(id, _)| self.workers.get(id).is_some_and(is_full));
+        full.map(|(worker, threads)| self.threaded(class, id, *worker, *threads))
+            .find(|choice| choice.idle_threads > 0)
+    }
+
+    fn threaded(
+        &self,
+        class: ClassId,
+        batch: BatchId,
+        worker: WorkerId,
+        threads: u32,
+    ) -> Assignment {
+        let held = self.workers.get(&worker).into_iter().flat_map(|it| &it.attempts);
         let attempts = held.filter_map(|id| self.attempts.get(id)).filter(|it| it.occupies());
-        attempts.map(|attempt| u64::from(attempt.open.len())).sum::<u64>() < choice.threads.into()
+        let idle_threads = attempts.map(|it| it.open.len()).fold(threads, u32::saturating_sub);
+        let threads = u16::try_from(threads).unwrap_or(u16::MAX).max(1);
+        Assignment { class, batch, worker, threads, idle_threads }
     }
-}
-
-fn thread_count(threads: u32) -> u16 {
-    u16::try_from(threads).unwrap_or(u16::MAX).max(1)
 }
