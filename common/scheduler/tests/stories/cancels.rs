@@ -183,7 +183,7 @@ fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
 }
 
 #[test]
-fn cancelling_a_task_spares_another_task_whose_handle_it_was_given_and_returned() {
+fn cancelling_a_task_that_returns_its_argument_does_not_cancel_the_arguments_task() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);
