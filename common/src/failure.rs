@@ -37,7 +37,7 @@ pub enum Cause {
         signal: Option<i32>,
         /// Its exit code, where no signal ended it.
         exit: Option<i32>,
-        /// The last lines that it wrote to its standard error.
+        /// The worker's diagnosis, if it has one, then the last lines of the process's standard error.
         stderr_tail: String,
         /// How many executors the task has killed.
         deaths: u8,
@@ -68,7 +68,7 @@ pub enum Cause {
     Abandoned,
     /// An argument does not decode as the function's parameter.
     BadArgument {
-        /// Which, from 0.
+        /// Which, from 0. Messages count from 1.
         position: u8,
         /// Both types, and the codec's error.
         message: String,
@@ -190,13 +190,13 @@ impl fmt::Display for Cause {
                 match (signal, exit) {
                     (Some(signal), _) => write!(f, "its executor died of signal {signal}")?,
                     (None, Some(code)) => write!(f, "its executor exited with code {code}")?,
-                    (None, None) => f.write_str("its executor vanished")?,
+                    (None, None) => f.write_str("its executor failed")?,
                 }
                 if *deaths > 1 {
                     write!(f, ", in {deaths} tries")?;
                 }
                 if !stderr_tail.is_empty() {
-                    write!(f, "; its last output: {stderr_tail}")?;
+                    write!(f, "; {stderr_tail}")?;
                 }
                 Ok(())
             }
@@ -222,10 +222,13 @@ impl fmt::Display for Cause {
                  task is not idempotent",
             ),
             Self::BadArgument { position, message } => {
-                write!(f, "cannot decode argument {position}: {message}")
+                write!(f, "cannot read argument {}: {message}", u16::from(*position) + 1)
             }
-            Self::BadResult { message } => write!(f, "cannot encode its result: {message}"),
-            Self::Program { message } => write!(f, "the program cannot run: {message}"),
+            Self::BadResult { message } => write!(f, "cannot return its result: {message}"),
+            Self::Program { message } if message.is_empty() => {
+                f.write_str("the program cannot run")
+            }
+            Self::Program { message } => f.write_str(message),
             Self::Unplaceable { message } => write!(f, "no worker can run it: {message}"),
             Self::BlobLost { message, .. } => write!(f, "its data is lost: {message}"),
             Self::SourceChanged { path } => write!(
@@ -233,13 +236,18 @@ impl fmt::Display for Cause {
                 "{path} was changed while it was in use: open it again, and write changes to a \
                  new file while this one is in use"
             ),
-            Self::Unlent { message } => write!(f, "its worker cannot provide its data: {message}"),
+            Self::Unlent { message } => write!(f, "a data transfer failed: {message}"),
             Self::ResultLost { message } => write!(f, "its result is lost: {message}"),
             Self::DependencyFailed { root, message } => {
-                write!(f, "it did not run: execution {root}, on which it depends, {message}")
+                write!(
+                    f,
+                    "it did not run: execution {root}, on which it depends, failed: {message}"
+                )
             }
-            Self::Expired { message } => write!(f, "the outcome is gone: {message}"),
-            Self::Cycle { message } => write!(f, "it would wait for itself: {message}"),
+            Self::Expired { message } => write!(f, "its result is unavailable: {message}"),
+            Self::Cycle { message } => {
+                write!(f, "deadlock: the caller would wait forever, because {message}")
+            }
             Self::ResourceDeadlock { need, holders } => write!(
                 f,
                 "it needs {need}, but the tasks that hold that resource are waiting for it: \

@@ -61,7 +61,7 @@ impl Layout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentError {
     /// The bytes end before the segment does.
-    #[error("a block of task arguments or results ({bytes} bytes) is truncated in its {part}")]
+    #[error("task arguments or results are damaged (truncated at {bytes} bytes, in the {part})")]
     Truncated {
         /// The actual length.
         bytes: usize,
@@ -69,16 +69,16 @@ pub enum SegmentError {
         part: &'static str,
     },
     /// Bytes follow the segment's end.
-    #[error("{0} unexpected bytes follow a block of task arguments or results")]
+    #[error("task arguments or results are damaged ({0} unexpected bytes at the end)")]
     Trailing(usize),
     /// Another version's segment.
     #[error(
-        "a block of task arguments or results has the unsupported format version {0}; expected \
-         version 1"
+        "task arguments or results are damaged, or come from a newer allhands (format version {0}, \
+         expected 1)"
     )]
     Version(u8),
     /// Fields that contradict each other.
-    #[error("a block of task arguments or results has an invalid {0}")]
+    #[error("task arguments or results are damaged (invalid {0})")]
     Field(&'static str),
 }
 

@@ -126,7 +126,7 @@ impl Outcomes {
             let BlobRef { id, bytes } = BlobRef::from_bytes(string).filter(|_| tag == STORED)?;
             let (_, why) = lost.iter().find(|(lost, _)| *lost == id)?;
             Some(format!(
-                "the result ({bytes} bytes) was stored on the worker that ran the task, and {why}"
+                "the result ({bytes} bytes) was stored on the worker that ran the task; {why}"
             ))
         };
         let segment = if lost.is_empty() { segment } else { without(&segment, why)? };

@@ -247,7 +247,7 @@ fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled
                 error: error_text_of(segment, row),
             })
         }
-        None => Settled::Ended(End::Unreadable("a block of task results is damaged".into())),
+        None => Settled::Ended(End::Unreadable("the data is damaged".into())),
     }
 }
 

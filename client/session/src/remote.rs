@@ -84,7 +84,7 @@ impl RemoteArray {
         }
         let load = || self.data_plane.load(self.reference, range.clone());
         let lost = |why: &str| Cause::BlobLost {
-            message: format!("{}, and {why}; call the task again", self.origin()),
+            message: format!("{}; {why}; call the task again", self.origin()),
             blob: Some(self.reference.id),
         };
         let loaded = match load() {
@@ -114,7 +114,7 @@ impl RemoteArray {
     }
 
     fn unlent(&self, why: &str) -> Cause {
-        Cause::Unlent { message: format!("{}: {why}", self.origin()) }
+        Cause::Unlent { message: format!("{}; {why}", self.origin()) }
     }
 
     /// Describes the array for error messages.

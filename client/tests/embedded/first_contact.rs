@@ -178,7 +178,7 @@ fn killed_task_error_mentions_memory() {
 
     let killed = delayed(|_: u8| kill_process(getpid(), Signal::KILL).is_ok());
     let error = Parallel::new().run([killed(0)]).unwrap_err().to_string();
-    assert!(error.contains("Memory may have run out") && error.contains("GiB"), "{error}");
+    assert!(error.contains("memory may have run out") && error.contains("GiB"), "{error}");
 }
 
 fn doubled(n: u64) -> u64 {

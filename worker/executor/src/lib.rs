@@ -96,10 +96,9 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     stacks::answer(&socket, Some(stacks::describe));
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
-        Err(error) => exit_with(
-            BROKEN,
-            &format!("an executor process lost the connection to its worker: {error}"),
-        ),
+        Err(error) => {
+            exit_with(BROKEN, &format!("an executor process stopped serving its worker: {error}"))
+        }
     }
 }
 

@@ -255,7 +255,9 @@ fn is_like_a_blob(file: &OwnedFd, bytes: u64) -> bool {
 }
 
 fn full(error: &dyn std::error::Error) -> Cause {
-    Cause::Unlent { message: format!("cannot store the task's result: {}", chain(error)) }
+    Cause::Unlent {
+        message: format!("the worker cannot store the task's result: {}", chain(error)),
+    }
 }
 
 #[cfg(test)]

@@ -52,42 +52,46 @@ pub(super) fn cause(
     stderr_tail: String,
     changed: impl FnOnce() -> Option<PathBuf>,
 ) -> Cause {
+    let signal = status.and_then(|status| status.signal());
+    let was_killed = signal == Some(Signal::KILL.as_raw());
     let why = match kill_reason {
         Some(KillReason::Requested) => {
             return Cause::Cancelled { reason: "the worker stopped the task's process".to_owned() };
         }
         Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
+        Some(KillReason::Broken(why)) if was_killed => format!("the worker killed it: {why}"),
         Some(KillReason::Broken(why)) => why,
         Some(KillReason::Refused(cause)) => return cause,
+        // Not every kernel counts its kills, and daemons such as earlyoom kill too.
+        None if was_killed && !is_out_of_memory => format!(
+            "memory may have run out: the worker has {:.1} GiB for all its tasks. \
+             Declare with `resources` how much a task needs",
+            machine::memory_bytes() as f64 / f64::from(1 << 30)
+        ),
         None if was_ready || is_out_of_memory => String::new(),
         None if status.and_then(|status| status.code()) == Some(REFUSES) => {
             return Cause::Program { message: stderr_tail.trim().to_owned() };
         }
+        None if signal.is_some() => "the program was still starting".to_owned(),
         None => "the program did not reach allhands::init(): call that first in main, before \
                  arguments are read, or put #[allhands::main] on main"
             .to_owned(),
     };
-    let signal = status.and_then(|status| status.signal());
     // Reading past the end of a truncated mapped file raises SIGBUS.
     if signal == Some(Signal::BUS.as_raw())
         && let Some(path) = changed()
     {
         return Cause::SourceChanged { path: path.display().to_string() };
     }
-    let why = match signal == Some(Signal::KILL.as_raw()) && !is_out_of_memory {
-        // Not every kernel counts its kills, and daemons such as earlyoom kill too.
-        true => format!(
-            "{why} Memory may have run out: this machine has {:.1} GiB for all its tasks. \
-             Declare with `resources` how much a task needs",
-            machine::memory_bytes() as f64 / f64::from(1 << 30)
-        ),
-        false => why,
+    let output = match stderr_tail.trim() {
+        "" => String::new(),
+        tail => format!("its last output: {tail}"),
     };
     // Also for a program that does not start: the agent decides after several tries that it cannot run.
     Cause::ExecutorDied {
         signal,
         exit: status.and_then(|status| status.code()),
-        stderr_tail: format!("{why}\n{stderr_tail}").trim().to_owned(),
+        stderr_tail: format!("{why}\n{output}").trim().to_owned(),
         deaths: 1,
     }
 }

@@ -129,7 +129,7 @@ impl fmt::Display for Kind {
             ),
             Self::Unreadable { reason } => write!(
                 f,
-                "cannot read the results ({reason}): run the call again, and check the \
+                "cannot read the results: {reason}; run the call again, and check the \
                  coordinators' disks"
             ),
             Self::Closed => f.write_str(

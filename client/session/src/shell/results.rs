@@ -162,7 +162,7 @@ impl Shell {
     }
 
     fn unreadable(&mut self, batch: BatchId, why: &str) {
-        self.end(batch, End::Unreadable(format!("a block of task results is damaged: {why}")));
+        self.end(batch, End::Unreadable(why.to_owned()));
         self.events.push(Event::Cancel {
             batch,
             reason: "the program cannot read the results of these tasks".into(),

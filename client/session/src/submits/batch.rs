@@ -271,9 +271,7 @@ impl Submitted {
                     let error = error_text_of(segment, row);
                     Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
                 }
-                None => {
-                    Settled::Ended(End::Unreadable("a block of task results is damaged".into()))
-                }
+                None => Settled::Ended(End::Unreadable("the data is damaged".into())),
             };
             came.settled.push((promise, settled));
         }

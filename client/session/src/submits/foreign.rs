@@ -78,9 +78,7 @@ impl Session {
             let promises = self.submits.table().foreign.take(of);
             let settled = match outcome_of(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
-                None => {
-                    Settled::Ended(End::Unreadable("a block of task results is damaged".into()))
-                }
+                None => Settled::Ended(End::Unreadable("the data is damaged".into())),
             };
             for promise in promises.iter().filter_map(Weak::upgrade) {
                 promise.settle(settled.clone());

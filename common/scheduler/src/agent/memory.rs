@@ -375,7 +375,7 @@ fn ran_out(cause: &Cause, took: Size, total: Size) -> Cause {
         _ => "",
     };
     let why = format!(
-        "Memory ran out when the task had taken {took}; its worker has {total} for all processes. \
+        "memory ran out when the task had taken {took}; its worker has {total} for all processes. \
          Use the `resources` option to declare how much memory the task needs\n{output}"
     );
     Cause::ExecutorDied { signal: Some(9), exit: None, stderr_tail: why.trim().into(), deaths: 1 }

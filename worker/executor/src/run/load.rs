@@ -127,9 +127,11 @@ impl Load {
         worker: WorkerId,
         batches: &Batches,
     ) -> io::Result<Self> {
-        let wrong = |what: &str| io::Error::other(format!("load {}: {what}", load.attempt));
         let batch = batches.get(&load.batch).ok_or_else(|| {
-            wrong("the executor process received a task without the description of its batch")
+            io::Error::other(format!(
+                "invalid message from the worker: attempt {} belongs to an unknown batch",
+                load.attempt
+            ))
         })?;
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;

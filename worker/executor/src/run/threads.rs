@@ -240,7 +240,7 @@ impl Executor {
             Ok(()) => exit_with(0, ""),
             Err(error) => exit_with(
                 crate::BROKEN,
-                &format!("an executor process lost the connection to its worker: {error}"),
+                &format!("an executor process stopped serving its worker: {error}"),
             ),
         };
         thread::Builder::new().name("allhands-read".into()).spawn(read)?;
