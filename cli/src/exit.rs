@@ -3,6 +3,8 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use allhands_common::chain::chain;
+
 use crate::operator::AskError;
 use crate::output::printable;
 
@@ -54,7 +56,7 @@ pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     // A failure to print cannot be reported.
-    let text = format!("{error:#}");
+    let text = chain(&*error);
     let lines: Vec<_> = text.lines().map(printable).collect();
     let _ = writeln!(io::stderr(), "error: {}", lines.join("\n"));
     ExitCode::from(match error.downcast_ref() {

@@ -174,9 +174,7 @@ fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()
         }
         directory::write_private(&dir.join(PLAN), &serde_json::to_vec(plan)?)
     };
-    write().map_err(|error| {
-        anyhow::anyhow!("{error:#}; free some disk space, or give another --host-dir")
-    })
+    write().map_err(|error| anyhow::anyhow!("{error:#}; fix that, or give another --host-dir"))
 }
 
 /// Starts the keeper, and waits until it has its lock.

@@ -47,3 +47,8 @@ pub mod roster;
 pub mod tls;
 mod transport;
 pub mod tunnel;
+
+/// `advice` if the error is of the `kind` that it helps with, and otherwise nothing.
+fn hint(error: &std::io::Error, kind: std::io::ErrorKind, advice: &'static str) -> &'static str {
+    if error.kind() == kind { advice } else { "" }
+}

@@ -303,8 +303,8 @@ impl MembershipChanger {
 
 fn does_not_answer(id: CoordinatorId, at: &str, error: &PeerError) -> Answer {
     Answer::Awaits(format!(
-        "coordinator {id} does not answer at {at}: start it there, with --members that list it \
-         and the existing coordinators ({error})"
+        "coordinator {id} does not answer at {at} ({error}); it must run there, with --members \
+         that list it and the existing coordinators"
     ))
 }
 

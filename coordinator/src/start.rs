@@ -79,7 +79,7 @@ pub enum RunError {
     Admission(#[from] AdmissionError),
     /// It had to stop.
     #[error(
-        "the coordinator had to stop. Everything that it reported as stored is in {dir}{}",
+        "{source}. Everything that the coordinator reported as stored is in {dir}{}",
         advice(source)
     )]
     Stopped {

@@ -45,7 +45,7 @@ pub(super) fn open(
         None => half_of_what_is_free(&dir)?,
     };
     let store = Store::open(&dir, identity.own().cluster, quota_bytes)
-        .with_context(|| format!("cannot open the worker's data store {}", dir.display()))?;
+        .context("cannot use the worker's data store")?;
     tracing::info!(listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
     let scratch = (!command.apart).then(|| scratch.to_owned());
     let programs = Some(command.dir.join("programs"));

@@ -109,7 +109,7 @@ fn unfinished(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::UnexpectedEof => io::Error::new(
             ErrorKind::UnexpectedEof,
-            "the writer closed the stream before it was complete",
+            "the task or program that was writing it stopped early",
         ),
         _ => error,
     }

@@ -105,7 +105,7 @@ fn error_names_the_missing_identity_file() {
         let error = Identity::load(&dir.path().join("w-1")).unwrap_err();
         assert!(matches!(error, IdentityError::Unreadable { .. }));
         assert!(
-            error.to_string().contains(&format!("w-1/{name}; copy the whole identity folder")),
+            error.to_string().contains(&format!("w-1/{name} (copy the whole identity folder")),
             "{error}"
         );
     }

@@ -27,7 +27,7 @@ use crate::shell::{Channels, LINK_EVENTS_MAX, Log, Shell};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Its segment files cannot be opened.
-    #[error("cannot open the task data files")]
+    #[error(transparent)]
     Segments(#[from] OpenSegmentsError),
     /// Its folder of programs cannot be read.
     #[error("cannot open the folder of stored executables {dir}")]

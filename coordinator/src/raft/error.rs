@@ -15,7 +15,7 @@ pub enum StartError {
     #[error("cannot use the data directory")]
     Claim(#[from] ClaimError),
     /// The log is damaged or cannot be opened.
-    #[error("cannot open the Raft log")]
+    #[error(transparent)]
     Log(#[from] OpenLogError),
     /// The snapshots cannot be read or made.
     #[error("cannot open the Raft snapshots")]
@@ -29,7 +29,7 @@ pub enum StartError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Certainly not appended: propose it to the leader, or again when there is one.
-    #[error("not the leader; the leader is {leader:?}")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who leads, if known. May be this node, under another term than the proposal's fence.
         leader: Option<NodeId>,
@@ -46,7 +46,7 @@ pub enum ProposeError {
     #[error("a log entry of {bytes} bytes exceeds the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
     /// This node has stopped; the outcome of a proposal in flight is unknown.
-    #[error("this node has stopped: {cause}")]
+    #[error("this coordinator has stopped: {cause}")]
     Stopped { cause: String },
 }
 
@@ -54,7 +54,7 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
     /// Ask the leader.
-    #[error("not the leader; the leader is {leader:?}")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who leads, if known.
         leader: Option<NodeId>,
@@ -63,7 +63,7 @@ pub enum ReadIndexError {
     #[error("no quorum answers: {cause}")]
     NoQuorum { cause: String },
     /// This node has stopped.
-    #[error("this node has stopped: {cause}")]
+    #[error("this coordinator has stopped: {cause}")]
     Stopped { cause: String },
 }
 
@@ -71,7 +71,7 @@ pub enum ReadIndexError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// Ask the leader.
-    #[error("not the leader; the leader is {leader:?}")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who leads, if known.
         leader: Option<NodeId>,
@@ -88,13 +88,13 @@ pub enum MembershipError {
     #[error("refused: {cause}")]
     Refused { cause: String },
     /// This node has stopped.
-    #[error("this node has stopped: {cause}")]
+    #[error("this coordinator has stopped: {cause}")]
     Stopped { cause: String },
 }
 
 /// This node has stopped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this node has stopped: {cause}")]
+#[error("this coordinator has stopped: {cause}")]
 pub struct StoppedError {
     pub cause: String,
 }

@@ -58,7 +58,7 @@ pub enum OpenLogError {
     },
     /// Something other than a torn tail. Trying again cannot help.
     #[error(
-        "the raft log in {dir} is damaged and must not be used: move this coordinator's data \
+        "the raft log in {dir} is damaged ({source}): move this coordinator's data \
          directory away, and start it with --data-lost. It then copies the other coordinators' \
          data"
     )]

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::id::ParseIdError;
+use crate::net::hint;
 use crate::net::peer::PeerIdentityError;
 
 /// Why an authority could not be made, saved, loaded or used.
@@ -14,10 +15,14 @@ pub enum AuthorityError {
          not starting with a hyphen"
     )]
     BadName { name: String },
-    #[error("cannot write {path} (existing files are never overwritten)", path = path.display())]
+    #[error(
+        "cannot write {path}{hint}",
+        path = path.display(),
+        hint = hint(source, io::ErrorKind::AlreadyExists, " (existing files are never overwritten)")
+    )]
     Write { path: PathBuf, source: io::Error },
     #[error(
-        "cannot read {path}; the certificate authority's folder is created by `allhands init`",
+        "cannot read {path}, which `allhands init` creates",
         path = path.display()
     )]
     Read { path: PathBuf, source: io::Error },
@@ -26,8 +31,8 @@ pub enum AuthorityError {
     #[error("cannot sign certificates with {path}", path = path.display())]
     Unusable { path: PathBuf, source: rcgen::Error },
     #[error(
-        "{path} was not issued by this cluster's certificate authority, or has expired; `allhands \
-         init DIR --add issuer` creates a new one, with its key",
+        "{path} was not issued by this cluster's certificate authority, or has expired (`allhands \
+         init DIR --add issuer` creates a new one, with its key)",
         path = path.display()
     )]
     Foreign { path: PathBuf, source: rustls::Error },

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use crate::net::cause::Cause;
+use crate::net::hint;
 use crate::net::peer::PeerIdentityError;
 use crate::net::place::PlaceError;
 use crate::net::tls::TlsError;
@@ -11,7 +12,10 @@ use crate::net::tls::TlsError;
 /// Why an endpoint could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    #[error("cannot bind UDP address {address}; is another process using it?")]
+    #[error(
+        "cannot bind UDP address {address}{}",
+        hint(source, io::ErrorKind::AddrInUse, ", which another process holds")
+    )]
     Socket { address: SocketAddr, source: io::Error },
     #[error("cannot set up TLS with this process's certificate and key")]
     Tls { source: TlsError },
@@ -39,9 +43,9 @@ pub enum ConnectError {
     Invalid { address: SocketAddr, source: quinn::ConnectError },
     #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
-    #[error("the cluster does not answer over UDP, and {cause}")]
+    #[error("cannot reach the cluster over UDP, or through ssh: {cause}")]
     Tunnel { cause: String },
-    #[error("{address} presented a certificate that is not an allhands certificate")]
+    #[error("cannot authenticate {address}")]
     Stranger { address: SocketAddr, source: PeerIdentityError },
     #[error("{address} is {got}, not {expected}; correct the address")]
     OtherPeer { address: SocketAddr, expected: String, got: String },
@@ -68,7 +72,7 @@ impl ConnectError {
 pub enum AcceptError {
     #[error("the handshake with {address} failed")]
     Failed { address: SocketAddr, source: Cause },
-    #[error("{address} presented a certificate that is not an allhands certificate")]
+    #[error("cannot authenticate {address}")]
     Stranger { address: SocketAddr, source: PeerIdentityError },
 }
 

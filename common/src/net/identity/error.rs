@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use rustls::pki_types::pem;
 use x509_parser::error::X509Error;
 
+use crate::net::hint;
 use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;
 
@@ -13,9 +14,9 @@ use crate::net::tls::TlsError;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(
-        "cannot read {path}; copy the whole identity folder (certificates and key) that `allhands \
-         init` created",
-        path = path.display()
+        "cannot read {path}{hint}",
+        path = path.display(),
+        hint = hint(source, io::ErrorKind::NotFound, " (copy the whole identity folder that `allhands init` created)")
     )]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} holds {bytes} bytes instead of 32; copy the identity's folder again", path = path.display())]

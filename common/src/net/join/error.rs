@@ -87,11 +87,11 @@ pub enum ServeError {
     Decode(#[from] DecodeError),
     #[error(transparent)]
     Encode(#[from] EncodeError),
-    #[error("the connection was lost")]
+    #[error("the connection was lost: {0}")]
     Gone(Cause),
-    #[error("cannot decode the peer's message")]
+    #[error("cannot receive the peer's message")]
     Read(#[from] ReadToEndError),
-    #[error("the peer stopped reading")]
+    #[error("cannot send a message to the peer")]
     Write(#[from] WriteError),
 }
 

@@ -35,7 +35,7 @@ impl Ssh {
     /// The error is the last line that `ssh` has printed.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut ssh, errors) = Self::spawn(gateway)
-            .map_err(|error| format!("cannot start ssh ({error}); install it"))?;
+            .map_err(|error| format!("cannot start ssh ({error}); is it installed?"))?;
         let last_error = tokio::spawn(last_line(errors));
         let deadline = Instant::now() + LOGIN_DEADLINE;
         let late = |_| format!("ssh did not log in within {} s", LOGIN_DEADLINE.as_secs());

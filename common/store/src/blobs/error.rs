@@ -48,7 +48,7 @@ pub enum OpenStoreError {
 /// There is no room, and nothing may be evicted to make some. Trying again helps once pins are released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the chunk store is full: {needed_bytes} bytes are needed, but {held_bytes} of {quota_bytes} \
+    "the data store is full: {needed_bytes} bytes are needed, but {held_bytes} of {quota_bytes} \
      bytes are taken, and {pinned_bytes} of these cannot be evicted; on a worker, raise \
      --store-bytes or wait for jobs to end"
 )]
@@ -70,10 +70,7 @@ pub enum ReserveError {
     Full(StoreFull),
     /// The disk is full although the quota allows more, and nothing may be evicted. Trying again helps once
     /// there is space.
-    #[error(
-        "blob {id} needs {bytes} bytes, and the disk of {dir} is full: free space there, or lower the \
-         store's quota"
-    )]
+    #[error("the disk of {dir} has no room for {bytes} more bytes: free space there")]
     DiskFull {
         id: BlobId,
         /// The additional bytes needed.
@@ -82,10 +79,7 @@ pub enum ReserveError {
         dir: PathBuf,
     },
     /// An I/O error. Trying again may help.
-    #[error(
-        "cannot allocate space for blob {id} at {path}: a store needs a file system that can \
-         preallocate (ext4, xfs, btrfs, tmpfs)"
-    )]
+    #[error("cannot allocate space for {path}{}", file_system_hint(source))]
     Io {
         id: BlobId,
         path: PathBuf,
@@ -101,10 +95,7 @@ pub enum WriteError {
     #[error("blob {id} has {chunks} chunks, so index {index} is out of range")]
     Beyond { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
-    #[error(
-        "the {bytes} bytes received do not match chunk {index} of blob {id}: fetch the chunk from \
-         another machine"
-    )]
+    #[error("the {bytes} bytes received do not match chunk {index} of blob {id}")]
     Mismatch {
         id: BlobId,
         index: u32,
@@ -118,7 +109,7 @@ pub enum WriteError {
     #[error(transparent)]
     NoSpace(ReserveError),
     /// An I/O error. Trying again may help.
-    #[error("cannot write chunk {index} of blob {id} to {path}")]
+    #[error("cannot write to {path}")]
     Io {
         id: BlobId,
         index: u32,
@@ -147,7 +138,7 @@ pub enum ReadError {
         index: u32,
     },
     /// The disk gave back other bytes than were written, or none. The chunk counts as missing from now on.
-    #[error("chunk {index} of blob {id} is damaged on disk: fetch it from another machine")]
+    #[error("chunk {index} of blob {id} is damaged on disk")]
     Damaged {
         id: BlobId,
         index: u32,
@@ -159,7 +150,7 @@ pub enum ReadError {
     #[error("blob {id} is no longer in the store")]
     Gone { id: BlobId },
     /// Its file cannot be opened.
-    #[error("cannot read blob {id} from {path}")]
+    #[error("cannot read {path}")]
     Io {
         id: BlobId,
         path: PathBuf,
@@ -183,9 +174,7 @@ pub enum PutError {
     Full(StoreFull),
     /// The disk is full although the quota allows more, and nothing may be evicted. Trying again helps once
     /// there is space.
-    #[error(
-        "the disk of {dir} is full after {bytes} bytes: free space there, or lower the store's quota"
-    )]
+    #[error("the disk of {dir} is full: free space there")]
     DiskFull {
         /// The bytes allocated so far.
         bytes: u64,
@@ -203,25 +192,20 @@ pub enum PutError {
     #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
     TooLong,
     /// The source of the bytes failed.
-    #[error("cannot read the data to store")]
+    #[error("the data is incomplete")]
     Source(#[source] io::Error),
     /// An I/O error. Trying again may help.
-    #[error(
-        "cannot write to {path}: a store needs a file system that can preallocate (ext4, xfs, \
-         btrfs, tmpfs)"
-    )]
+    #[error("cannot write to {path}{}", file_system_hint(source))]
     Io {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// The blob was partly here, and the rest cannot be written. Trying again may help.
-    #[error("cannot store the data: part of it is already on disk, but writing the rest failed")]
+    #[error("part of the data is already on disk, but writing the rest failed")]
     Rest(#[source] WriteError),
     /// The blob was here before, and cannot be checked. Trying again may help.
-    #[error(
-        "cannot store the data: it is already on disk, but that copy cannot be read to verify it"
-    )]
+    #[error("the data is already on disk, but that copy cannot be read to verify it")]
     Check(#[source] ReadError),
 }
 
@@ -241,7 +225,7 @@ pub enum PinError {
         others: usize,
     },
     /// An I/O error. Trying again may help.
-    #[error("cannot update {path}, the file that protects blob {id} from eviction")]
+    #[error("cannot update {path}, the file that protects a blob from eviction")]
     Io {
         id: BlobId,
         path: PathBuf,
@@ -262,7 +246,7 @@ pub enum SyncError {
     },
     /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying
     /// again may help.
-    #[error("cannot make blob {id} durable now: cannot sync {path}")]
+    #[error("cannot flush {path} to disk")]
     NotNow {
         id: BlobId,
         path: PathBuf,
@@ -271,14 +255,20 @@ pub enum SyncError {
     },
     /// The sync failed. It is unknown which data was lost, so the blob was removed. Trying again helps after it was
     /// fetched again.
-    #[error(
-        "cannot make blob {id} durable: the disk failed to write {path}, so the blob was \
-         removed; check the disk, and fetch it again"
-    )]
+    #[error("{path} was removed because the disk failed to write it")]
     Lost {
         id: BlobId,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
+}
+
+/// Advice for a file system that lacks `fallocate`.
+fn file_system_hint(error: &io::Error) -> &'static str {
+    if error.raw_os_error() == Some(rustix::io::Errno::OPNOTSUPP.raw_os_error()) {
+        " (use a file system that can preallocate: ext4, xfs, btrfs or tmpfs)"
+    } else {
+        ""
+    }
 }

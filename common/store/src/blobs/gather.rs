@@ -18,13 +18,13 @@ use crate::threads;
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
     /// A chunk that should be here cannot be checked.
-    #[error("cannot verify the stored chunks of a blob")]
+    #[error("cannot verify the part that is already on disk")]
     Check(#[source] ReadError),
     /// There is no space for the missing chunks.
     #[error(transparent)]
     NoSpace(ReserveError),
     /// A chunk that another blob has cannot be written.
-    #[error("cannot copy a chunk from a local blob that contains the same data")]
+    #[error("cannot copy a part that is already on disk in another file")]
     Copy(#[source] WriteError),
 }
 

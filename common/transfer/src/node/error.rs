@@ -35,7 +35,7 @@ pub enum FetchError {
     OtherLength { node: Node, blob: BlobId, expected: u64, bytes: u64 },
     #[error("blob {blob} was not fetched in time{missing}", missing = Missing(missing))]
     Late { blob: BlobId, missing: Option<u32> },
-    #[error("cannot store blob {blob}")]
+    #[error("cannot fetch blob {blob}")]
     Store { blob: BlobId, source: Arc<StoreError> },
     #[error("cannot fetch blob {blob}: this process is shutting down")]
     Stopped { blob: BlobId },

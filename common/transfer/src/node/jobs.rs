@@ -46,7 +46,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, StoreError> {
     tokio::task::spawn_blocking(job).await.unwrap_or_else(|panic| {
         Err(StoreError {
-            what: "the chunk store failed unexpectedly".to_owned(),
+            what: "the data store failed unexpectedly".to_owned(),
             retry_can_help: false,
             source: Some(Box::new(panic)),
         })
@@ -128,7 +128,7 @@ pub(super) async fn keep_manifest(
 pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found {
     let read = blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
-        tracing::warn!(%blob, chunk, error = chain(&error), "cannot read a chunk");
+        tracing::warn!(%blob, chunk, error = chain(&error), "cannot send a chunk to a peer");
         Found::Absent
     })
 }

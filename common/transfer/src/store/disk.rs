@@ -11,6 +11,9 @@ use allhands_store::blobs::{Blob, GatherError, ReadError, Store, Verified, Write
 
 use super::{ChunkStore, Found, Hold, StoreError};
 
+/// The caller names the blob, and the source says what is wrong.
+const NOT_STORED: &str = "cannot store the data";
+
 impl ChunkStore for Store {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         Ok(self.get_part(&blob).map(|blob| Arc::clone(blob.manifest())))
@@ -18,9 +21,8 @@ impl ChunkStore for Store {
 
     fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
         // Space is reserved later, by `gather`.
-        let blob = self.reserve_part(manifest, 0..0).map_err(|source| {
-            failed(format!("no room for the metadata of blob {}", manifest.id()), true, source)
-        })?;
+        let blob =
+            self.reserve_part(manifest, 0..0).map_err(|source| failed(NOT_STORED, true, source))?;
         Ok(Hold::new(blob))
     }
 
@@ -29,22 +31,10 @@ impl ChunkStore for Store {
         manifest: &Manifest,
         bytes: Range<u64>,
     ) -> Result<(ChunkSet, Hold), StoreError> {
-        let (blob, wanted) = (manifest.id(), bytes.clone());
         let held = self.reserve_part(manifest, 0..0).map_err(GatherError::NoSpace);
-        let in_use = held.and_then(|held| held.gather(bytes)).map_err(|source| {
-            let what = match source {
-                GatherError::NoSpace(_) => {
-                    format!("no room for the bytes {wanted:?} of blob {blob}")
-                }
-                GatherError::Check(_) | GatherError::Copy(_) => {
-                    format!(
-                        "cannot verify or copy the chunks of blob {blob} that are already on this \
-                         machine"
-                    )
-                }
-            };
-            failed(what, true, source)
-        })?;
+        let in_use = held
+            .and_then(|held| held.gather(bytes))
+            .map_err(|source| failed(NOT_STORED, true, source))?;
         Ok((here(in_use.blob()), Hold::new(in_use)))
     }
 
@@ -61,15 +51,13 @@ impl ChunkStore for Store {
                 Ok(Found::Absent)
             }
             Err(source @ (ReadError::Io { .. } | ReadError::Map { .. })) => {
-                let what = format!("cannot read chunk {chunk} of blob {blob}");
-                Err(failed(what, true, source))
+                Err(failed("the stored copy is unusable", true, source))
             }
         }
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
-        let what = || format!("cannot store chunk {chunk} of blob {blob}");
-        let gone = || failed(what(), true, WriteError::Gone { id: blob });
+        let gone = || failed(NOT_STORED, true, WriteError::Gone { id: blob });
         let held = self.get_part(&blob).ok_or_else(gone)?;
         let written = held.write_verified(chunk, bytes);
         written.map(drop).map_err(|source| {
@@ -77,7 +65,7 @@ impl ChunkStore for Store {
                 WriteError::Gone { .. } | WriteError::NoSpace(_) | WriteError::Io { .. } => true,
                 WriteError::Beyond { .. } | WriteError::Mismatch { .. } => false,
             };
-            failed(what(), retry_can_help, source)
+            failed(NOT_STORED, retry_can_help, source)
         })
     }
 }
@@ -87,9 +75,9 @@ fn here(blob: &Blob) -> ChunkSet {
 }
 
 fn failed(
-    what: String,
+    what: &str,
     retry_can_help: bool,
     source: impl Error + Send + Sync + 'static,
 ) -> StoreError {
-    StoreError { what, retry_can_help, source: Some(Box::new(source)) }
+    StoreError { what: what.to_owned(), retry_can_help, source: Some(Box::new(source)) }
 }

@@ -95,9 +95,10 @@ async fn every_fetch_of_a_blob_gets_the_error_when_the_store_is_full() {
         assert!(error.retry_can_help());
         let cause = error.source().unwrap();
         let blob = put.blob;
-        assert_eq!(cause.to_string(), format!("no room for the bytes 0..16777216 of blob {blob}"));
+        assert_eq!(error.to_string(), format!("cannot fetch blob {blob}"));
+        assert_eq!(cause.to_string(), "cannot store the data");
         let cause = cause.source().unwrap().to_string();
-        assert!(cause.starts_with("the chunk store is full: "), "{cause}");
+        assert!(cause.starts_with("the data store is full: "), "{cause}");
     }
     assert_eq!(full.writes.load(Ordering::SeqCst), 0);
     // What fits still comes.

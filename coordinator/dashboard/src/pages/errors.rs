@@ -54,9 +54,9 @@ fn opened(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
     let pages = pager(page, group.errors.len().div_ceil(ROWS), |page| link(Some(group), page));
     html! {
         p.facts {
-            a href=(link(None, 0)) { "All causes" }
+            a href=(link(None, 0)) { "Back to all errors" }
             span { b { (count(group.count)) } " attempts failed with this cause" }
-            span.quiet { "The errors of " (count(group.errors.len() as u64)) " tasks are recorded." }
+            span.quiet { "Below: the last error of each of the " (count(group.errors.len() as u64)) " tasks whose details were kept." }
         }
         (pages)
         @for error in group.errors.chunks(ROWS).nth(page).unwrap_or_default() {

@@ -19,7 +19,7 @@ pub enum AppendError {
     Latched,
     /// This write failed; the node must stop.
     #[error(
-        "cannot write task data segment {id} to {path}: free space on that disk or fix the cause, then restart"
+        "cannot write task data to {path}: {source}; free space on that disk or fix the cause, then restart"
     )]
     Io {
         id: SegmentId,
@@ -36,7 +36,7 @@ pub enum ReadError {
     #[error("task data segment {id} is not stored here")]
     Unknown { id: SegmentId },
     /// The disk gave back other bytes than were written; another coordinator has them.
-    #[error("task data segment {id} is damaged: {path} at {offset}")]
+    #[error("task data segment {id} is damaged on disk, at byte {offset} of {path}")]
     Mismatch {
         id: SegmentId,
         path: PathBuf,

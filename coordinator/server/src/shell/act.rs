@@ -1,5 +1,6 @@
 //! Carries out the dispatcher's actions: the only place from which the loop has side effects.
 
+use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::{Cause, Failed};
@@ -223,8 +224,7 @@ impl Shell {
     fn outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
         self.read(segment, rows).map_err(|error| {
             tracing::error!(%segment, error, "cannot read a task's outcome");
-            let message =
-                format!("the coordinator cannot read task data segment {segment}: {error}");
+            let message = format!("the coordinator's copy is unreadable: {error}");
             let cause = Cause::ResultLost { message };
             Failed { cause, worker: None, attempt: None, tries: 0 }
         })
@@ -254,7 +254,7 @@ impl Shell {
 
     /// The rows `rows` of a stored segment, as a segment.
     fn read(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, String> {
-        let bytes = self.segments.read(segment).map_err(|error| error.to_string())?;
+        let bytes = self.segments.read(segment).map_err(|error| chain(&error))?;
         let whole = Segment::parse(bytes).map_err(|error| error.to_string())?;
         whole.slice(rows).map_err(|error| error.to_string())
     }

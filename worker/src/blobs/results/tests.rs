@@ -166,7 +166,7 @@ fn streamed_array_is_stored_only_if_its_stream_is_complete() {
     blobs.forget(BATCH);
 
     let cause = streamed(false).unwrap_err();
-    assert!(cause.to_string().contains("before it was complete"), "{cause}");
+    assert!(cause.to_string().contains("writing it stopped early"), "{cause}");
     assert_eq!(blobs.store().unwrap().list(), []);
     let files = std::fs::read_dir(dir.path().join("blobs/incoming"));
     assert!(files.is_ok_and(|files| files.count() == 0), "no file stays");

@@ -250,7 +250,7 @@ impl Shell {
     }
 
     fn store_failed(&mut self, blob: BlobId, error: StoreError) {
-        tracing::warn!(%blob, error = chain(&error), "cannot store a blob that is being fetched");
+        tracing::warn!(%blob, error = chain(&error), "cannot fetch a blob");
         if let Some(awaited) = self.blobs.get_mut(&blob) {
             awaited.failure = Some(Arc::new(error));
         }
