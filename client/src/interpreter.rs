@@ -25,6 +25,7 @@ pub use crate::function::entry::TextFn;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
+pub use allhands_common::chain::chain;
 pub use allhands_common::policy::{Backoff, Policy};
 pub use allhands_common::settings::CacheStep;
 pub use allhands_common::wire::report::Exit;

@@ -1,7 +1,6 @@
 //! Errors of the cluster as Python's exceptions.
 
-use std::error::Error;
-
+use allhands::interpreter::chain;
 use allhands::{Cause, TaskErrorKind};
 use pyo3::exceptions::PyValueError;
 use pyo3::{PyErr, import_exception};
@@ -15,17 +14,12 @@ import_exception!(allhands._errors, TaskCrashedError);
 import_exception!(allhands._errors, TaskTimeoutError);
 
 pub(crate) fn of_cluster(error: allhands::Error) -> PyErr {
-    refusal(with_causes(&error))
+    refusal(chain(&error))
 }
 
 /// An error in the options of a call.
 pub(crate) fn invalid(error: allhands::Error) -> PyErr {
-    PyValueError::new_err(with_causes(&error))
-}
-
-fn with_causes(error: &dyn Error) -> String {
-    let chain = std::iter::successors(Some(error), |error| (*error).source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    PyValueError::new_err(chain(&error))
 }
 
 pub(crate) fn lost(cause: String) -> PyErr {

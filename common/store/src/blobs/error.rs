@@ -192,7 +192,7 @@ pub enum PutError {
     #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
     TooLong,
     /// The source of the bytes failed.
-    #[error("the data is incomplete")]
+    #[error("cannot read the input")]
     Source(#[source] io::Error),
     /// An I/O error. Trying again may help.
     #[error("cannot write to {path}{}", file_system_hint(source))]
