@@ -265,7 +265,7 @@ class Parallel:
         chunks = self._chunks(iterable)
         if self.return_as == "list":
             with closing(chunks):
-                return list(chain.from_iterable(chunks))
+                return functools.reduce(operator.iadd, chunks, list[Any]())
         results = _flatten(chunks)
         next(results)
         return results

@@ -1,7 +1,6 @@
 //! `delayed`, which runs for each call. In Python it takes twice as long.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::cell::{Cell, RefCell};
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyTuple, PyType};
@@ -34,47 +33,43 @@ type Parts<'a, 'py> =
 #[pyfunction]
 pub(crate) fn delayed(function: &Bound<'_, PyAny>) -> PyResult<Py<Delayed>> {
     let py = function.py();
-    if let Some(last) = last().as_ref().filter(|last| function.is(&last.get().0)) {
-        return Ok(last.clone_ref(py));
+    let last = LAST.with_borrow(|last| {
+        Some(last.as_ref().filter(|last| function.is(&last.get().0))?.clone_ref(py))
+    });
+    if let Some(last) = last {
+        return Ok(last);
     }
     let new = Py::new(py, Delayed(function.clone().unbind()))?;
-    if READING.load(Ordering::Relaxed) > 0 {
-        remember(Some(new.clone_ref(py)));
+    if READING.get() > 0 {
+        drop(LAST.replace(Some(new.clone_ref(py))));
     }
     Ok(new)
 }
 
-/// How many [`Reading`]s there are.
-static READING: AtomicUsize = AtomicUsize::new(0);
+thread_local! {
+    /// How many [`Reading`]s there are.
+    static READING: Cell<usize> = const { Cell::new(0) };
 
-/// Exists while calls are read from an iterator.
+    /// What [`delayed`] has made last: a generator asks for the same with each call. Kept only while one is read, as it holds its
+    /// function. Dropping it may run any code, so it must not be borrowed then.
+    static LAST: RefCell<Option<Py<Delayed>>> = const { RefCell::new(None) };
+}
+
+/// Exists while this thread reads calls from an iterator.
 pub(crate) struct Reading;
 
 impl Reading {
     pub(crate) fn begin() -> Self {
-        READING.fetch_add(1, Ordering::Relaxed);
+        READING.set(READING.get() + 1);
         Self
     }
 }
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        READING.fetch_sub(1, Ordering::Relaxed);
-        remember(None);
+        READING.set(READING.get() - 1);
+        drop(LAST.take());
     }
-}
-
-/// What [`delayed`] has made last: a generator asks for the same with each call. Kept only while one is read, as it holds its
-/// function.
-fn last() -> MutexGuard<'static, Option<Py<Delayed>>> {
-    static LAST: Mutex<Option<Py<Delayed>>> = Mutex::new(None);
-    LAST.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn remember(new: Option<Py<Delayed>>) {
-    // Its end may run any code: not under the lock.
-    let old = std::mem::replace(&mut *last(), new);
-    drop(old);
 }
 
 #[pyclass(frozen, module = "allhands._native")]

@@ -13,6 +13,7 @@ use allhands_calls::inbox::{Arrived, Inbox, Rules};
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
+use allhands_calls::promise::named::NamedExecution;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
 use allhands_common::id::WorkerId;
 use allhands_common::policy::{BatchSpec, Policy};
@@ -31,6 +32,7 @@ use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
 use crate::function::registry::described;
 use crate::indices::Indices;
+use crate::payload::Codec;
 use crate::prepare::{Offloader, Prepared};
 use crate::progress::Display;
 
@@ -255,7 +257,18 @@ impl Run {
             return self.give_with_data(call, target, last);
         }
         let tag = argument_tag(target.function, 0);
-        self.push(call, target, tag, (bytes, 0), call.arguments.iter(), last)
+        Ok(self.push(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
+    }
+
+    /// Adds a task whose only argument is `string`, without a [`Call`]. Returns `None` if it needs one: it is long, has a key,
+    /// or differs from the last task.
+    #[inline]
+    pub(super) fn give_string(&mut self, entry: &Entry, string: &[u8]) -> Option<Added> {
+        let target = self.last_plain.filter(|target| ptr::eq(target.entry, entry))?;
+        let is_short = string.len() <= self.offloader.above().min(CALL_BYTES_MAX);
+        let (tag, strings) = (argument_tag(target.function, 0), ([string].into_iter(), &[][..]));
+        (is_short && self.keys.is_none())
+            .then(|| self.push(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
     }
 
     /// Adds a task that has long arguments, or refers to arrays or executions.
@@ -275,23 +288,22 @@ impl Run {
         }
         let tag = argument_tag(target.function, prepared.stand_ins());
         let bytes = (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_SHARE);
-        self.push(call, target, tag, bytes, prepared.strings(), last)
+        Ok(self.push(call.codec(), target, tag, bytes, (prepared.strings(), call.needs()), last))
     }
 
     #[inline]
     fn push<'a>(
         &mut self,
-        call: &Call,
+        codec: Codec,
         target: Target,
         tag: u16,
         bytes: (usize, usize),
-        strings: impl ExactSizeIterator<Item = &'a [u8]>,
+        strings: (impl ExactSizeIterator<Item = &'a [u8]>, &[NamedExecution]),
         last: bool,
-    ) -> Result<Added, Reason> {
+    ) -> Added {
         let part = &mut self.parts[target.part];
-        let strings = (strings, call.needs());
-        match part.outbox.push(call.codec().byte(), tag, bytes, strings, last) {
-            Notify::Stopped => return Ok(Added::Stopped),
+        match part.outbox.push(codec.byte(), tag, bytes, strings, last) {
+            Notify::Stopped => return Added::Stopped,
             Notify::Quiet => {}
             Notify::Tell => {
                 self.backend.tell(Notify::Tell, &part.outbox);
@@ -306,7 +318,7 @@ impl Run {
         if self.given == self.groups.end {
             self.end_group();
         }
-        Ok(Added::Yes)
+        Added::Yes
     }
 
     /// Ends the current group, and sends the open segments of all parts.

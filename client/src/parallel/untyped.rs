@@ -142,7 +142,9 @@ impl UntypedRun {
     /// The call cannot be sent, or the run has ended.
     #[inline]
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
-        self.append_to(&call.part, &mut call.call)
+        self.outcomes.run.set_defaults(&call.part.defaults);
+        let added = self.give(&mut call.call, false).map_err(fail)?;
+        self.unless_stopped(added)
     }
 
     /// Sends a call of `part` whose function gets `string`. Faster than [`Part::call`] and [`Self::append`].
@@ -150,13 +152,17 @@ impl UntypedRun {
     /// # Errors
     /// As [`Self::append`].
     pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
-        self.append_to(part, &mut Call::of_strings(part.entry, &[string]))
+        self.outcomes.run.set_defaults(&part.defaults);
+        let Some(added) = self.outcomes.run.give_string(part.entry, string) else {
+            return self.append(part.call(&[string]));
+        };
+        self.note(added);
+        self.unless_stopped(added)
     }
 
     #[inline]
-    fn append_to(&mut self, part: &Part, call: &mut Call) -> Result<(), RunError> {
-        self.outcomes.run.set_defaults(&part.defaults);
-        match self.give(call, false).map_err(fail)? {
+    fn unless_stopped(&self, added: Added) -> Result<(), RunError> {
+        match added {
             Added::Yes => Ok(()),
             Added::Stopped => Err(self.refusal().into()),
         }
@@ -169,15 +175,19 @@ impl UntypedRun {
 
     #[inline]
     pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
+        self.outcomes.run.give(call, last).inspect(|added| self.note(*added))
+    }
+
+    /// Updates the window after a call was given.
+    #[inline]
+    fn note(&mut self, added: Added) {
         let run = &mut self.outcomes.run;
-        let added = run.give(call, last)?;
         if run.has_told() {
             self.window.is_heavy |= run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
         }
         if added == Added::Stopped {
             self.seal();
         }
-        Ok(added)
     }
 
     /// Sends the appended calls now, instead of with the next ones.
