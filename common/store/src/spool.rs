@@ -1,7 +1,7 @@
 //! Spools: files that hold the newest results of a named run until the cache of an embedded cluster has written them.
 //!
 //! On their way to the cache, results wait in buffers that die with the program. So an executor appends each one to its spool
-//! before it starts the next task. Nothing is synced, and only the spools of a killed program are ever read.
+//! before it starts the next task. Nothing is synced, and only other programs read a spool.
 //!
 //! ```text
 //! spools/BATCH/        locked by the program, and removed when the batch's results are written
@@ -12,7 +12,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::codec;
@@ -24,8 +24,10 @@ use crate::scratch::Directory;
 /// The variable that tells an executor the directory of its cluster's cache.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
 
-/// An executor keeps its last two files of this length. The cache writes whenever it has collected as much.
-const FILE_BYTES: usize = 4 << 20;
+/// An executor keeps its last two files. It fills each for so long that the cache has written its results, unless the cache is so
+/// far behind that it drops results anyway.
+const FILE_TIME: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
+const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
 const BATCH_FILE: &str = "batch";
 
@@ -41,13 +43,13 @@ fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-fn result_files(spool: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    children(spool).filter(|path| !path.ends_with(BATCH_FILE))
-}
-
-/// The spool of one batch. Dropping it removes its files.
+/// The spool of one batch.
 #[derive(Debug)]
-pub struct Spool(Directory);
+pub struct Spool {
+    path: PathBuf,
+    /// Set if no other process has the spool. Dropping it removes the files.
+    owned: Option<Directory>,
+}
 
 /// A result that was read from a spool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,32 +83,45 @@ impl Spool {
         };
         let frame = frames::write(frames::SPOOLED_BATCH, JobId(0), 0, &(owner, caching));
         fs::write(path.join(BATCH_FILE), frame.map_err(io::Error::other)?)?;
-        Ok(Self(directory))
+        Ok(Self { path, owned: Some(directory) })
     }
 
-    /// The spools that killed programs have left.
-    pub fn abandoned(cache: &Path) -> impl Iterator<Item = Self> + use<> {
-        children(&root(cache)).filter_map(|path| Directory::take_over(path).ok()?.map(Self))
+    /// All spools of a cache, by batch. Those of killed programs are removed when they are dropped.
+    pub fn all(cache: &Path) -> impl Iterator<Item = (BatchId, Self)> + use<> {
+        children(&root(cache)).filter_map(|path| {
+            let name = path.file_name()?.to_str().filter(|name| name.len() == 32)?;
+            let batch = BatchId(u128::from_str_radix(name, 16).ok()?.to_le_bytes());
+            Some((batch, Self { owned: Directory::take_over(path.clone()).ok()?, path }))
+        })
     }
 
-    /// Empties all spools, so that results which are removed from the cache do not come back.
-    pub fn empty_all(cache: &Path) {
-        for file in children(&root(cache)).flat_map(|spool| result_files(&spool)) {
+    /// Whether dropping it removes its files.
+    pub const fn is_owned(&self) -> bool {
+        self.owned.is_some()
+    }
+
+    /// Discards its results. Executors can still append new ones.
+    pub fn empty(&self) {
+        for file in self.result_files() {
             // Its executor may have removed it.
             _ = File::options().write(true).truncate(true).open(file);
         }
     }
 
+    fn result_files(&self) -> impl Iterator<Item = PathBuf> {
+        children(&self.path).filter(|path| !path.ends_with(BATCH_FILE))
+    }
+
     /// The owner and the settings of its results. `None` if they are unreadable.
     pub fn batch(&self) -> Option<(String, Caching)> {
-        let bytes = fs::read(self.0.path().join(BATCH_FILE)).ok()?;
+        let bytes = fs::read(self.path.join(BATCH_FILE)).ok()?;
         let frame = Frame::read(&bytes).filter(|frame| frame.kind == frames::SPOOLED_BATCH)?;
         codec::decode(frame.payload).ok()
     }
 
     /// Calls `visit` with each intact result.
     pub fn read(&self, visit: &mut dyn FnMut(Spooled<'_>)) {
-        for bytes in result_files(self.0.path()).filter_map(|path| fs::read(path).ok()) {
+        for bytes in self.result_files().filter_map(|path| fs::read(path).ok()) {
             for frame in Frame::all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT) {
                 if let Some((key, [codec, value @ ..])) = frame.payload.split_first_chunk() {
                     visit(Spooled {
@@ -126,8 +141,9 @@ impl Spool {
 pub struct Writer {
     directory: PathBuf,
     file: Option<File>,
-    /// The number of that file, and the bytes written to it.
+    /// The number of that file, when it was begun, and the bytes written to it.
     number: u64,
+    begun: Instant,
     bytes: usize,
 }
 
@@ -135,7 +151,13 @@ impl Writer {
     /// `None` if `batch` has no spool.
     pub fn of(cache: &Path, batch: BatchId) -> Option<Self> {
         let directory = directory_of(cache, batch);
-        directory.is_dir().then_some(Self { directory, file: None, number: 0, bytes: 0 })
+        directory.is_dir().then(|| Self {
+            directory,
+            file: None,
+            number: 0,
+            begun: Instant::now(),
+            bytes: 0,
+        })
     }
 
     /// Appends a result.
@@ -146,10 +168,10 @@ impl Writer {
     pub fn append(&mut self, key: &CacheKey, codec: u8, value: &[u8]) -> io::Result<()> {
         let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
         let file = match &mut self.file {
-            Some(file) if self.bytes < FILE_BYTES => file,
+            Some(file) if self.bytes < FILE_BYTES_MAX && self.begun.elapsed() < FILE_TIME => file,
             file => {
                 _ = fs::remove_file(path(self.number.saturating_sub(1)));
-                (self.number, self.bytes) = (self.number + 1, 0);
+                (self.number, self.begun, self.bytes) = (self.number + 1, Instant::now(), 0);
                 file.insert(File::options().create(true).append(true).open(path(self.number))?)
             }
         };
@@ -195,7 +217,7 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
         writer.append(&CacheKey([1; 32]), 1, b"old").unwrap();
-        Spool::empty_all(cache.path());
+        spool.empty();
         writer.append(&CacheKey([2; 32]), 1, b"new").unwrap();
         assert_eq!(keys(&spool), [2]);
     }
@@ -204,7 +226,9 @@ mod tests {
     fn spool_of_a_running_program_does_not_count_as_abandoned() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, _) = create(cache.path());
-        assert_eq!(Spool::abandoned(cache.path()).count(), 0);
+        fs::create_dir(root(cache.path()).join("unrelated")).unwrap();
+        let all: Vec<_> = Spool::all(cache.path()).map(|(id, it)| (id, it.is_owned())).collect();
+        assert_eq!(all, [(BATCH, false)]);
         drop(spool);
         assert!(Writer::of(cache.path(), BATCH).is_none());
     }

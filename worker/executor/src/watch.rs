@@ -5,35 +5,55 @@
 //! process group. The kernel's signal is then switched off: it would kill only the executor, often before the socket closes,
 //! and leave behind the processes that tasks have started.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, getpgrp, getpid, getppid, kill_current_process_group, kill_process,
+    Pid, PidfdFlags, Signal, getpgrp, getpid, getppid, kill_current_process_group, kill_process,
     pidfd_open, set_parent_process_death_signal,
 };
 
 use crate::END;
 
-/// The link in `/proc` to the worker's executable, if this process may read it.
-static WORKER_EXE: OnceLock<String> = OnceLock::new();
+/// The worker, and its file `status` in `/proc`, which is opened on first use.
+static WORKER: OnceLock<Pid> = OnceLock::new();
+static STATUS: OnceLock<Option<File>> = OnceLock::new();
 
-/// Whether the worker lives. A dying process loses its executable before it closes any file, so no task notices its death sooner.
+/// Whether the worker is known to be in good health. Ends this process if a signal is killing the worker.
+///
+/// That takes a large process long enough for tasks to see its children die, and its sockets close.
 pub(super) fn is_worker_alive() -> bool {
-    let error = WORKER_EXE.get().and_then(|exe| std::fs::read_link(exe).err());
-    error.is_none_or(|error| error.kind() != io::ErrorKind::NotFound)
+    let open = || File::open(format!("/proc/{}/status", WORKER.get()?.as_raw_pid())).ok();
+    let mut status = [0; 8 << 10];
+    let read = STATUS.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
+    let status = String::from_utf8_lossy(&status[..read.and_then(Result::ok).unwrap_or(0)]);
+    if is_being_killed(&status) {
+        end_group();
+    }
+    // An exiting process loses its memory before it closes any file.
+    status.contains("\nVmSize:")
+}
+
+/// Whether a process's `status` shows a fatal signal. Such a signal stays pending until the process is gone.
+fn is_being_killed(status: &str) -> bool {
+    let mask = |name| {
+        let digits = status.split_once(name).and_then(|(_, rest)| rest.lines().next());
+        digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0)
+    };
+    let fatal = [Signal::HUP, Signal::INT, Signal::KILL, Signal::TERM, Signal::USR1, Signal::USR2];
+    let pending = mask("ShdPnd:") & fatal.iter().fold(0, |all, one| all | 1 << (one.as_raw() - 1));
+    pending != 0 && pending & !(mask("SigBlk:") | mask("SigIgn:") | mask("SigCgt:")) != 0
 }
 
 /// Asks the kernel to end this process with the worker.
 pub(super) fn bind_to(worker: Pid) -> io::Result<()> {
     set_parent_process_death_signal(Some(END))?;
-    let exe = format!("/proc/{}/exe", worker.as_raw_pid());
-    if std::fs::read_link(&exe).is_ok() {
-        _ = WORKER_EXE.set(exe);
-    }
+    _ = WORKER.set(worker);
     if getppid() != Some(worker) {
         return Err(io::Error::other("the worker has already exited"));
     }
@@ -73,5 +93,25 @@ pub(super) fn end_group() -> ! {
     _ = kill_process(getpid(), END);
     loop {
         std::thread::park();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn process_counts_as_killed_as_soon_as_the_signal_is_sent() {
+        for signal in [Signal::KILL, Signal::TERM] {
+            let mut child = Command::new("sleep").arg("1000").spawn().unwrap();
+            let path = format!("/proc/{}/status", child.id());
+            let is_killed = || is_being_killed(&std::fs::read_to_string(&path).unwrap());
+            let before = is_killed();
+            kill_process(Pid::from_child(&child), signal).unwrap();
+            assert_eq!((before, is_killed()), (false, true));
+            child.wait().unwrap();
+        }
     }
 }

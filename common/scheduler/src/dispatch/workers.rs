@@ -165,7 +165,7 @@ impl Worker {
 
     /// Whether `need` fits, with the slots multiplied by `times`. Other resources are not multiplied, because a blocked task
     /// keeps them.
-    fn has_room_in(&self, need: &Resources, job: Option<JobId>, times: u32) -> bool {
+    pub(super) fn has_room_in(&self, need: &Resources, job: Option<JobId>, times: u32) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
         let slots = u64::from(times) * u64::from(self.total.cpus);
         fits(self.slots_held(job).into(), need.cpus.into(), slots)

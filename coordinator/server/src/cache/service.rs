@@ -610,11 +610,8 @@ impl Service {
         room: CacheLimits,
         now_ms: u64,
     ) -> Result<u64, String> {
-        self.recover_spools();
+        self.empty_spools(which);
         self.finish();
-        // This program's running calls began before the request, so their results do not count either.
-        self.spools.clear();
-        Spool::empty_all(&self.config.directory);
         let table = self.opened()?;
         let gone = match which {
             CacheSelection::Call { key, .. } => table.remove(&[*key]),

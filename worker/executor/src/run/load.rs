@@ -386,10 +386,8 @@ impl Load {
         let task = current.begun();
         let is_plain = ended.tag == DONE && ended.named.is_empty() && names.is_empty();
         // A task may return a partial result when it cannot reach its program any more, or when it is cancelled.
-        if !watch::is_worker_alive() {
-            watch::end_group();
-        }
-        if is_plain
+        if watch::is_worker_alive()
+            && is_plain
             && !executor.waiters.is_cancelled(task)
             && let Some(key) = self.key(task.place)
         {

@@ -77,7 +77,7 @@ impl Placer<'_> {
     ) -> Option<Assignment> {
         let batch = self.state.batches.get(&id)?;
         let policy = &batch.spec.policy;
-        if policy.prefer == Prefer::Processes || !policy.resources.is_plain() {
+        if policy.prefer == Prefer::Processes || !policy.resources.custom.is_empty() {
             return None;
         }
         let CallUsage { ranges, mut lanes } = self.backlog.call_usage(self.attempts, batch);
@@ -90,7 +90,9 @@ impl Placer<'_> {
         }
         let Class { need, program, .. } = self.workers.class(class)?;
         let is_full = |worker: &Worker| {
-            let may_take = worker.usable() && worker.suits(need, program);
+            let may_take = worker.usable()
+                && worker.suits(need, program)
+                && worker.has_room_in(need, None, PIECES_MAX as u32);
             may_take && worker.attempts.len() < PIECES_MAX && !worker.has_room(need, None, false)
         };
         let full = lanes.iter().filter(|(id, _)| self.workers.get(id).is_some_and(is_full));

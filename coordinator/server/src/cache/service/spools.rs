@@ -1,6 +1,6 @@
 //! Creates and removes the [spools](allhands_store::spool) of named runs, and recovers the results in those of killed programs.
 
-use allhands_common::caching::Caching;
+use allhands_common::caching::{CacheSelection, Caching};
 use allhands_common::id::BatchId;
 use allhands_common::segment::DONE;
 use allhands_store::spool::{Spool, Spooled};
@@ -11,7 +11,7 @@ use crate::cache::entry::{self, Head, Outcome, hour_of};
 
 impl Service {
     pub(super) fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
-        self.recover_spools();
+        self.recover_spools(Some(caching));
         match Spool::create(&self.config.directory, batch, owner, caching) {
             Ok(spool) => _ = self.spools.insert(batch, spool),
             // The program is told if its results cannot be cached at all.
@@ -24,11 +24,27 @@ impl Service {
         self.spools.remove(&batch);
     }
 
-    /// Writes the results that killed programs have left in their spools, and removes those.
-    pub(super) fn recover_spools(&mut self) {
+    /// Keeps spooled results of `which` from coming back after they were removed from the table.
+    pub(super) fn empty_spools(&mut self, which: &CacheSelection) {
+        self.recover_spools(None);
+        for (batch, spool) in Spool::all(&self.config.directory) {
+            if spool.batch().is_some_and(|(_, of)| which.includes(&of.namespace, &of.function)) {
+                spool.empty();
+                // This program's running calls began before the request, so their results do not count either.
+                self.spools.remove(&batch);
+            }
+        }
+    }
+
+    /// Writes the results that killed programs have left in their spools, and removes those. Also reads other programs' spools of
+    /// the `wanted` run: a forked child may hold the lock of a program that is dead.
+    fn recover_spools(&mut self, wanted: Option<&Caching>) {
         let Some(table) = self.table() else { return };
-        for spool in Spool::abandoned(&self.config.directory) {
+        for (batch, spool) in Spool::all(&self.config.directory) {
             let Some((owner, caching)) = spool.batch() else { continue };
+            if self.spools.contains_key(&batch) || !spool.is_owned() && wanted != Some(&caching) {
+                continue;
+            }
             let (function, whose) = (self.name(&owner, &caching), Owner::of(&owner));
             self.write();
             let reader = table.read().ok();
