@@ -5,9 +5,10 @@ import subprocess
 import sys
 import textwrap
 
-import allhands
 import pytest
 from support import DevCluster
+
+import allhands
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -5,14 +5,15 @@ import os
 import pickle
 from pathlib import Path
 
-import allhands
 import joblib
 import numpy as np
 import pytest
+from support import until
+
+import allhands
 from allhands import Parallel, delayed
 from allhands._arrays import PLAIN_BYTES_MIN, Arrays, Folder, _mapped_path
 from allhands._pickling import pack, unpack
-from support import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -8,11 +8,12 @@ import textwrap
 import zipfile
 from pathlib import Path
 
-import allhands
 import cloudpickle
 import pytest
-from allhands._environment import _packages_in
 from support import COMMAND, DevCluster
+
+import allhands
+from allhands._environment import _packages_in
 
 #: Covers the folders before `--`, and runs the rest without the rights of root.
 HIDE = """

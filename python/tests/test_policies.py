@@ -6,12 +6,13 @@ import time
 from concurrent import futures
 from datetime import datetime, timedelta
 
-import allhands
 import joblib
 import pytest
+from support import alone, until
+
+import allhands
 from allhands import delayed
 from allhands._units import size_in_bytes
-from support import alone, until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
