@@ -54,7 +54,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
         .collect::<anyhow::Result<Vec<_>>>()?;
     ensure!(
         members.iter().any(|(id, _)| *id == command.id),
-        "--members does not name coordinator {} itself",
+        "--members does not name coordinator {}, which is this one (--id): add it to the list",
         command.id
     );
     directory::make(&command.dir, PRIVATE)?;

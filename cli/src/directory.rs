@@ -29,7 +29,7 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
     file.and_then(|mut file| file.write_all(bytes))
         .and_then(|()| std::fs::rename(&new, path))
-        .with_context(|| format!("{} cannot be written", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the error message.

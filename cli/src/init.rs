@@ -305,6 +305,9 @@ impl Display for InitReport {
             "\nOnce the cluster runs, `allhands token create` prints the command that joins \
              another machine."
         )?;
-        writeln!(f, "\nKeep {dir}/ca.key off all machines: anyone who has it controls the cluster.")
+        writeln!(
+            f,
+            "\nKeep {dir}/ca.key secret, and off the cluster's machines: anyone who has it controls the cluster."
+        )
     }
 }

@@ -35,8 +35,8 @@ impl Query {
             let file = directory.join(ADDRESSES_FILE);
             std::fs::read_to_string(&file).with_context(|| {
                 format!(
-                    "cannot read {}: write the coordinators' addresses there, \
-                     HOST:PORT,HOST:PORT,…, or give them as --cluster",
+                    "cannot read {} (write the coordinators' addresses there as \
+                     HOST:PORT,HOST:PORT,…, or give them as --cluster)",
                     file.display()
                 )
             })?

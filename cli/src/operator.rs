@@ -88,9 +88,8 @@ enum OneError {
     #[error("the coordinator is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
     #[error(
-        "the coordinator's release does not support this request: upgrade it. Old releases lack \
-         worker pools, stack traces, shortened ids and task ranges; instead of the last two, give \
-         one task's full id, which --json prints"
+        "the coordinator's release does not support this request: upgrade it. If you gave a \
+         shortened id or a range of tasks, you can instead give one task's full id, which --json prints"
     )]
     Older,
 }

@@ -65,8 +65,8 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         );
         survivor.found_again().await?;
         output::line(format_args!(
-            "coordinator {own} is now the only coordinator. {missing}. Start it normally, then add \
-             others with new numbers using `allhands member add`"
+            "coordinator {own} is now the only coordinator. {missing}. Start the coordinator \
+             normally, then add others with new numbers using `allhands member add`"
         ))
     })
 }

@@ -165,6 +165,7 @@ impl Pool<'_> {
         let before = std::mem::replace(&mut self.demand, demand);
         let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
+            let what = if what == "memory" { "bytes of memory" } else { what };
             say(format_args!(
                 "cannot start a worker for tasks that need {need} {what}: this pool's workers \
                  have {has}; give them more with --resource or --slots, or run another pool"

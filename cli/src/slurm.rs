@@ -15,7 +15,8 @@ pub(crate) fn job() -> Option<String> {
 
 /// The nodes of that job.
 pub(crate) fn nodes() -> anyhow::Result<Vec<String>> {
-    let nodes = ask(&["scontrol", "show", "hostnames"]).context("cannot list the job's nodes")?;
+    let nodes =
+        ask(&["scontrol", "show", "hostnames"]).context("cannot list the Slurm job's nodes")?;
     Ok(nodes.split_whitespace().map(str::to_owned).collect())
 }
 
@@ -31,7 +32,7 @@ pub(crate) fn has_ended(job: &str) -> bool {
 pub(crate) fn time_left() -> Option<Duration> {
     let job = job()?;
     let left = ask(&["squeue", "--noheader", "--format=%L", "--jobs", &job]).inspect_err(|error| {
-        tracing::warn!("cannot read the time limit of job {job}: {error}; give --wall-time");
+        tracing::warn!("cannot read the time limit of Slurm job {job}: {error}; give --wall-time");
     });
     duration(left.ok()?.trim())
 }
@@ -49,7 +50,7 @@ pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
     let job = job().filter(|_| announced.iter().all(Option::is_none))?;
     let shown = ask(&["scontrol", "show", "job", &job]).inspect_err(|error| {
         tracing::warn!(
-            "cannot read the memory of job {job}: {error}; give --resource memory=BYTES"
+            "cannot read the memory limit of Slurm job {job}: {error}; give --resource memory=BYTES"
         );
     });
     memory_bytes(&shown.ok()?, cores)

@@ -20,7 +20,7 @@ impl Tether {
         set_parent_process_death_signal(Some(Signal::KILL))
             .context("cannot ask the kernel to kill this process when its parent exits")?;
         let alive = i32::try_from(parent).ok().and_then(Pid::from_raw) == getppid();
-        ensure!(alive, "parent process {parent} has exited");
+        ensure!(alive, "cannot start: the parent process ({parent}) has already exited");
         std::thread::Builder::new()
             .name("tether".into())
             .spawn(end_with_input)

@@ -286,7 +286,7 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     folder.saved.coordinators.clear();
     folder.save()?;
     bail!(
-        "cannot stop all hosts: run `allhands down` again later, or remove {} and let their daemons exit at the idle timeout",
+        "the daemons on some hosts could not be stopped (see above): run `allhands down` again later, or remove {} and let those daemons exit at the idle timeout",
         folder.dir.display()
     )
 }

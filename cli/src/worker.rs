@@ -98,7 +98,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         let (blobs, plane) = {
             let _inside = inside.enter();
             let bulk = bulk::open(&command, &identity, local_ip, scratch.path())
-                .context("cannot serve arrays and large values to other machines")?;
+                .context("cannot start the worker's service for arrays and large values")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)

@@ -63,7 +63,7 @@ impl FromStr for Destination {
         let (name, address) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
         let is_odd = |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
         if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
-            return Err("expected an `ssh` destination, with spaces between hosts");
+            return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
         if address.is_some_and(|address| place::check(&format!("{address}:1")).is_err()) {
             return Err("expected a name or an address after `=`, as in 10.0.0.1 or [fd00::1]");

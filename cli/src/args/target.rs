@@ -52,7 +52,7 @@ impl FromStr for Tasks {
             Some((id, tasks)) => Some(Self { batch: batch(id)?, range: Some(range(tasks)?) }),
             None => Some(Self { batch: batch(text)?, range: None }),
         };
-        read().ok_or("expected BATCH:INDEX, as `allhands job` prints it; a batch has 32 hexadecimal digits, or their first 8")
+        read().ok_or("expected BATCH:INDEX, as `allhands job` prints it; BATCH is a batch's id (32 hexadecimal digits, or the first 8)")
     }
 }
 
@@ -60,7 +60,7 @@ impl FromStr for Target {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = "expected a job's number, a batch's 32 hexadecimal digits or their first 8, or tasks as BATCH:INDEX or BATCH:START..END";
+        let wrong = "expected a job's number, a batch's id (32 hexadecimal digits, or the first 8), or tasks as BATCH:INDEX or BATCH:START..END";
         match (text.parse(), text.parse()) {
             (_, Ok(whole @ Tasks { batch: Batch::Whole(_), .. })) => Ok(Self::Tasks(whole)),
             (Ok(job), _) => Ok(Self::Job(job)),

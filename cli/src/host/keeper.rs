@@ -33,7 +33,7 @@ const STOP_DEADLINE: Duration = Duration::from_secs(40);
 
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
-    let _lock = directory::lock(dir, "lock", "a keeper")?;
+    let _lock = directory::lock(dir, "lock", "the supervisor of this host's daemons")?;
     let plan = read_plan(dir).context("cannot read the file that lists this host's daemons")?;
     if !plan.in_step {
         setsid().context("cannot detach from the login session")?;

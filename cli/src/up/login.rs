@@ -73,8 +73,9 @@ impl Login {
         command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
         let process = command.stderr(File::create(&log)?).spawn();
         let program = command.get_program().display();
-        let process =
-            process.map_err(|error| anyhow!("`{program}` does not start ({error}); install it"))?;
+        let process = process.map_err(|error| {
+            anyhow!("cannot run `{program}` on this machine: {error}; is it installed?")
+        })?;
         drop(command);
         let (name, is_step) = (host.name.clone(), host.job.is_some());
         let (machine, stream) = (String::new(), BufReader::new(ours));

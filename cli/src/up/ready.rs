@@ -60,7 +60,7 @@ pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Resul
             match status {
                 Ok(_) if waiting.is_empty() => break,
                 Err(error) if is_late || waiting.is_empty() || !has_majority => {
-                    let advice = "cannot start the cluster (`allhands up` tries again, `allhands down` cleans up)";
+                    let advice = "cannot start the cluster (run `allhands up` to try again, or `allhands down` to clean up)";
                     return Err(anyhow!(error).context(advice));
                 }
                 Ok(_) | Err(_) => tokio::time::sleep(POLL).await,

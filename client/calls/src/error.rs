@@ -48,7 +48,7 @@ pub enum Kind {
     Embedded { cause: String },
     /// The embedded cluster has ended unexpectedly.
     EmbeddedEnded { cause: String },
-    /// A thread, a socket or the executable of this process is unavailable.
+    /// A thread, a socket or the executable of this process is unavailable. `what` is the action that failed.
     Own { what: &'static str, cause: String },
     /// The cluster does not run this program.
     ProgramRefused { reason: String },
@@ -111,25 +111,22 @@ impl Error {
 
     pub fn thread(error: std::io::Error) -> Self {
         Self::new(Kind::Own {
-            what: "the thread that talks to the cluster",
+            what: "start the thread that talks to the cluster",
             cause: error.to_string(),
         })
     }
 
     pub fn socket(cause: String) -> Self {
-        Self::new(Kind::Own { what: "the UDP socket for the connection to the cluster", cause })
+        Self::new(Kind::Own { what: "open a connection to the cluster", cause })
     }
 
     pub fn data_plane(cause: String) -> Self {
-        Self::new(Kind::Own {
-            what: "the service that sends this program's data to workers",
-            cause,
-        })
+        Self::new(Kind::Own { what: "exchange data with workers", cause })
     }
 
     pub fn executable(error: std::io::Error) -> Self {
         Self::new(Kind::Own {
-            what: "the program's own file (/proc/self/exe)",
+            what: "read this program's executable (/proc/self/exe)",
             cause: error.to_string(),
         })
     }

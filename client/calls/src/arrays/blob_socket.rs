@@ -95,9 +95,9 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
             let file = FileRange { file, offset, bytes: end - start };
             Ok(LentRange { bytes: start..end, file, in_place })
         }
-        Ok((Reply::Lent { .. }, Some(_))) => {
-            Err(unlent(&"the worker provided a different part of the array than was requested"))
-        }
+        Ok((Reply::Lent { .. }, Some(_))) => Err(unlent(
+            &"the worker provided the wrong part of the array: this is a bug in allhands",
+        )),
         Ok((Reply::Refused(cause), _)) => Err(cause),
         Ok((Reply::Lent { .. } | Reply::Kept(_), _)) => Err(unlent(
             &"the worker's reply lacks the array's file descriptor: are too many files open?",
@@ -125,10 +125,7 @@ pub fn deposit_result(task: Begun, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
 fn hand_over(task: Begun, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
-        message: format!(
-            "cannot pass a task's result or array ({bytes} bytes) to the worker for storage: \
-             {error}"
-        ),
+        message: format!("sending {bytes} bytes to the worker for storage failed: {error}"),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file = in_store(pieces).map_or_else(|| sealed(pieces), Ok).map_err(failed)?;
@@ -143,9 +140,9 @@ fn kept(reply: Reply) -> Result<BlobRef, Cause> {
     match reply {
         Reply::Kept(reference) => Ok(reference),
         Reply::Refused(cause) => Err(cause),
-        Reply::Lent { .. } => {
-            Err(Cause::BadResult { message: "unexpected reply from the worker".into() })
-        }
+        Reply::Lent { .. } => Err(Cause::BadResult {
+            message: "unexpected reply from the worker: this is a bug in allhands".into(),
+        }),
     }
 }
 
@@ -201,7 +198,7 @@ pub fn stream(task: Begun) -> Result<BlobStream, Cause> {
 }
 
 fn unpoured(error: &io::Error) -> Cause {
-    Cause::BadResult { message: format!("cannot pass the array to the worker: {error}") }
+    Cause::BadResult { message: format!("sending an array to the worker failed: {error}") }
 }
 
 impl BlobStream {
@@ -293,7 +290,7 @@ fn send_request(
 fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
     let (answer, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
     if answer.is_empty() {
-        return Err(io::Error::other("the worker does not answer"));
+        return Err(io::Error::other("the worker closed the connection without a reply"));
     }
     let reply = codec::decode(&answer).map_err(io::Error::other)?;
     Ok((reply, files.into_iter().next()))

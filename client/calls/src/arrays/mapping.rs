@@ -188,13 +188,14 @@ impl Mapping {
             Origin::Remote(remote) => return Ok(remote.reference()),
             Origin::InPlace { file, .. } => file.manifest()?,
             Origin::Lent(file, ..) => {
+                let path = path_of(file);
                 let copying = |source| InPlaceError::Io {
-                    path: PathBuf::new(),
+                    path: path.clone(),
                     what: "duplicating the file descriptor",
                     source,
                 };
                 let file = file.try_clone().map_err(copying)?;
-                FileInPlace::of(file, Path::new(""))?.manifest()?
+                FileInPlace::of(file, &path)?.manifest()?
             }
         };
         Ok(BlobRef { id: manifest.id(), bytes: manifest.bytes() })
@@ -231,8 +232,8 @@ impl Mapping {
         let map = match &self.origin {
             Origin::Put(stored) => stored.blob.map(self.mapped.clone()).map_err(|error| {
                 let message = format!(
-                    "cannot read an array ({}): it was stored by a cluster embedded in this \
-                     program, and that cluster may have shut down: {}",
+                    "cannot read an array ({}): {}. The embedded cluster that stored it may have \
+                     shut down",
                     self.content,
                     chain(&error)
                 );
@@ -261,8 +262,7 @@ impl Mapping {
             Origin::Remote(remote) => (remote.keeper(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
                 let what = "cannot set how many workers keep a copy of this array: that works \
-                     only for task results and for arrays stored with `put`; store the array \
-                     with `put` first";
+                    only outside tasks, for task results and for arrays stored with `put`";
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };
@@ -339,16 +339,13 @@ impl Mapping {
                 file.check().map_err(|_| changed(file.path().to_owned()))
             }
             Origin::Lent(file, _, Some(expected)) => {
-                // Only its descriptor is known here; the system knows its name.
-                let name = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file));
-                let path = || std::fs::read_link(&name).unwrap_or_default();
                 let now = file
                     .try_clone()
                     .ok()
                     .and_then(|file| FileInPlace::of(file, Path::new("")).ok());
                 match now.is_some_and(|now| now.identity() == *expected) {
                     true => Ok(()),
-                    false => Err(changed(path())),
+                    false => Err(changed(path_of(file))),
                 }
             }
             Origin::Put(_) | Origin::Remote(_) | Origin::Lent(_, _, None) => Ok(()),
@@ -358,6 +355,12 @@ impl Mapping {
     fn covers(&self, range: &Range<u64>) -> bool {
         range.is_empty() || self.mapped.start <= range.start && range.end <= self.mapped.end
     }
+}
+
+/// The path of an open file, for messages.
+fn path_of(file: &OwnedFd) -> PathBuf {
+    let link = PathBuf::from(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
+    std::fs::read_link(&link).unwrap_or(link)
 }
 
 /// The offers of a file in place to remote clusters, one per cluster. They last as long as the file is held.
@@ -455,7 +458,8 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
 /// Like [`lend`], for the encoded reference that stands for a long result.
 pub fn lend_string(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
     let Some(reference) = BlobRef::from_bytes(reference) else {
-        return Err(Cause::Program { message: "a result was damaged in transit".into() });
+        let message = "the reference to a stored result is malformed: this is a bug in allhands";
+        return Err(Cause::Program { message: message.into() });
     };
     lend(reference)
 }

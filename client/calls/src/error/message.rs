@@ -13,7 +13,7 @@ const UNPLACED_NAMED_MAX: usize = 4;
 /// Why workers do not keep a blob.
 fn why(placement: &Placement) -> &str {
     match placement {
-        Placement::Kept => "the data has now reached the workers, so tasks can use it after all",
+        Placement::Kept => "the data has reached the workers since then",
         Placement::Coming => "the data was still being copied to a worker",
         Placement::NoWorker => {
             "no worker is available to store the data (start one with `allhands worker`)"
@@ -64,9 +64,9 @@ impl fmt::Display for Kind {
             ),
             Self::Identity { directory } => write!(
                 f,
-                "cannot use the identity in {directory}: ALLHANDS_IDENTITY, or the second \
+                "cannot use the identity in {directory} (ALLHANDS_IDENTITY, or the second \
                  argument of Cluster::connect, must name a directory with a client's certificate \
-                 and key, which `allhands init` creates"
+                 and key, which `allhands init` creates)"
             ),
             Self::Environment { cause } => write!(f, "ALLHANDS_CLUSTER is set, but {cause}"),
             Self::NotInitialised => f.write_str(
@@ -87,7 +87,7 @@ impl fmt::Display for Kind {
                 "the embedded cluster has ended, so its unfinished calls are lost: {cause}. The \
                  next call on the default cluster starts a new one"
             ),
-            Self::Own { what, cause } => write!(f, "cannot set up {what}: {cause}"),
+            Self::Own { what, cause } => write!(f, "cannot {what}: {cause}"),
             Self::Files { cause } => {
                 write!(f, "cannot send the program's files to the workers: {cause}")
             }
@@ -96,7 +96,7 @@ impl fmt::Display for Kind {
             }
             Self::Refused { reason } => write!(f, "the cluster refused the call: {reason}"),
             Self::Cache { cause } => {
-                write!(f, "the result cache has failed: {cause}; fix that, and try again")
+                write!(f, "a request to the result cache failed: {cause}")
             }
             Self::Leaderless { waited, reached: false, last_words } => {
                 write!(
@@ -129,8 +129,8 @@ impl fmt::Display for Kind {
             ),
             Self::Unreadable { reason } => write!(
                 f,
-                "cannot read the results: {reason}; run the call again, and check the \
-                 coordinators' disks"
+                "cannot read the results: {reason}; run the call again. If this recurs, check the \
+                 coordinators' disks, or report it as a bug in allhands"
             ),
             Self::Closed => f.write_str(
                 "the session has ended: every `Cluster` handle was dropped, or the thread that \
@@ -182,9 +182,9 @@ impl fmt::Display for Kind {
             Self::Unplaced { job, blobs } => {
                 write!(
                     f,
-                    "the program detached from job {job}, but workers have not stored {} of the \
-                     arrays, large arguments and files that its calls use: tasks that need them \
-                     will fail",
+                    "the program detached from job {job}, but workers had not stored {} of the \
+                     arrays, large arguments and files that its calls use: tasks that need missing \
+                     data will fail",
                     blobs.len()
                 )?;
                 for (blob, placement) in blobs.iter().take(UNPLACED_NAMED_MAX) {
