@@ -282,10 +282,18 @@ fn place(
     }
     let file = directory.join(ADDRESSES_FILE);
     let addresses = std::fs::read_to_string(&file).map_err(|error| {
-        wrong(format!("cannot read {}: {error}; `allhands init` writes it", file.display()))
+        wrong(format!(
+            "this program cannot read {}: {error}; set the variable to a directory that \
+             `allhands init` has created",
+            file.display()
+        ))
     })?;
     if addresses.trim().is_empty() {
-        return Err(wrong(format!("{} is empty; `allhands init` writes it", file.display())));
+        return Err(wrong(format!(
+            "{} is empty: it must list the coordinators' addresses, as written by `allhands \
+             init`",
+            file.display()
+        )));
     }
     let identity = identity.unwrap_or_else(|| directory.join(IDENTITY_FOLDER));
     Ok(Some((addresses.trim().to_owned(), identity)))

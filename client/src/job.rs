@@ -252,7 +252,7 @@ impl Job {
 }
 
 /// An iterator of a [`Job`]'s tasks as they end. See [`Job::results`].
-#[must_use = "iterators are lazy: no result is read until it is consumed"]
+#[must_use = "iterators are lazy: no result is read until this iterator is consumed"]
 pub struct Results<'a, R> {
     job: &'a Job,
     /// Whether to follow an execution that a task returns.

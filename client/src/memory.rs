@@ -196,5 +196,8 @@ impl Memory {
 }
 
 fn unexpected() -> Error {
-    Error::new(ErrorKind::Refused { reason: "unexpected reply from the result cache".into() })
+    Error::new(ErrorKind::Refused {
+        reason: "the result cache's reply does not match the request; this is a bug in allhands"
+            .into(),
+    })
 }

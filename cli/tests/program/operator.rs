@@ -34,7 +34,7 @@ pub(crate) fn worker_is_addressed_by_its_name() {
     let error = Parallel::new().on(&cluster).run((0..9).map(delayed(panics))).unwrap_err();
     let name = error.task().unwrap().worker_name().unwrap().to_owned();
     assert!(["worker-1", "worker-2"].contains(&name.as_str()), "{name}");
-    assert!(error.to_string().contains(&format!("(on worker {name}, attempt ")), "{error}");
+    assert!(error.to_string().contains(&format!("(on worker {name}")), "{error}");
 
     let gate = dev.dir().join("gate");
     let batch = Parallel::new().on(&cluster).start([delayed(wait_for)(gate.clone())]).unwrap();

@@ -60,7 +60,7 @@ pub enum StoredError {
     #[error("the worker that ran the task no longer has its result")]
     Gone,
     /// The blob cannot be mapped.
-    #[error("cannot read the result: {0}")]
+    #[error("its file on this machine is unusable: {0}")]
     Read(#[from] ReadError),
 }
 

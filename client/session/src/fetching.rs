@@ -88,16 +88,22 @@ enum FetchError {
         waited.as_secs()
     )]
     NobodyHasIt { blob: BlobId, waited: Duration },
-    #[error("cannot locate blob {blob}: no leader has answered for {} s", waited.as_secs())]
+    #[error(
+        "the cluster's leader has not answered for {} s, so this program cannot find out which \
+         worker has the data (blob {blob})", waited.as_secs())]
     Leaderless { blob: BlobId, waited: Duration },
     #[error(transparent)]
     Transfer(#[from] Unfetched),
     #[error(transparent)]
     KeepAlive(#[from] HoldError),
-    #[error("a task's result (blob {blob}) disappeared from this machine after it was downloaded: is \
-         something removing files in {}?", std::env::temp_dir().display())]
+    #[error(
+        "a task's result (blob {blob}) disappeared from this machine after it was downloaded: \
+         check that nothing removes files in {}", std::env::temp_dir().display())]
     Gone { blob: BlobId },
-    #[error("cannot fetch blob {blob}: the session is ending")]
+    #[error(
+        "the download of the data (blob {blob}) was stopped, because this program is \
+         disconnecting from the cluster"
+    )]
     Stopped { blob: BlobId },
 }
 

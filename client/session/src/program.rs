@@ -85,8 +85,8 @@ impl Executable {
 
     /// Reads a piece of the file, for a coordinator.
     pub fn read(&self, piece: Piece) -> io::Result<Bytes> {
-        let unsent = "cannot upload the program's executable: it was prepared for a run on \
-             this machine only, without the checksums that an upload needs";
+        let unsent = "an upload of the executable was requested, although the program runs on this \
+             machine only; this is a bug in allhands";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
         allhands_store::program::read(&self.file, manifest, piece)
     }

@@ -15,7 +15,7 @@ use crate::payload::{Codec, decode_received};
 /// Longest text of a task's arguments that a message shows, in bytes.
 const ARGUMENTS_BYTES_MAX: usize = 300;
 
-/// A task failed. The error names the task, its worker, the try and the cause.
+/// A task failed. The error names the task, its worker and the cause.
 ///
 /// `Debug` prints the message, and a panic's backtrace.
 #[derive(Clone, thiserror::Error)]
@@ -235,12 +235,12 @@ impl fmt::Display for TaskErrorKind {
             Self::Failed(_) => f.write_str("returned an error"),
             Self::Ended(cause) => cause.fmt(f),
             Self::Call(error) => {
-                write!(f, "the call ended before this task finished: {}", chain(&**error))
+                write!(f, "the call that this task belongs to failed: {}", chain(&**error))
             }
             Self::Cluster(error) => write!(f, "cannot get the task's result: {}", chain(&**error)),
             Self::Overdue { waited } => write!(f, "the task has not ended within {waited:?}"),
             Self::Undecodable { message } => {
-                write!(f, "cannot decode the task's result: {message}")
+                write!(f, "cannot read the task's result: {message}")
             }
         }
     }
@@ -265,11 +265,8 @@ impl fmt::Display for Inner {
             (None, Some(worker)) => part(f, format_args!("on worker {worker}"))?,
             (None, None) => {}
         }
-        if let Some(attempt) = self.attempt {
-            part(f, format_args!("attempt {attempt}"))?;
-        }
-        if self.tries > 0 {
-            part(f, format_args!("try {}", self.tries))?;
+        if self.tries > 1 {
+            part(f, format_args!("tried {} times", self.tries))?;
         }
         if open == ", " {
             f.write_str(")")?;

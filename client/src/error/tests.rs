@@ -23,13 +23,13 @@ fn task_error_shows_task_cause_location_and_attempt() {
     let attempt = AttemptId { term: Term(2), number: 40 };
     let error = task(TaskErrorKind::Ended(cause)).at(Some(WorkerId(8)), Some(attempt), 3);
     let text = "task 17, app::heavy(5, \"x\"): panicked at src/main.rs:3:5: boom \
-                (on worker 8, attempt 2.40, try 3)";
+                (on worker 8, tried 3 times)";
     assert_eq!(error.to_string(), text);
     assert_eq!(format!("{error:?}"), format!("{text}\napp::heavy"));
     assert!(error.retry_can_help());
 
     let error = error.on(Some("oak".into()));
-    assert!(error.to_string().ends_with("(on worker oak, attempt 2.40, try 3)"), "{error}");
+    assert!(error.to_string().ends_with("(on worker oak, tried 3 times)"), "{error}");
     assert_eq!((error.worker(), error.worker_name()), (Some(WorkerId(8)), Some("oak")));
 }
 

@@ -72,7 +72,8 @@ fn one<T>(read: Vec<T>) -> Result<T, String> {
     match (read.next(), outcomes) {
         (Some(one), 1) => Ok(one),
         _ => Err(format!(
-            "this argument takes the result of exactly one task, but received {outcomes} results"
+            "this argument takes the result of exactly one task, but received {outcomes} \
+             results; this is a bug in allhands"
         )),
     }
 }

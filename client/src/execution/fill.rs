@@ -26,14 +26,15 @@ pub(crate) fn convert<C: Conversion>(
     for string in strings {
         let Some((first, bytes)) = string.split_first() else {
             return bad(
-                "cannot decode a task's result: the byte that names its serialization format is \
-                 missing"
+                "it is another task's result, and does not name its serialization format; this \
+                 is a bug in allhands"
                     .into(),
             );
         };
         let Some(theirs) = Codec::from_byte(*first) else {
             return bad(format!(
-                "cannot decode a task's result: this program does not support codec {first}"
+                "it is another task's result, in a serialization format (number {first}) that \
+                 this release of allhands does not know"
             ));
         };
         if C::PLAIN && theirs == codec && strings.len() == 1 {
@@ -76,7 +77,9 @@ fn fill(
     place: usize,
 ) -> Result<Vec<u8>, Cause> {
     let damaged = || Cause::Program {
-        message: "an argument's reference to another task's result was damaged in transit".into(),
+        message: "an argument's reference to another task's result is invalid; this is a bug in \
+             allhands"
+            .into(),
     };
     let Some(StandIn::Outcomes(Filling { made_by, of, .. })) = StandIn::from_bytes(string) else {
         return Err(damaged());
@@ -106,7 +109,9 @@ fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
     let Awaited { task: root, .. } = named.promise.of();
     let failed = |message: String| Cause::DependencyFailed { root, message };
     let execution = Untyped::leading_to(&named.promise);
-    let read = execution.wait_read(None).ok_or_else(|| failed("has not ended".into()))?;
+    let read = execution.wait_read(None).ok_or_else(|| {
+        failed("the wait for its result ended too early; this is a bug in allhands".into())
+    })?;
     let (tag, codec, value) = read.map_err(|why| failed(why.to_string()))?;
     let bytes = value.bytes();
     match tag {

@@ -74,7 +74,9 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
         return Some(Ok((*tag, *codec, Value::Short(bytes.clone()))));
     }
     let Some(reference) = BlobRef::from_bytes(bytes) else {
-        return Some(Err(undecodable("the task's result was damaged")));
+        return Some(Err(undecodable(
+            "the record of where it is stored is invalid; this is a bug in allhands",
+        )));
     };
     let long = match promise.poll_long(reference, waker)? {
         Ok(Long::Here(blob, _)) => blob.map(0..reference.bytes).map_err(|error| error.to_string()),
@@ -83,7 +85,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
         }
         Err(why) => Err(why.clone()),
     };
-    let lost = |why| undecodable(format!("its {} bytes: {why}", reference.bytes));
+    let lost = |why| undecodable(format!("{why} (the result has {} bytes)", reference.bytes));
     Some(long.map(|map| (DONE, *codec, Value::Long(map))).map_err(lost))
 }
 
@@ -97,9 +99,10 @@ pub(super) fn missing(promise: &Arc<Promise>) -> Option<Awaited> {
 pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     match Codec::from_byte(codec) {
         Some(codec) => TaskErrorKind::failed(Bytes::copy_from_slice(bytes), codec),
-        None => {
-            undecodable("cannot decode the task's error: this program does not support its codec")
-        }
+        None => undecodable(
+            "the task returned an error in a serialization format that this release of \
+             allhands does not know",
+        ),
     }
 }
 
@@ -121,7 +124,10 @@ fn kind_of(end: &End) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
         (End::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
-        (_, None) => undecodable("the task's batch ended without a result for this task"),
+        (_, None) => undecodable(
+            "the cluster reported the task as finished, but sent no result; this is a bug in \
+             allhands",
+        ),
     }
 }
 
@@ -256,10 +262,7 @@ impl Untyped {
                 handle::reading(&self.promise, &self.keep_alive, decode)
                     .map_err(|error| self.unlike(expected.name, &error))
             }
-            _ => {
-                Err("the task's result was damaged, or comes from another release of allhands"
-                    .into())
-            }
+            _ => Err("it is damaged, or comes from another release of allhands".into()),
         };
         read.map_err(|message| self.error_of(undecodable(message)))
     }
@@ -301,8 +304,10 @@ impl Untyped {
                 }
                 Err(error) => self.error_of(undecodable(error)),
             },
-            _ => self
-                .error_of(undecodable("the task's result comes from another release of allhands")),
+            _ => self.error_of(undecodable(
+                "its format is unknown, so it probably comes from a newer release of \
+                 allhands",
+            )),
         }
     }
 

@@ -263,8 +263,8 @@ pub(crate) fn of_promise(promise: &promise::Promise) -> Option<&'static Entry> {
 /// A name is not that of a function of this program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "no function at module {}, offset {:#x} of this program: the executor runs a different \
-     program from the client, or the message was damaged",
+    "the worker's copy of the program does not contain the requested function (module {}, \
+     offset {:#x}): either the call comes from a different build, or this is a bug in allhands",
     name.module,
     name.offset
 )]
@@ -441,7 +441,9 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
     const ENTRY: &'static Entry = {
         assert!(
             size_of::<F>() == 0,
-            "this predicate captures a variable, or is a function pointer: it runs in another process"
+            "this retry predicate captures a variable, or is a function pointer, so it cannot \
+             be sent to a worker: pass a function by its name, or a closure that captures \
+             nothing"
         );
         &Entry {
             magic: MAGIC,

@@ -144,7 +144,13 @@ pub(crate) fn call_recurs<R: Recurs>(
     out: &mut Vec<u8>,
 ) -> CallStatus {
     let bad = |message: String| CallStatus::BadResult { message };
-    let [result] = strings else { return bad("the task's result was damaged in transit".into()) };
+    let [result] = strings else {
+        return bad(
+            "one run of this recurrent task did not produce exactly one result; this is a bug in \
+             allhands"
+                .into(),
+        );
+    };
     let value = match decode::<R>(codec, result) {
         Ok(result) => result.value(),
         Err(error) => return bad(error.to_string()),

@@ -180,7 +180,10 @@ fn read<C: Arg>(bytes: &[u8]) -> C {
             task::refuse(None);
             panic!("cannot decode the context of `map_with`: {error}")
         }
-        None => panic!("the context of `map_with` was damaged in transit"),
+        None => panic!(
+            "the context of `map_with` is missing or has an unknown format; this is a bug in \
+             allhands"
+        ),
     }
 }
 

@@ -167,7 +167,7 @@ impl Options {
             check_group(group).map_err(Reason::Option)?;
         }
         if self.resume.as_ref().is_some_and(|name| check_group(name).is_err()) {
-            return Err(Reason::Option("the name of a run must be 1 to 128 bytes long"));
+            return Err(Reason::Option("the name passed to `resume` must be 1 to 128 bytes long"));
         }
         if stop_after == Some(0) {
             return Err(Reason::Option(

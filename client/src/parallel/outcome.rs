@@ -91,8 +91,7 @@ impl Run {
                 self.error(arrived, row, index, TaskErrorKind::failed(bytes, codec))
             }
             _ => {
-                let damaged =
-                    "the task's result was damaged, or comes from another release of allhands";
+                let damaged = "it is damaged, or comes from another release of allhands";
                 let kind = TaskErrorKind::Undecodable { message: damaged.into() };
                 self.error(arrived, row, index, kind)
             }

@@ -27,7 +27,9 @@ impl<R, F: Fn(R, R) -> R + NoCapture> Function<(Vec<R>,)> for Reduce<F> {
     fn invoke(&self, (results,): (Vec<R>,)) -> R {
         match results.into_iter().reduce(&self.0) {
             Some(one) => one,
-            None => panic!("cannot reduce an empty list of results"),
+            None => {
+                panic!("a reduce step received no results to combine; this is a bug in allhands")
+            }
         }
     }
 

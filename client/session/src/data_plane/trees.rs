@@ -122,7 +122,11 @@ impl DataPlane {
             let thread = std::thread::Builder::new().name("allhands-pack".into());
             match thread.spawn(move || served.work(&plane)) {
                 Ok(_) => state.threads += 1,
-                Err(error) => state.failure = Some(format!("cannot start a thread: {error}")),
+                Err(error) => {
+                    state.failure = Some(format!(
+                        "the calling program cannot start a thread to pack its files: {error}"
+                    ))
+                }
             }
         }
         let ready = |pack: &PackId| Some((*pack, state.blobs.get(pack)?.0));

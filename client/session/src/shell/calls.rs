@@ -211,7 +211,7 @@ impl Shell {
         if tasks > 0 {
             notice(format_args!(
                 "this program was disconnected for longer than its lease (the cluster's grace \
-                 period); resubmitting its unfinished calls: {tasks}"
+                 period); resubmitting its unfinished calls ({tasks} in all)"
             ));
         }
     }

@@ -108,7 +108,7 @@ impl Shell {
             self.not_again(
                 blob,
                 waiting,
-                "the result of rerunning the task was damaged in transit",
+                "the task was run again to recompute the result, but the new result is unreadable",
             );
             return true;
         };
@@ -178,7 +178,10 @@ impl Shell {
         match replaced {
             Ok(ready) => self.hand_on(ready),
             Err(error) => {
-                let why = format!("the task was run again to recompute the result, but {error}");
+                let why = format!(
+                    "the task was run again to recompute the result, but the new result is \
+                     unusable: {error}"
+                );
                 self.result_is(blob, &Err(why));
             }
         }

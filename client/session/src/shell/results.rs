@@ -140,7 +140,7 @@ impl Shell {
         let fetched = self.data.data_plane().map(|data_plane| data_plane.fetch(result));
         if let Some(Err(error)) = fetched {
             let why = allhands_common::chain::chain(&error);
-            self.result_is(result.id, &Err(format!("the result cannot be fetched: {why}")));
+            self.result_is(result.id, &Err(format!("the download did not start: {why}")));
         }
     }
 

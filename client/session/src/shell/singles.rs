@@ -136,7 +136,9 @@ impl Shell {
     /// Adds the single call in `cut` to the open batch for `spec`.
     pub(super) fn join_singles(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: Cut) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
-            let end = End::Unreadable("the call's serialized arguments are damaged".into());
+            let end = End::Unreadable(
+                "the call was never sent, because a bug in allhands damaged its arguments".into(),
+            );
             return call.inbox.end(call.part, end);
         };
         let mut strings = [&[][..]; ARITY_MAX];

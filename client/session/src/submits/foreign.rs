@@ -99,7 +99,7 @@ impl Session {
         let first = waiting.len() == 1;
         drop(table);
         if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
-            let why = format!("the result cannot be fetched: {}", chain(&error));
+            let why = format!("the download did not start: {}", chain(&error));
             self.submits_fetched(reference.id, &Err(why));
         }
     }

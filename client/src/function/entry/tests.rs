@@ -80,7 +80,7 @@ fn forged_function_ids_are_refused() {
     ] {
         let error = Entry::resolve(name).unwrap_err();
         assert_eq!(error, UnknownFunction { name });
-        assert!(error.to_string().starts_with("no function at module"), "{error}");
+        assert!(error.to_string().contains("does not contain the requested function"), "{error}");
     }
 }
 

@@ -58,7 +58,7 @@ fn first_panic_ends_the_run_and_the_error_gives_its_location() {
     assert!(location.contains("parallel/tests.rs"), "{location}");
     let text = error.to_string();
     assert!(text.starts_with("task 3, allhands::parallel::tests::fails_at_three(3)"), "{text}");
-    assert!(text.ends_with("three is too much (try 1)"), "{text}");
+    assert!(text.ends_with("three is too much"), "{text}");
     assert_eq!(error.partial::<u64>(), [Some(0), Some(1), Some(2), None]);
 }
 
