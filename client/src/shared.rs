@@ -254,7 +254,8 @@ impl<T: Pod> Shared<[T]> {
         let elements = shape.iter().try_fold(1usize, |product, axis| product.checked_mul(*axis));
         if elements != Some(self.len()) {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{} elements cannot have the shape {shape:?}",
+                "cannot reshape a shared array of {} elements to {shape:?}: the number of \
+                 elements must stay the same",
                 self.len()
             ))));
         }
@@ -271,7 +272,8 @@ impl<T: Pod> Shared<[T]> {
         let elements = bytes / size_of_element::<U>();
         if elements * size_of_element::<U>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{bytes} bytes are not a multiple of the element size ({} bytes)",
+                "cannot cast a shared array of {bytes} bytes: that is not a multiple of the new \
+                 element size ({} bytes)",
                 size_of::<U>()
             ))));
         }

@@ -42,10 +42,10 @@ pub struct Manifest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
     /// The number of chunks does not match the length.
-    #[error("a blob of {bytes} bytes has {wanted} chunks, not {chunks}")]
+    #[error("a blob of {bytes} bytes must have {wanted} chunks, but {chunks} are listed")]
     Chunks { bytes: u64, wanted: u64, chunks: usize },
     /// The blob exceeds [`CHUNKS_MAX`] chunks.
-    #[error("a blob of {0} bytes is too long: at most {max} bytes", max = u64::from(CHUNKS_MAX) * u64::from(CHUNK_BYTES))]
+    #[error("the data has {0} bytes, the limit is {max}", max = u64::from(CHUNKS_MAX) * u64::from(CHUNK_BYTES))]
     TooLong(u64),
 }
 
@@ -159,7 +159,11 @@ impl fmt::Display for Content {
         match self {
             Self::Blob { id, bytes } => write!(f, "blob {id} of {bytes} bytes"),
             Self::File(file) => {
-                write!(f, "file {}:{} of {} bytes", file.device, file.inode, file.bytes)
+                write!(
+                    f,
+                    "file (device {}, inode {}) of {} bytes",
+                    file.device, file.inode, file.bytes
+                )
             }
         }
     }

@@ -302,16 +302,13 @@ pub enum FrameError {
          older one: only consecutive releases are compatible"
     )]
     Version { theirs: u16, ours: u16 },
-    #[error("unknown kind of frame {code}")]
+    #[error("the frame's kind ({code}) is unknown to this release")]
     UnknownKind { code: u16 },
     #[error("received a frame of kind {got:?} on a connection that expects {expected:?}")]
     OtherKind { expected: Kind, got: Kind },
     #[error("the head of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
     HeadTooLong { kind: Kind, bytes: u64, max: u32 },
-    #[error(
-        "the payload of a {kind:?} frame is {bytes} bytes long, the limit is {max}; send it as a \
-         blob"
-    )]
+    #[error("the payload of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
     BulkTooLong { kind: Kind, bytes: u64, max: u32 },
 }
 

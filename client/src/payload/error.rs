@@ -80,8 +80,7 @@ impl DecodeError {
     pub(super) fn unreadable(type_name: &'static str) -> Self {
         Self::new(
             type_name,
-            "the value was serialized in a write-only format (meant for hashing), so it cannot be \
-             deserialized",
+            "there is no decoder for the value's format; this is a bug in allhands",
         )
     }
 

@@ -57,8 +57,12 @@ impl Head {
         let no_npy = |error: &dyn std::fmt::Display| {
             wrong(path, format_args!("is not a .npy file: {error}"))
         };
+        let unread = |error: std::io::Error| match error.kind() {
+            std::io::ErrorKind::UnexpectedEof => no_npy(&"it is too short for NumPy's header"),
+            _ => wrong(path, format_args!("cannot be read: {error}")),
+        };
         let mut bytes = vec![0; 10];
-        file.read_exact(&mut bytes).map_err(|error| no_npy(&error))?;
+        file.read_exact(&mut bytes).map_err(unread)?;
         if bytes.starts_with(b"PK") {
             return Err(wrong(
                 path,
@@ -66,20 +70,20 @@ impl Head {
             ));
         }
         if !bytes.starts_with(b"\x93NUMPY") {
-            return Err(no_npy(&"the magic number is missing"));
+            return Err(no_npy(&"it does not start with NumPy's header"));
         }
         // From version 2 on the length has four bytes.
         let length = if bytes[6] == 1 {
             usize::from(u16::from_le_bytes([bytes[8], bytes[9]]))
         } else {
             let mut rest = [0; 2];
-            file.read_exact(&mut rest).map_err(|error| no_npy(&error))?;
+            file.read_exact(&mut rest).map_err(unread)?;
             bytes.extend(rest);
             u32::from_le_bytes([bytes[8], bytes[9], rest[0], rest[1]]) as usize
         };
         let start = bytes.len();
         let read = file.take(length as u64).read_to_end(&mut bytes);
-        read.map_err(|error| no_npy(&error))?;
+        read.map_err(unread)?;
         without_long_numbers(&mut bytes[start..]);
         let npy = NpyFile::new(&bytes[..]).map_err(|error| no_npy(&error))?;
         let shape = npy.shape().iter().map(|axis| *axis as usize).collect();
@@ -231,7 +235,10 @@ impl<T: Number> Shared<[T]> {
             "b1" => convert::<bool, T>(path, &head, file, |n| T::of_integer(n.into())),
             _ => Err(wrong(
                 path,
-                format_args!("holds elements of the type {descr}, which are not numbers"),
+                format_args!(
+                    "holds elements of the type {descr}, but `convert_npy` reads only integers, \
+                     booleans, float32 and float64"
+                ),
             )),
         }?;
         if head.is_by_column() { flat.to_row_major(&head.shape) } else { flat.reshape(&head.shape) }

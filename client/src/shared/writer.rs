@@ -173,7 +173,10 @@ fn joined(stored: JoinHandle<Result<Stored>>) -> Result<Stored> {
 }
 
 fn failed_before() -> Error {
-    Error::data(io::Error::new(io::ErrorKind::BrokenPipe, "an earlier write failed"))
+    Error::data(io::Error::new(
+        io::ErrorKind::BrokenPipe,
+        "an earlier write to this `ArrayWriter` failed: start again with a new one",
+    ))
 }
 
 impl io::Write for ArrayWriter<u8> {

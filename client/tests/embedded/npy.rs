@@ -52,5 +52,5 @@ fn npy_dtype_and_byte_order_are_converted_on_request() {
     assert_eq!(&Shared::<[i64]>::convert_npy(&path).unwrap()[..], [-2, 7, 300, 8]);
     save(&path, "<U1", false, "1,", &[0; 4]);
     let error = Shared::<[u8]>::convert_npy(&path).unwrap_err().to_string();
-    assert!(error.contains("are not numbers"), "{error}");
+    assert!(error.contains("reads only integers"), "{error}");
 }

@@ -62,14 +62,16 @@ pub enum Refusal {
          upgrade the older one: only consecutive releases are compatible"
     )]
     Version { theirs: u16, ours: u16 },
-    #[error("the connection is meant for cluster {theirs}, but this is cluster {ours}")]
+    #[error(
+        "the connecting side belongs to cluster {theirs}, the accepting side to cluster {ours}"
+    )]
     Cluster { theirs: ClusterId, ours: ClusterId },
     #[error(
         "a {opener} may not open a {purpose} link to a {acceptor}; connect with a certificate \
          that was issued for another role"
     )]
     Role { opener: Role, purpose: Purpose, acceptor: Role },
-    #[error("too many links are open; try again in a moment")]
+    #[error("the accepting side has too many connections open; try again in a moment")]
     Busy,
     #[error(
         "this coordinator serves {limit} programs, which is its limit; wait until some have ended, or start the coordinators \

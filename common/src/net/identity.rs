@@ -230,7 +230,10 @@ impl IdentityInner {
             Err(error) => {
                 let cause = chain(&error);
                 if current.complaint.is_due(&cause, Instant::now()) {
-                    tracing::warn!(cause, "cannot use the new certificate");
+                    tracing::warn!(
+                        cause,
+                        "cannot reload the certificate, so the previous one stays in use"
+                    );
                 }
             }
         }

@@ -153,9 +153,10 @@ impl Agent {
         let mut first = range.start;
         for bytes in segments {
             let Ok(segment) = Segment::parse(bytes.bytes) else {
-                let message = "cannot decode the task arguments that the leader sent: see the \
-                     leading coordinator's log"
-                    .into();
+                let message =
+                    "the worker cannot decode the task's arguments, as the leading coordinator \
+                     sent them: see that coordinator's log"
+                        .into();
                 return refuse(self, RangeEnd::Refused { cause: Cause::Program { message } });
             };
             let tasks = segment.tasks();

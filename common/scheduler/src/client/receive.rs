@@ -214,11 +214,7 @@ impl Client {
         }
         if batch.is_wanted() {
             out.push(Action::End { batch: id, end });
-            self.cancel(
-                id,
-                "the batch is cancelled because the cluster refused to accept some of its tasks"
-                    .into(),
-            );
+            self.cancel(id, "the cluster refused to accept other tasks of the same call".into());
         }
     }
 

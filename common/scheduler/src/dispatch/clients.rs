@@ -543,13 +543,19 @@ fn appended(batch: BatchId, batch_state: &Batch) -> Appended {
 pub(super) fn refusal(spec: &allhands_common::policy::BatchSpec) -> Option<String> {
     let policy = &spec.policy;
     if policy.n_jobs == 0 {
-        return Some("n_jobs is 0: give the number of tasks that may run at once, or -1".into());
+        return Some(
+            "n_jobs is 0: give the number of tasks that may run at once, or -1 for all slots"
+                .into(),
+        );
     }
     if policy.batch_size == Some(0) {
-        return Some("batch_size is 0: give a number of tasks, or leave it adaptive".into());
+        return Some(
+            "batch_size is 0: set it to 1 or more, or leave it unset so that allhands chooses"
+                .into(),
+        );
     }
     if policy.resources.cpus == 0 {
-        return Some("the tasks need 0 cpus: a task occupies at least one slot".into());
+        return Some("the tasks ask for 0 cpus: ask for at least 1".into());
     }
     if spec.functions.is_empty() {
         return Some("the submitted batch of tasks has no function to call".into());

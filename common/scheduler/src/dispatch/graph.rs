@@ -535,14 +535,12 @@ fn failed(end: TaskId, fate: Fate<'_>) -> Cause {
         Fate::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
         Fate::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
         Fate::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
-        Fate::Fault(FaultKind::Cycle) => (
-            end,
-            "can never finish: it returned a handle on a task whose result depends on itself"
-                .into(),
-        ),
+        Fate::Fault(FaultKind::Cycle) => {
+            (end, "it returned a handle on a task whose result depends on itself (a cycle)".into())
+        }
         Fate::Stopped(rest) => (end, rest.cause.to_string()),
         Fate::Unknown | Fate::Unfinished | Fate::Value | Fate::Forwarded(_) => {
-            (end, "has neither a result nor an error on record".into())
+            (end, "the cluster has no record of its result or error".into())
         }
     };
     Cause::DependencyFailed { root, message }

@@ -221,5 +221,5 @@ fn child_call_that_requests_zero_cpus_fails() {
         runs_and_waits(&mut leader, (0, Policy::default()), needs(Resources::cpus(0)));
     assert_eq!((begun(&actions), gives(&actions)), (vec![], vec![(1, on)]));
     let cause = leader.cause(on).unwrap().to_string();
-    assert!(cause.contains("the tasks need 0 cpus"), "{cause}");
+    assert!(cause.contains("the tasks ask for 0 cpus"), "{cause}");
 }

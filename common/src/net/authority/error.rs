@@ -40,9 +40,7 @@ pub enum AuthorityError {
     Request { source: rcgen::Error },
     #[error("the request's key differs from that of the certificate being renewed")]
     OtherKey,
-    #[error(
-        "the generated certificate is not a valid allhands certificate; this is a bug in allhands"
-    )]
+    #[error("cannot read back the certificate just generated (this is a bug in allhands)")]
     Unreadable { source: PeerIdentityError },
     #[error("cannot generate a certificate")]
     Generate { source: rcgen::Error },

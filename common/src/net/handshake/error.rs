@@ -15,7 +15,7 @@ pub enum OpenError {
     Refused { peer: Arc<str>, source: Refusal },
     #[error("{peer} did not answer the connection request in time")]
     NoAnswer { peer: Arc<str> },
-    #[error("cannot open a stream to the peer")]
+    #[error("the connection request failed")]
     Link {
         #[from]
         source: LinkError,
@@ -48,7 +48,7 @@ pub enum AdmitError {
     Silent { peer: Arc<str> },
     #[error("the connection to {peer} was lost")]
     Gone { peer: Arc<str>, source: Cause },
-    #[error("the link handshake failed")]
+    #[error("cannot accept a connection request")]
     Link {
         #[from]
         source: LinkError,

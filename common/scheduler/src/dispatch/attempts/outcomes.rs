@@ -61,7 +61,10 @@ impl AttemptHandler<'_> {
         let batch = origin.batch;
         let whole = Segment::parse(bytes).ok().filter(|seg| seg.tasks() == range.len());
         let Some(segment) = whole else {
-            let message = "the worker sent invalid task results: upgrade the worker".into();
+            let message =
+                "the coordinator cannot decode the results that the worker sent; if both run the \
+                 same release, this is a bug in allhands"
+                    .into();
             self.unsettle(origin, range);
             return self.fail(origin, range, Cause::Program { message }, out);
         };
