@@ -44,8 +44,9 @@ impl Platform {
     pub fn obstacle(&self, worker: &Self) -> Option<String> {
         if (&self.arch, &self.os) != (&worker.arch, &worker.os) {
             return Some(alloc::format!(
-                "the program is built for {}-{}, the worker is {}-{}: build it for the worker's \
-                 target; start a Python program from a machine of the worker's architecture",
+                "the program is built for {}-{}, the worker is {}-{}: if it is a Rust program, \
+                 build it for the worker's target; if it is a Python program, start it from a \
+                 machine of the worker's architecture",
                 self.arch,
                 self.os,
                 worker.arch,

@@ -105,7 +105,8 @@ pub enum TrustError {
     )]
     Used,
     #[error(
-        "the token is for a {theirs}, not for a {ours}; use the line that `allhands token create` printed"
+        "the token is for a {theirs}, not for a {ours}; run the exact command that `allhands token \
+         create` printed with this token"
     )]
     OtherRole {
         /// The token's role.

@@ -169,7 +169,10 @@ pub enum JoinRefusal {
          restart the coordinator"
     )]
     NoIssuer { coordinator: String },
-    #[error("cannot decode the request; run the same release of allhands on both sides")]
+    #[error(
+        "the coordinator cannot read or sign the request for a certificate; see its log, and check \
+         that both sides run the same release of allhands"
+    )]
     Unreadable,
 }
 

@@ -118,12 +118,12 @@ pub enum PeerIdentityError {
     Unreadable { source: x509_parser::error::X509Error },
     #[error("the certificate names no role; issue one with `allhands init`")]
     NoRole,
-    #[error("the certificate belongs to cluster {theirs}, this is cluster {ours}")]
+    #[error("the certificate belongs to cluster {theirs}, but this is cluster {ours}")]
     OtherCluster { theirs: ClusterId, ours: ClusterId },
     #[error("the certificate's role {uri:?} is not of the form allhands://CLUSTER/role/ROLE/NAME")]
     BadRole { uri: String },
     #[error(
-        "the certificate is invalid: it is for a {role}, but lacks the DNS name that allhands \
+        "the certificate is invalid: it has the role {role}, but lacks the DNS name that allhands \
          puts in every {role} certificate"
     )]
     OtherHost { role: Role },

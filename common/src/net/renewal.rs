@@ -86,16 +86,15 @@ pub async fn serve(
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
     #[error(
-        "the certificate of a {role} is not renewed automatically: create a new one with \
-         `allhands init DIR --add {role}:NAME`, and copy it into {folder}; this process reloads \
-         it from there"
+        "{role} certificates are not renewed automatically: create a new one with `allhands init \
+         DIR --add {role}:NAME`, and copy it into {folder}; this process reloads it from there"
     )]
     ByHand { role: Role, folder: PathBuf },
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("cannot use the certificate's key")]
+    #[error("cannot make a renewal request with this worker's private key")]
     Key(#[from] AuthorityError),
-    #[error("cannot open a socket")]
+    #[error("cannot prepare a connection to the coordinators")]
     Socket(#[from] BindError),
     #[error("no coordinator renewed the certificate{tried}")]
     Nobody { tried: String },

@@ -43,9 +43,11 @@ pub enum TlsError {
     Root { source: rustls::Error },
     #[error("cannot build a verifier for client certificates")]
     Verifier { source: VerifierBuilderError },
-    #[error("the TLS provider lacks TLS 1.3")]
+    #[error("the built-in TLS library lacks TLS 1.3 (this is a bug in allhands)")]
     Config { source: rustls::Error },
-    #[error("the TLS provider lacks the cipher suite that QUIC starts with")]
+    #[error(
+        "the built-in TLS library lacks a cipher suite that QUIC needs (this is a bug in allhands)"
+    )]
     Suite { source: NoInitialCipherSuite },
     #[error("the key cannot be used with the certificate")]
     Key { source: rustls::Error },

@@ -361,8 +361,8 @@ impl Carries for FromExecutor {
 pub enum FrameError {
     /// Its header announces more than a frame may have.
     #[error(
-        "a frame with a {head}-byte head and a {bulk}-byte payload exceeds the limits of \
-         {HEAD_BYTES_MAX} and {BULK_BYTES_MAX}"
+        "a message between the worker and an executor is too large: its header has {head} bytes \
+         (limit {HEAD_BYTES_MAX}), and its payload has {bulk} bytes (limit {BULK_BYTES_MAX})"
     )]
     TooLong {
         /// Bytes of the head.
@@ -371,10 +371,10 @@ pub enum FrameError {
         bulk: usize,
     },
     /// Its head is not a message.
-    #[error("cannot decode a frame's header")]
+    #[error("a message between the worker and an executor has an invalid header")]
     Head(#[from] DecodeError),
     /// Its bulk is not what its head announces.
-    #[error("a frame's payload does not match its header")]
+    #[error("a message between the worker and an executor has a payload of the wrong length")]
     Bulk(#[from] BulkMismatch),
 }
 

@@ -22,7 +22,10 @@ use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 #[derive(Debug, thiserror::Error)]
 pub enum MapError {
     /// The file ends before the range does: it is not the file that the range was made for.
-    #[error("cannot map bytes {offset}..{end} of a file that has {bytes} bytes")]
+    #[error(
+        "the file is shorter than expected: it has {bytes} bytes, but bytes {offset}..{end} are \
+         needed"
+    )]
     Short {
         offset: u64,
         end: u64,
@@ -30,7 +33,7 @@ pub enum MapError {
         bytes: u64,
     },
     /// A system call failed. Trying again can help if memory was short.
-    #[error("cannot map {bytes} bytes of a file")]
+    #[error("mapping {bytes} bytes of a file into memory failed")]
     System {
         bytes: u64,
         #[source]
@@ -120,8 +123,8 @@ impl fmt::Debug for PrivateMap {
 
 /// The message printed on SIGBUS.
 const SIGBUS_MESSAGE: &str = "allhands: SIGBUS: this program read past the end of a mapped file. \
-     The file behind a shared array was truncated, or a disk has failed. Write changes to a new \
-     file while a file is in use.\n";
+     The file behind a shared array was truncated, or a disk has failed. Do not modify a file \
+     while a shared array uses it.\n";
 
 /// The SIGBUS action before [`say_when_cut`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();

@@ -66,8 +66,8 @@ pub fn explain(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Advice on raising the limit.
-pub const RAISE: &str =
-    "raise the open-file limit with `ulimit -Hn`, or with LimitNOFILE= in a systemd service";
+pub const RAISE: &str = "raise the open-file limit with `ulimit -Hn NUMBER` as root, or with \
+     LimitNOFILE= in a systemd service";
 
 /// The soft limit, and the pair of soft and hard limit.
 fn limits() -> (u64, Rlimit) {

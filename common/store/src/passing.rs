@@ -93,7 +93,10 @@ pub fn receive(socket: impl AsFd, bytes_max: usize) -> io::Result<(Vec<u8>, Vec<
     };
     let (got, files) = got;
     if got.flags.contains(ReturnFlags::TRUNC) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message exceeds the size limit"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a message from another process on this machine exceeds the size limit",
+        ));
     }
     if got.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::new(io::ErrorKind::QuotaExceeded, "too many files are open"));

@@ -18,8 +18,8 @@ use crate::net::tls::TlsError;
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
-        "no coordinator accepted this machine; the addresses and the token must come from one \
-         line printed by `allhands token create`{tried}"
+        "no coordinator accepted this machine's request to join:{tried}\nif these are the wrong \
+         addresses for this token, copy both from one line printed by `allhands token create`"
     )]
     Nobody { tried: String },
     #[error("the cluster refused this machine: {0}")]
@@ -28,13 +28,13 @@ pub enum JoinError {
         "the coordinator's certificate authority does not match the token; this is a bug in allhands"
     )]
     OtherAuthority,
-    #[error("there is no address to connect to")]
+    #[error("the host name resolves to no IP address")]
     Nowhere,
     #[error(transparent)]
     Unknown(#[from] PlaceError),
     #[error("cannot open a socket")]
     Socket(#[from] io::Error),
-    #[error("cannot dial {address}")]
+    #[error("cannot start a connection to {address}")]
     Invalid { address: SocketAddr, source: quinn::ConnectError },
     #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
@@ -42,7 +42,7 @@ pub enum JoinError {
     Exchange(#[from] ServeError),
     #[error("cannot set up TLS with the join token")]
     Tls(#[from] TlsError),
-    #[error("cannot generate a key")]
+    #[error("cannot create this machine's identity")]
     Key(#[from] AuthorityError),
     #[error("cannot use the certificate that the cluster issued")]
     Identity(#[from] IdentityError),

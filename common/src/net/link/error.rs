@@ -12,7 +12,7 @@ use crate::net::cause::Cause;
 /// Why a frame was not sent, or none was received. Every variant names the peer.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LinkError {
-    #[error("cannot send a frame to {peer}")]
+    #[error("a message to {peer} is too large to send")]
     Oversized { peer: Arc<str>, source: FrameError },
     #[error("cannot encode a message to {peer}")]
     Encode { peer: Arc<str>, source: EncodeError },
@@ -22,11 +22,11 @@ pub enum LinkError {
     Decode { peer: Arc<str>, source: DecodeError },
     #[error("{peer} sent a message whose payload does not match its header")]
     Bulk { peer: Arc<str>, source: BulkMismatch },
-    #[error("{peer} ended the link in the middle of a frame")]
+    #[error("{peer} ended the link in the middle of a message")]
     Truncated { peer: Arc<str> },
     #[error("{peer} aborted the link")]
     Abandoned { peer: Arc<str> },
-    #[error("{peer} no longer receives on the link")]
+    #[error("{peer} has stopped reading messages from this process")]
     Stopped { peer: Arc<str> },
     #[error("the link to {peer} failed before and cannot be used any more")]
     Over { peer: Arc<str> },

@@ -30,8 +30,8 @@ pub enum OpenStoreError {
     },
     /// Another version or another program wrote it. Trying again cannot help.
     #[error(
-        "the data store has an unsupported format, according to {path}: remove {dir}; its data \
-         will be fetched again"
+        "the data store's marker file {path} is damaged, or was written by another release of \
+         allhands: remove {dir}; its data will be fetched again"
     )]
     Stamp { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.
@@ -192,7 +192,7 @@ pub enum PutError {
     #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
     TooLong,
     /// The source of the bytes failed.
-    #[error("cannot read the input")]
+    #[error("cannot read the data to be stored")]
     Source(#[source] io::Error),
     /// An I/O error. Trying again may help.
     #[error("cannot write to {path}{}", file_system_hint(source))]

@@ -18,13 +18,15 @@ use crate::threads;
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
     /// A chunk that should be here cannot be checked.
-    #[error("cannot verify the part that is already on disk")]
+    #[error("cannot verify the part of the data that is already on this machine's disk")]
     Check(#[source] ReadError),
     /// There is no space for the missing chunks.
     #[error(transparent)]
     NoSpace(ReserveError),
     /// A chunk that another blob has cannot be written.
-    #[error("cannot copy a part that is already on disk in another file")]
+    #[error(
+        "another file on this machine already holds part of the data, but copying that part failed"
+    )]
     Copy(#[source] WriteError),
 }
 

@@ -11,7 +11,7 @@ use crate::map::MapError;
 #[derive(Debug, thiserror::Error)]
 pub enum InPlaceError {
     /// An I/O error.
-    #[error("cannot map {path} as a shared array: {what} failed")]
+    #[error("cannot use the file {path}: {what} failed")]
     Io {
         path: PathBuf,
         /// The operation that failed.
@@ -21,14 +21,14 @@ pub enum InPlaceError {
     },
     /// It is a directory, a pipe, or the like. Trying again cannot help.
     #[error(
-        "cannot map {path} as a shared array: it is not a regular file; read its content and \
-         store that with `put`"
+        "{path} is not a regular file: give the path of one, or, for a pipe or device, read its \
+         content and store that with `put`"
     )]
     NotAFile { path: PathBuf },
     /// The file has changed. Opening it again helps once nobody writes it.
     #[error(
-        "{path} was changed after it was opened: open it again; to avoid this, write changes to a \
-         new file instead"
+        "{path} was changed after it was opened: open it again, and do not modify a file while a \
+         shared array uses it"
     )]
     Changed { path: PathBuf },
     /// The position is beyond the file's end. Trying again cannot help.

@@ -70,8 +70,9 @@ impl core::fmt::Display for Lost<'_> {
         match closed {
             [] => write!(
                 f,
-                "blob {blob} is lost: no node has its missing chunks (asked: {asked}{absent}); \
-                 store the data again with `put`, or rerun the task that produced it"
+                "blob {blob} is lost: no node has the parts that this machine lacks (nodes asked: \
+                 {asked}{absent}); store the data again with `put`, or rerun the task that \
+                 produced it"
             ),
             [first, rest @ ..] => {
                 write!(
@@ -79,7 +80,11 @@ impl core::fmt::Display for Lost<'_> {
                     "cannot fetch blob {blob}: {asked} may have it, but nothing answers at {first}"
                 )?;
                 rest.iter().try_for_each(|address| write!(f, ", {address}"))?;
-                write!(f, " (UDP); allow that traffic in the firewall{absent}")
+                write!(
+                    f,
+                    " (UDP); check that allhands still runs there, and that the firewall allows \
+                     that traffic{absent}"
+                )
             }
         }
     }
@@ -121,7 +126,7 @@ impl core::fmt::Display for Missing<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self.0 {
             Some(chunks) => write!(f, ": {chunks} chunks are missing"),
-            None => f.write_str(": the blob's list of chunks is missing"),
+            None => f.write_str(": its download has not begun"),
         }
     }
 }
