@@ -72,8 +72,8 @@ enum Refusal {
     )]
     Elsewhere { id: NodeId, at: String },
     #[error(
-        "the cluster would stop after this change: it would need {} of the coordinators {}, and \
-         cannot reach {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
+        "the cluster would stop after this change: it would need {} of its coordinators (ids {}) \
+         running, and cannot reach those with ids {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
     )]
     Majority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
@@ -244,7 +244,9 @@ impl MembershipChanger {
     /// Checks that a newcomer is really new, and starts sending it the log.
     async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<Answer, MembershipError> {
         let refused = |why: String| Ok(Answer::Refused(why));
-        let Ok(place) = Place::new(at) else { return refused(format!("{at} is not HOST:PORT")) };
+        let Ok(place) = Place::new(at) else {
+            return refused(format!("the address `{at}` does not have the form HOST:PORT"));
+        };
         if self.identity.is_revoked(&name_of(id)) {
             return refused(format!(
                 "coordinator {id} was removed, and numbers are never reused: give the new coordinator another number"

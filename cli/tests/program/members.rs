@@ -191,7 +191,7 @@ pub(crate) fn member_change_that_would_stop_the_cluster_is_refused() {
         (safe(&[&Newcomers::name(other)]).0 == Some(5)).then_some(())
     });
     let (code, _, error) = run(&mut dev.ask(["member", "remove", &other.to_string()]));
-    let says = format!("cannot reach {dead}");
+    let says = format!("cannot reach those with ids {dead}");
     assert!(code == Some(1) && error.contains(&says), "{error}");
     let (code, _, error) = run(&mut dev.ask(["member", "add", "4=127.0.0.1:9", "--patience", "1"]));
     assert!(code == Some(1) && error.contains("does not answer at 127.0.0.1:9"), "{error}");

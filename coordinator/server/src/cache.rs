@@ -424,7 +424,7 @@ impl Cache {
             match thread.spawn(move || service.run()) {
                 Ok(thread) => self.service = Some((requests, thread)),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot start the result cache's thread; lookups will miss");
+                    tracing::warn!(%error, "cannot start the result cache's thread; cached results will be computed again");
                     if let Request::LookUp { batch, range, .. } = request {
                         service::answer_nothing(batch, range, &self.answer);
                     }

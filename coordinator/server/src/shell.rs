@@ -375,7 +375,7 @@ impl Shell {
                     let encoded = match proposals::encode(entry) {
                         Ok(encoded) => encoded,
                         Err(error) => {
-                            tracing::error!(%error, "cannot encode a Raft log entry; dropping it");
+                            tracing::error!(%error, "cannot encode a Raft log entry (this is a bug in allhands); dropping it");
                             continue;
                         }
                     };

@@ -30,7 +30,7 @@ pub enum StartError {
     #[error(transparent)]
     Segments(#[from] OpenSegmentsError),
     /// Its folder of programs cannot be read.
-    #[error("cannot open the folder of stored executables {dir}")]
+    #[error("cannot open the folder of stored executables at {dir}")]
     Programs { dir: PathBuf, source: std::io::Error },
     /// A segment of an entry was not stored.
     #[error("the coordinator failed")]

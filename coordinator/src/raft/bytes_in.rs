@@ -13,7 +13,7 @@ impl<'a> BytesIn<'a> {
         let (front, rest) = self.0.split_at_checked(length).ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("truncated record: {length} bytes expected, {} left", self.0.len()),
+                format!("a stored record is truncated: {length} more bytes are expected, but only {} are left", self.0.len()),
             )
         })?;
         self.0 = rest;
@@ -48,7 +48,7 @@ impl<'a> BytesIn<'a> {
             0 => Ok(()),
             left => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{left} bytes left over after decoding a record"),
+                format!("a stored record has {left} unexpected bytes at its end"),
             )),
         }
     }

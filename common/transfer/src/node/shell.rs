@@ -233,7 +233,7 @@ impl Shell {
                 if let Err(error) = ended
                     && !error.is_cancelled()
                 {
-                    tracing::error!(%error, "a transfer task failed unexpectedly");
+                    tracing::error!(%error, "a data transfer panicked (this is a bug in allhands)");
                 }
             }
         }

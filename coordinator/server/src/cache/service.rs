@@ -185,7 +185,9 @@ impl Service {
         };
         // Half-done work is acceptable in a cache.
         if catch_unwind(AssertUnwindSafe(|| self.take(request))).is_err() {
-            tracing::error!("the result cache panicked while handling a request; continuing");
+            tracing::error!(
+                "the result cache panicked while handling a request (this is a bug in allhands); continuing"
+            );
             self.is_evicting = false;
             if let Some((batch, range)) = asked {
                 answer_nothing(batch, range, &self.answers);

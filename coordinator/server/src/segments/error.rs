@@ -9,10 +9,14 @@ use allhands_common::id::SegmentId;
 #[derive(Debug, thiserror::Error)]
 pub enum AppendError {
     /// Larger than a segment may be: it should have been a blob. Trying again cannot help.
-    #[error("task data segment {id} has {bytes} bytes, the limit is {max}")]
+    #[error(
+        "task data segment {id} has {bytes} bytes, more than the limit of {max} (this is a bug in allhands)"
+    )]
     TooLarge { id: SegmentId, bytes: usize, max: usize },
     /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot help.
-    #[error("task data segment {id} is already stored with different content")]
+    #[error(
+        "task data segment {id} is already stored with different content (this is a bug in allhands)"
+    )]
     Conflict { id: SegmentId },
     /// An earlier write or sync failed; the node must stop.
     #[error("cannot write task data: an earlier write to the disk failed")]

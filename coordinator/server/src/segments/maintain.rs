@@ -52,11 +52,11 @@ impl Segments {
         let syncs = self.shared.durability.syncs();
         for file in files {
             let done = if syncs { file.sync() } else { file.flush() };
-            done.map_err(|error| self.latch("sync", error))?;
+            done.map_err(|error| self.latch("syncing a file to disk", error))?;
         }
         if names && syncs {
             let synced = self.shared.disk.sync_directory(&self.shared.dir);
-            synced.map_err(|error| self.latch("sync of the directory", error))?;
+            synced.map_err(|error| self.latch("syncing the directory to disk", error))?;
         }
         for number in empty {
             let mut state = self.writable()?;
@@ -64,7 +64,7 @@ impl Segments {
                 state.index.forget_file(number);
                 let path = format::file_path(&self.shared.dir, number);
                 let removed = self.shared.disk.remove(&path);
-                removed.map_err(|error| self.failed("unlinking an empty file", error))?;
+                removed.map_err(|error| self.failed("deleting an empty file", error))?;
             }
         }
         Ok(())

@@ -38,8 +38,8 @@ pub enum OpenSegmentsError {
     },
     /// Not a file of ours, or its first bytes are damaged. Trying again cannot help.
     #[error(
-        "{path} is not a task data file: move this coordinator's data directory away, and start \
-         it with --data-lost. It then copies the other coordinators' data"
+        "{path} is damaged, or is not a task data file: move this coordinator's data directory \
+         away, and start the coordinator with --data-lost. It then copies the other coordinators' data"
     )]
     Header { path: PathBuf },
 }

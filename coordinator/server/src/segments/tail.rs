@@ -32,9 +32,9 @@ impl Tailed {
     }
 
     fn tail(&self) -> io::Result<MutexGuard<'_, Tail>> {
-        self.tail
-            .lock()
-            .map_err(|_| io::Error::other("an earlier write to this file was interrupted"))
+        self.tail.lock().map_err(|_| {
+            io::Error::other("an earlier use of the file panicked (this is a bug in allhands)")
+        })
     }
 }
 

@@ -109,22 +109,26 @@ impl Shell {
 
     /// Refuses a command that is too long for a log entry, and tells its sender.
     fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
-        let reason = |what: &str| {
+        let reason = |what: &str, advice: &str| {
             format!(
                 "{what} take {bytes} bytes, more than the {ENTRY_BYTES_MAX} that fit in a Raft \
-                 log entry: put large values into files, or make the environment smaller"
+                 log entry: {advice}"
             )
         };
         match *command {
             Command::OpenBatch { session, batch, .. } => {
                 let reason = reason(
                     "the context data, environment variables and names that a call's tasks share",
+                    "put large values into files, or pass fewer environment variables",
                 );
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(session, message);
             }
             Command::Append { batch, .. } => {
-                let reason = reason("the task arguments sent in one message");
+                let reason = reason(
+                    "the task arguments sent in one message",
+                    "put large values into files, and pass their paths",
+                );
                 let batch_state = self.state.batches.get(&batch);
                 let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
@@ -141,13 +145,18 @@ impl Shell {
                 self.links.send_to_session(job.session, message);
             }
             Command::OpenJob { session, request, .. } => {
-                let reason = reason("a program's names");
+                let reason =
+                    reason("the names that describe this program and its job", "use shorter names");
                 let message = ToClient::Refused { batch: None, request: Some(request), reason };
                 self.links.send_to_session(session, message);
             }
             Command::Finish { batch, attempt, worker, range, .. } => {
-                let cause =
-                    Cause::Program { message: reason("the task results sent in one message") };
+                let cause = Cause::Program {
+                    message: reason(
+                        "the task results sent in one message",
+                        "put large values into files, and return their paths",
+                    ),
+                };
                 let (worker, attempt) = (Some(worker), Some(attempt));
                 let failed = Failed { cause, worker, attempt, tries: 1 };
                 let fail = Command::Fail { batch, range, failed };
@@ -189,7 +198,10 @@ impl Shell {
                     match self.segments.read(segment) {
                         Ok(bytes) => shared.context = bytes.into(),
                         Err(error) => {
-                            tracing::error!(%error, "cannot read the context data shared by a batch of tasks")
+                            tracing::error!(
+                                error = chain(&error),
+                                "cannot read the context data shared by a batch of tasks"
+                            )
                         }
                     }
                 }

@@ -326,14 +326,18 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
     let mut lines = match found {
         Explanation::UnknownBatch => return unknown_batch(task.batch),
         Explanation::NotSubmitted { tasks } => {
-            let text = format!("task {task} is not submitted: its batch has {tasks} tasks so far");
+            let text =
+                format!("task {task} was not submitted: its batch has only {tasks} tasks so far");
             return Answer::Unknown(text);
         }
         Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped: {reason}")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };
-            vec![format!("{how} on worker {name}, attempt {attempt}, for {}", time(*since_ms))]
+            vec![format!(
+                "{how} on worker {name} (for {} so far); this run's attempt id is {attempt}",
+                time(*since_ms)
+            )]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
             "the task has started on worker {name} and waits, without a slot, until some of the \
@@ -343,7 +347,9 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             "the task has started on worker {name} and waits, without a slot, for {}",
             list(on)
         )],
-        Explanation::Waits { on } => vec![format!("the task starts after {}", list(on))],
+        Explanation::Waits { on } => {
+            vec![format!("the task has not started: it waits for {} to end", list(on))]
+        }
         Explanation::Same { as_ } => {
             vec![format!(
                 "the task has the same function and arguments as task {as_}: see `allhands explain {as_}`"
@@ -355,6 +361,10 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
                 time(until.0.saturating_sub(now_ms))
             )]
         }
+        Explanation::Delayed { until, tries: 1 } => vec![format!(
+            "the task was tried once and will be tried again in {}",
+            time(until.0.saturating_sub(now_ms))
+        )],
         Explanation::Delayed { until, tries } => vec![format!(
             "the task was tried {tries} times and will be tried again in {}",
             time(until.0.saturating_sub(now_ms))
@@ -380,7 +390,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         )],
         Explanation::AtCap { cap } => {
             vec![format!(
-                "the task's `Parallel` call already runs the maximum number of tasks: n_jobs is {cap}"
+                "the task waits because its `Parallel` call already runs as many tasks at once as n_jobs allows ({cap})"
             )]
         }
         Explanation::Unplaceable { workers } if workers.is_empty() => {
@@ -392,7 +402,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         }
         Explanation::Queued { before, holders } => {
             let own =
-                format!("the task waits for a slot; {before} tasks of its batch are before it");
+                format!("the task waits for a slot; {before} tasks of its batch are ahead of it");
             let held = holders
                 .iter()
                 .map(|(job, owner)| format!("slots are occupied by job {job} of {owner}"));

@@ -37,10 +37,12 @@ const ENTRY_HEAD_BYTES: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
     /// The entry is shorter than it says.
-    #[error("a log entry of {0} bytes is truncated")]
+    #[error("the entry is truncated: it has only {0} bytes")]
     Short(usize),
     /// Its head is of another version.
-    #[error("cannot read a log entry written by a newer version: upgrade this coordinator")]
+    #[error(
+        "the entry was probably written by a newer version of allhands: upgrade this coordinator"
+    )]
     Head(#[from] DecodeError),
     /// Head and bulk do not fit.
     #[error("a log entry's payload does not match its header")]

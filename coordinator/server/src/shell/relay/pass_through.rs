@@ -116,7 +116,8 @@ impl ChunkStore for PassThrough {
 /// The error for writes to this store. Fetched chunks go to the cache instead.
 fn keeps_nothing() -> StoreError {
     StoreError {
-        what: "cannot store relayed data on this coordinator".into(),
+        what: "the relay was asked to store data, but only forwards it (this is a bug in allhands)"
+            .into(),
         retry_can_help: false,
         source: None,
     }
