@@ -58,10 +58,10 @@ pub enum RecoveryError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// The directory cannot be locked, or its log cannot be opened.
-    #[error("cannot open the replicated log")]
+    #[error("the recovery failed")]
     Open(#[from] StartError),
     /// The log cannot be read or written.
-    #[error("cannot use the replicated log")]
+    #[error("cannot read or write the Raft log")]
     Io(#[from] io::Error),
     /// A name in the new entries is too long.
     #[error("cannot create the Raft log entries that record the recovery")]

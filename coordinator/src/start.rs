@@ -63,19 +63,19 @@ pub enum RunError {
     #[error(transparent)]
     Server(#[from] allhands_server::StartError),
     /// The thread of its history cannot be started.
-    #[error("cannot open the job history")]
+    #[error("cannot start the thread that writes the job history")]
     History(#[source] std::io::Error),
     /// Its second thread cannot be started.
     #[error("cannot start the thread for network connections")]
     Thread(#[source] std::io::Error),
     /// The log cannot be opened or joined.
-    #[error("cannot start the replicated log")]
+    #[error("the coordinator's startup failed")]
     Raft(#[from] StartError),
     /// Its directory is not the one that it used last.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// It cannot be admitted to the cluster.
-    #[error("the coordinator cannot join the cluster")]
+    #[error("the coordinator's startup failed")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
     #[error(

@@ -43,7 +43,9 @@ impl Results {
             "reserve" => CacheStep::Reserve,
             "release" => CacheStep::Release,
             other => {
-                return Err(PyValueError::new_err(format!("unknown cache operation {other:?}")));
+                return Err(PyValueError::new_err(format!(
+                    "unknown cache operation {other:?}; this is a bug in allhands"
+                )));
             }
         };
         self.submit(py, options, step, missing(), key)

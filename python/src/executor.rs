@@ -101,7 +101,9 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
         })
     });
     // The executor makes the task's failure of a panic.
-    outcome.unwrap_or_else(|error| panic!("cannot send the task's outcome: {error}"))
+    outcome.unwrap_or_else(|error| {
+        panic!("allhands failed while running a Python task or sending its result: {error}")
+    })
 }
 
 /// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes. A key may follow.
@@ -142,7 +144,9 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
             Ran::Ended(ended) => outcome::write(ended, out),
         }
     });
-    status.unwrap_or_else(|error| panic!("cannot send the task's outcome: {error}"))
+    status.unwrap_or_else(|error| {
+        panic!("allhands failed while running a Python task or sending its result: {error}")
+    })
 }
 
 /// What the runner gives for a call of a run.

@@ -82,7 +82,7 @@ impl Job {
         // This job and this call have one each.
         if Arc::strong_count(&reading) > 2 {
             return Err(refusal(
-                "cannot iterate over a job's results twice at a time: finish the first iterator",
+                "another iterator is already reading this job's results: finish that one first",
             ));
         }
         let (tell, told) = sync_channel(1);

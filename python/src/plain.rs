@@ -184,5 +184,7 @@ pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> PyResult<[u8; N]> {
 
 #[cold]
 pub(crate) fn damaged() -> PyErr {
-    PyValueError::new_err("cannot decode a value: it was damaged in transit")
+    PyValueError::new_err(
+        "the encoding of a task's argument or result is invalid; this is a bug in allhands",
+    )
 }

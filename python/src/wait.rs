@@ -75,7 +75,7 @@ pub(crate) fn apart<T: Send + 'static>(
         Ok(Ok(done)) => done.map(Some).map_err(of_cluster),
         Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
         Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => {
-            Err(refusal("a background thread of allhands has panicked"))
+            Err(refusal("a background thread of allhands has panicked; this is a bug in allhands"))
         }
     };
     Ok(interruptible(py, None, wait)?.expect("there is no timeout"))

@@ -20,7 +20,7 @@ use rustix::process::{
 pub const SUBCOMMAND: &str = "__executor";
 
 /// Exit code of a helper that could not start its program.
-const FAILED: i32 = 72;
+pub(crate) const FAILED: i32 = 72;
 
 /// The helper's arguments, its name included.
 pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
@@ -52,7 +52,7 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
         return format!("cannot make the executor process exit when its worker does: {error}");
     }
     if getppid() != Some(worker) {
-        return "the worker has died".to_owned();
+        return "the worker that started this process has died".to_owned();
     }
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     if let Err(error) = setrlimit(Resource::Core, none) {

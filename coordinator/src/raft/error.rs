@@ -21,7 +21,7 @@ pub enum StartError {
     #[error("cannot open the Raft snapshots")]
     Snapshots(#[source] io::Error),
     /// openraft refused: the settings, or a log and snapshots that do not connect.
-    #[error("cannot start raft: {cause}")]
+    #[error("the Raft library reports: {cause}")]
     Raft { cause: String },
 }
 
@@ -46,7 +46,7 @@ pub enum ProposeError {
     #[error("a log entry of {bytes} bytes exceeds the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
     /// This node has stopped; the outcome of a proposal in flight is unknown.
-    #[error("this coordinator has stopped: {cause}")]
+    #[error("this coordinator's log replication (Raft) has stopped: {cause}")]
     Stopped { cause: String },
 }
 
@@ -60,10 +60,10 @@ pub enum ReadIndexError {
         leader: Option<NodeId>,
     },
     /// The leader hears no quorum. Trying again may help.
-    #[error("no quorum answers: {cause}")]
+    #[error("the leader cannot reach a majority of the coordinators: {cause}")]
     NoQuorum { cause: String },
     /// This node has stopped.
-    #[error("this coordinator has stopped: {cause}")]
+    #[error("this coordinator's log replication (Raft) has stopped: {cause}")]
     Stopped { cause: String },
 }
 
@@ -88,13 +88,13 @@ pub enum MembershipError {
     #[error("refused: {cause}")]
     Refused { cause: String },
     /// This node has stopped.
-    #[error("this coordinator has stopped: {cause}")]
+    #[error("this coordinator's log replication (Raft) has stopped: {cause}")]
     Stopped { cause: String },
 }
 
 /// This node has stopped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this coordinator has stopped: {cause}")]
+#[error("this coordinator's log replication (Raft) has stopped: {cause}")]
 pub struct StoppedError {
     pub cause: String,
 }

@@ -34,10 +34,10 @@ pub enum ClaimError {
         expected: String,
     },
     /// The directory has files but no stamp, or an unrecognised stamp.
-    #[error("{dir} is neither empty nor a coordinator's directory: refusing to use it")]
+    #[error("{dir} is neither empty nor a coordinator's directory: check the path given as --dir")]
     Unknown { dir: PathBuf },
     /// An I/O error.
-    #[error("cannot lock and initialise the data directory {dir}")]
+    #[error("locking or initialising {dir} failed")]
     Io {
         dir: PathBuf,
         #[source]

@@ -170,7 +170,7 @@ impl Shared {
 
 /// A writer that panicked may have left half a step behind: the node must stop, as after a failed write.
 fn poisoned<T>(_: PoisonError<T>) -> io::Error {
-    io::Error::other("an earlier write to the raft log panicked")
+    io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {

@@ -218,10 +218,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let staged = self
-            .staged
-            .take()
-            .ok_or_else(|| io::Error::other("cannot build the same Raft snapshot twice"))?;
+        let staged = self.staged.take().ok_or_else(|| {
+            io::Error::other("cannot build the same Raft snapshot twice; this is a bug in allhands")
+        })?;
         let Staged { state, scratch, linked } = staged?;
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
         let meta = self.meta.clone();

@@ -146,13 +146,13 @@ pub enum Refusal {
         cluster: ClusterId,
     },
     /// Bulk and heads do not fit together, or a part is out of place.
-    #[error("malformed: {what}")]
+    #[error("the request is invalid: {what}")]
     Malformed { what: String },
     /// A later pipeline or transfer has taken over, or an earlier turn never came.
-    #[error("superseded: {what}")]
+    #[error("the request was dropped: {what}")]
     Overtaken { what: String },
     /// The node has stopped, or stops because of this.
-    #[error("stopped: {cause}")]
+    #[error("the receiving coordinator has failed: {cause}")]
     Stopped { cause: String },
     /// The node's log is empty, and it does not take part yet.
     #[error(

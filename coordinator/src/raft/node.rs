@@ -195,9 +195,9 @@ impl Node {
                     Err(ProposeError::Unknown { fence })
                 }
                 Ok(Err(other)) => Err(ProposeError::Stopped { cause: other.to_string() }),
-                Err(_) => {
-                    Err(ProposeError::Stopped { cause: "the Raft task did not answer".to_owned() })
-                }
+                Err(_) => Err(ProposeError::Stopped {
+                    cause: "it ended before confirming a write".to_owned(),
+                }),
             }
         })
     }
@@ -407,7 +407,7 @@ impl Node {
         while leadership.changed().await.is_ok() {}
         match &self.raft.metrics().borrow_watched().running_state {
             Err(fatal) => StoppedError { cause: fatal.to_string() },
-            Ok(()) => StoppedError { cause: "the Raft task has stopped".to_owned() },
+            Ok(()) => StoppedError { cause: "it reported no error".to_owned() },
         }
     }
 

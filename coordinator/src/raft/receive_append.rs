@@ -54,7 +54,7 @@ impl Pipelines {
         request: Request,
     ) -> PeerReply {
         let Some(pipeline) = self.find(raft, from, turn) else {
-            return overtaken("a later pipeline");
+            return overtaken("the leader has opened a newer stream of log entries");
         };
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { number: turn.number, request, answer };

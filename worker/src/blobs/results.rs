@@ -111,7 +111,8 @@ impl Blobs {
         let is_like_a_blob = is_like_a_blob(&file, bytes);
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
             return Err(bad(
-                "cannot accept the task's result: its file is still writable, so it could change",
+                "the executor handed the result to the worker in a file that is still writable; \
+                 this is a bug in allhands",
             ));
         }
         let range = FileRange { file, offset: 0, bytes };

@@ -103,7 +103,8 @@ pub(super) async fn serve(
         let mut files = files.into_iter();
         let Some(reply) = files.next() else {
             return Err(io::Error::other(
-                "an executor process requested data, but passed no socket for the reply",
+                "an executor process requested data, but passed no socket for the reply; this is \
+                 a bug in allhands",
             ));
         };
         let file = files.next();
@@ -201,9 +202,10 @@ fn check_deposit(
 ) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
     let StartedTask { attempt, task, .. } =
-        by.ok_or_else(|| bad("cannot store a task's data: the task has already ended"))?;
-    let file =
-        file.ok_or_else(|| bad("the executor's message lacks the result's file descriptor"))?;
+        by.ok_or_else(|| bad("the data reached the worker after the task had ended"))?;
+    let file = file.ok_or_else(|| {
+        bad("the executor's message lacks the result's file descriptor; this is a bug in allhands")
+    })?;
     Ok((Producer { attempt, task }, file))
 }
 

@@ -11,6 +11,10 @@ use allhands_store::machine;
 use rustix::process::Signal;
 
 use super::handle::{ExecutorHandle, KillReason, StartedTask};
+use crate::helper::FAILED;
+
+/// Exit code of an executor that has reached `init()`, but cannot serve its worker.
+const BROKEN: i32 = 71;
 
 /// A task of an attempt, by its index in the batch.
 type Task = (AttemptId, u32);
@@ -72,7 +76,12 @@ pub(super) fn cause(
         None if status.and_then(|status| status.code()) == Some(REFUSES) => {
             return Cause::Program { message: stderr_tail.trim().to_owned() };
         }
-        None if signal.is_some() => "the program was still starting".to_owned(),
+        None if signal.is_some() => {
+            "this happened while the program was starting, before it ran any task".to_owned()
+        }
+        None if matches!(status.and_then(|status| status.code()), Some(BROKEN | FAILED)) => {
+            "the worker could not start the program".to_owned()
+        }
         None => "the program did not reach allhands::init(): call that first in main, before \
                  arguments are read, or put #[allhands::main] on main"
             .to_owned(),

@@ -360,7 +360,7 @@ impl Supervisor {
         tokio::task::spawn_local(async move {
             if let Err(error) = blob_socket::serve(blob_socket, blobs, &handle, &events).await {
                 handle.kill(KillReason::Broken(format!(
-                    "the executor sent an invalid request for data: {error}"
+                    "cannot read the executor's request for data: {error}"
                 )));
             }
         });

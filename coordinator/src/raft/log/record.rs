@@ -176,7 +176,7 @@ impl Decode for Body {
             2 => layout::membership(&mut BytesIn(&bytes))
                 .map(|given| Self(Payload::Membership(given))),
             other => Err(invalid(format!(
-                "an entry of unknown kind {other}: written by a newer version?"
+                "a log entry is of unknown kind {other}; a newer allhands may have written it"
             ))),
         }
     }

@@ -52,7 +52,9 @@ pub(super) struct Functions {
 impl Functions {
     pub(super) fn find(common: &Common) -> Self {
         let find = |name, label: &str| {
-            program::find(name).map_err(|why| Cause::Program { message: format!("{label}: {why}") })
+            program::find(name).map_err(|why| Cause::Program {
+                message: format!("cannot find the code of {label}: {why}"),
+            })
         };
         let find_call = |name, label| find(name, label).map(Callable::call);
         let found = common.functions.iter().map(|function| find(function.name, &function.label));
@@ -66,17 +68,17 @@ impl Functions {
             all: found.into_iter().map(|found| found.map(Callable::call)).collect(),
             begin: if any_begins { begin } else { Vec::new() },
             retry_when: common.retry_when.map(|name| find_call(name, "the retry predicate")),
-            recurs: common.recurs.map(|name| {
-                find_call(name, "the function that decides whether a recurrent task runs again")
-            }),
+            recurs: common
+                .recurs
+                .map(|name| find_call(name, "the recurrent task's repeat condition")),
         }
     }
 
     fn get(&self, function: u8) -> Result<CallFn, Cause> {
         self.all.get(usize::from(function)).cloned().unwrap_or_else(|| {
             let message = format!(
-                "the task was damaged in transit: it calls function number {function}, but no such \
-                 function was sent with it"
+                "the task calls function number {function}, which was not sent with it; this is a \
+                 bug in allhands"
             );
             Err(Cause::Program { message })
         })
@@ -149,11 +151,13 @@ pub(super) fn run(
     let mut strings = [&[][..]; ARITY_MAX];
     let (answer, named) = named::gather(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
-        let (tag, arity) = segment
-            .row(row, &mut strings)
-            .ok_or_else(|| damaged("the task's arguments were damaged in transit"))?;
+        let (tag, arity) = segment.row(row, &mut strings).ok_or_else(|| {
+            damaged("the encoding of the task's arguments is invalid; this is a bug in allhands")
+        })?;
         let codec = Codec::from_byte(segment.codec()).ok_or_else(|| {
-            damaged("cannot decode the task's arguments: this program does not support their codec")
+            damaged(
+                "the task's arguments are encoded with a codec that this program does not support",
+            )
         })?;
         let (function, stand_ins) = split_argument_tag(tag);
         let call = functions.get(function)?;
@@ -352,7 +356,10 @@ fn stored(identity: Identity, names: &mut Vec<u8>) -> u16 {
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::has_returned();
-    let no_task = || Cause::BadResult { message: "no task is running on this thread".into() };
+    let no_task = || Cause::BadResult {
+        message: "the executor has lost track of the running task; this is a bug in allhands"
+            .into(),
+    };
     let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
     loop {
         match blob_socket::deposit_result(task, result) {

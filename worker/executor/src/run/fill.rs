@@ -76,8 +76,8 @@ impl GivenOutcomes {
     fn get(&self, task: TaskId) -> Result<(u16, Codec, Bytes), Cause> {
         let damaged = || Cause::Program {
             message: format!(
-                "the task arrived without the result of execution {task}, which is one of its \
-                 arguments"
+                "the result of execution {task}, an argument of this task, is missing or \
+                 unreadable; this is a bug in allhands"
             ),
         };
         let segment = self.find(task).ok_or_else(damaged)?;
@@ -115,7 +115,10 @@ impl Filled {
                 Some(StandIn::Blob(blob)) => Filler::Lent(mapping::lend(blob)?),
                 Some(StandIn::Outcomes(filling)) => fill(&filling, codec, outcomes, position)?,
                 None => {
-                    let message = "the task's arguments were damaged in transit".into();
+                    let message =
+                        "the encoding of the task's arguments is invalid; this is a bug in \
+                         allhands"
+                            .into();
                     return Err(Cause::Program { message });
                 }
             };
@@ -179,8 +182,10 @@ fn fill(
         CallStatus::BadArgument { message, .. } | CallStatus::BadResult { message } => {
             Err(refused(message))
         }
-        CallStatus::Stored | CallStatus::Failed | CallStatus::Again => {
-            Err(refused("this argument is the result of another task, which returned an error instead of a value".into()))
-        }
+        CallStatus::Stored | CallStatus::Failed | CallStatus::Again => Err(refused(
+            "converting another task's result into this argument gave no value; this is a bug \
+             in allhands"
+                .into(),
+        )),
     }
 }

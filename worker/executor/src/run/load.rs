@@ -129,7 +129,8 @@ impl Load {
     ) -> io::Result<Self> {
         let batch = batches.get(&load.batch).ok_or_else(|| {
             io::Error::other(format!(
-                "invalid message from the worker: attempt {} belongs to an unknown batch",
+                "invalid message from the worker: attempt {} belongs to an unknown batch; this is \
+                 a bug in allhands",
                 load.attempt
             ))
         })?;
@@ -144,7 +145,7 @@ impl Load {
         if end != load.range.len() {
             return Err(io::Error::other(format!(
                 "invalid message from the worker: attempt {} has arguments for {end} tasks, which \
-                 does not match its task range {}",
+                 does not match its task range {}; this is a bug in allhands",
                 load.attempt, load.range
             )));
         }

@@ -20,8 +20,10 @@ impl AsRef<[u8]> for Mapped {
 /// Fetches the segment that `stub` stands for. Returns it with the row of the batch's task `index`.
 #[cold]
 pub(super) fn fetch(stub: Stub, index: u32) -> Result<(Segment, u32), Cause> {
-    let damaged =
-        || Cause::Program { message: "the task's arguments were damaged in transit".into() };
+    let damaged = || Cause::Program {
+        message: "the encoding of the task's arguments is invalid; this is a bug in allhands"
+            .into(),
+    };
     let (Origin::Arguments(blob), Some(row)) = (stub.origin, index.checked_sub(stub.first)) else {
         return Err(damaged());
     };

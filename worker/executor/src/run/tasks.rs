@@ -207,8 +207,8 @@ pub enum TaskCallError {
     TooManyCalls,
     /// A thread that is needed for waiting cannot be started.
     #[error(
-        "cannot start a thread to run other tasks while this task waits: raise `ulimit -u`, or \
-         `pids.max` of its cgroup"
+        "cannot start a thread to run other tasks while this task waits: raise `ulimit -u` on the \
+         worker, or `pids.max` of the worker's cgroup"
     )]
     NoThread,
 }

@@ -302,7 +302,9 @@ impl Executor {
             ToExecutor::Opened { batches } => self.waiters.commit(batches),
             ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
-                return Err(io::Error::other("the worker sent a second welcome message"));
+                return Err(io::Error::other(
+                    "the worker sent a second welcome message; this is a bug in allhands",
+                ));
             }
         }
         Ok(None)

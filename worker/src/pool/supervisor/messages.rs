@@ -77,7 +77,8 @@ impl Supervisor {
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
                     return Err(format!(
-                        "the executor process sent an invalid result for task {index}"
+                        "the executor process sent an invalid result for task {index}; this is a \
+                         bug in allhands"
                     ));
                 }
                 self.handle.begun.borrow_mut().remove(&task);
@@ -147,7 +148,8 @@ impl Supervisor {
                 let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
                 if tasks == 0 || parsed != Ok(tasks) {
                     return Err(format!(
-                        "the executor process submitted {tasks} tasks without their arguments"
+                        "the executor process submitted {tasks} tasks without their arguments; \
+                         this is a bug in allhands"
                     ));
                 }
                 let spec = Arc::new(spec);
@@ -181,8 +183,13 @@ impl Supervisor {
         if on.len() > BLOCKED_ON_MAX {
             return Err(format!("a task waits for too many results at once: {}", on.len()));
         }
-        let why =
-            || format!("the executor reported on task {}, which it is not running", task.place);
+        let why = || {
+            format!(
+                "the executor reported on task {}, which it is not running; this is a bug in \
+                 allhands",
+                task.place
+            )
+        };
         let running = self.handle.find(task).ok_or_else(why)?;
         let StartedTask { attempt, task: TaskId { index, .. }, .. } = running;
         let mut returned = TaskRange::default();
@@ -205,7 +212,7 @@ impl Supervisor {
         running.ok_or_else(|| {
             format!(
                 "the executor process refers to task {} as having waited for other tasks, but the \
-                 worker has no record of that",
+                 worker has no record of that; this is a bug in allhands",
                 task.place
             )
         })
@@ -221,14 +228,20 @@ impl Supervisor {
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
         let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
-            format!("the executor process sent results for tasks that are not assigned to it (sequence number {sequence})")
+            format!(
+                "the executor process sent results for tasks that are not assigned to it \
+                 (sequence number {sequence}); this is a bug in allhands"
+            )
         })?;
         let load = &mut loads[at];
         for Part { range, segment, .. } in parts {
             let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
             let fresh = load.ended.intersection(*range).next().is_none();
             if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
-                return Err(format!("the executor process sent invalid results for tasks {range}"));
+                return Err(format!(
+                    "the executor process sent invalid results for tasks {range}; this is a bug \
+                     in allhands"
+                ));
             }
             load.ended.insert(*range);
         }
@@ -239,7 +252,8 @@ impl Supervisor {
             let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
             if taken != limit || !load.ended.covers(whole) {
                 return Err(format!(
-                    "the executor process finished tasks {whole}, but some results are missing"
+                    "the executor process finished tasks {whole}, but some results are missing; \
+                     this is a bug in allhands"
                 ));
             }
             returned = TaskRange::new(whole.end, load.range.start + load.window.get().max(limit));
