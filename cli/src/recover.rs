@@ -35,8 +35,8 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         let there = operator::answering(&endpoint, places).await;
         ensure!(
             1 + there.len() < survivor.majority(),
-            "no recovery is needed: coordinator {} can be reached, and forms a majority with \
-             coordinator {own}. Start coordinator {own} normally, and nothing is lost. If the \
+            "no recovery is needed: coordinator {own} forms a majority with those that can be \
+             reached ({}). Start coordinator {own} normally, and nothing is lost. If the \
              running coordinators have lost their data, stop them and repeat this command",
             list(&there, " and ")
         );

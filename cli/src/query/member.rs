@@ -159,9 +159,13 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
     let not_safe = |why: String| Err(AskError::NotSafe { why });
     if !coordinators.is_empty() && 2 * left <= all {
         let needed = all / 2 + 1;
+        let advice = match voters.iter().filter(|id| !coordinators.contains(id)).count() >= needed {
+            true => "wait until the coordinators that are down run again (see `allhands status`)",
+            false if coordinators.len() > 1 && all > 2 => "stop fewer at a time",
+            false => "add coordinators first (`allhands member add`), or accept that jobs pause",
+        };
         return not_safe(format!(
-            "{left} of {all} coordinators would be left, and {needed} are needed: wait until the \
-             coordinators that are down run again (see `allhands status`)"
+            "{left} of {all} coordinators would be left, and {needed} are needed: {advice}"
         ));
     }
     let ready = status.workers.iter().filter(|worker| worker.state() == "ready");
@@ -229,7 +233,9 @@ mod tests {
         assert!(judged(3, &[2], &[], "coordinator-3").is_ok(), "it is gone already");
         let error = judged(3, &[2], &[], "coordinator-2").unwrap_err();
         assert!(error.contains("1 of 3 coordinators would be left, and 2 are needed"), "{error}");
-        assert!(judged(3, &[2, 3], &[], "coordinator-2 coordinator-3").is_err());
+        let error = judged(3, &[2, 3], &[], "coordinator-2 coordinator-3").unwrap_err();
+        assert!(error.contains("stop fewer"), "{error}");
+        assert!(judged(2, &[2], &[], "coordinator-2").unwrap_err().contains("add coordinators"));
         assert!(judged(5, &[2, 3, 4, 5], &[], "coordinator-2 coordinator-3").is_ok());
         assert!(judged(1, &[], &[], "coordinator-1").is_err());
     }

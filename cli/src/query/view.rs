@@ -160,6 +160,7 @@ impl Display for StatusView {
             let heard = one.heard_ms.map_or_else(String::new, |ms| format!("{} ago", ago(ms)));
             let behind = one.behind.map_or_else(String::new, |entries| match entries {
                 0 => "0".into(),
+                1 => "1 entry".into(),
                 _ => format!("{entries} entries"),
             });
             table.row([one.id.to_string(), one.address.clone(), one.state.into(), heard, behind]);

@@ -163,7 +163,7 @@ impl fmt::Display for RunError {
             }
             Reason::Cluster(error) => error.fmt(f),
             Reason::Argument { index, source } => {
-                write!(f, "cannot send task {index}: {source}")
+                write!(f, "task {index}: {source}")
             }
             Reason::Context { source } => {
                 write!(f, "cannot send the context of `map_with`: {source}")

@@ -41,6 +41,9 @@ use crate::wire::note::TaskMessage;
 /// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
 pub const REFUSES: i32 = 78;
 
+/// Exit code of an executor that could not reach its worker, or hit a protocol error.
+pub const BROKEN: i32 = 71;
+
 /// Version of these messages and of the cell.
 pub const VERSION: u16 = 12;
 

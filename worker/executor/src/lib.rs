@@ -38,7 +38,7 @@ use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::wire::executor::{REFUSES, SOCKET_VARIABLE};
+use allhands_common::wire::executor::{BROKEN, REFUSES, SOCKET_VARIABLE};
 use allhands_store::{open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
@@ -47,8 +47,6 @@ use run::threads;
 
 /// Exit code of a program that a worker started and that used the cluster before `init()`.
 const NOT_ENTERED: i32 = 70;
-/// Exit code of an executor that could not reach its worker, or hit a protocol error.
-const BROKEN: i32 = 71;
 
 static ENTERED: AtomicBool = AtomicBool::new(false);
 

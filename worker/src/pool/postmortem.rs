@@ -6,15 +6,12 @@ use std::process::ExitStatus;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId};
-use allhands_common::wire::executor::{Begun, REFUSES};
+use allhands_common::wire::executor::{BROKEN, Begun, REFUSES};
 use allhands_store::machine;
 use rustix::process::Signal;
 
 use super::handle::{ExecutorHandle, KillReason, StartedTask};
 use crate::helper::FAILED;
-
-/// Exit code of an executor that has reached `init()`, but cannot serve its worker.
-const BROKEN: i32 = 71;
 
 /// A task of an attempt, by its index in the batch.
 type Task = (AttemptId, u32);

@@ -172,7 +172,10 @@ fn error_names_the_unserializable_argument() {
     fn take(_: Never) {}
     let error = inline().run([delayed(take)(Never)]).unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("cannot send task 0") && text.contains("it will not"), "{text}");
+    assert!(
+        text.contains("task 0: cannot send argument 1") && text.contains("it will not"),
+        "{text}"
+    );
 }
 
 #[test]
