@@ -239,6 +239,18 @@ fn start_time_estimated_from_a_heartbeat_is_corrected_when_the_task_ends() {
 }
 
 #[test]
+fn second_task_of_a_range_starts_when_the_first_ends() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
+    later(&mut leader, 50);
+    leader.heartbeat(1, 1, 0, vec![held(attempt(0), batch(0), &[range(0, 2)], &[])]);
+    later(&mut leader, 50);
+    leader.end(1, attempt(0), 0, range(0, 1), ran_for(range(0, 1), 90_000));
+    let [first, second] = record(&leader).stretches.try_into().unwrap();
+    assert_eq!((first.started, second.started), (at(10), at(100)));
+}
+
+#[test]
 fn timeline_stays_empty_when_recording_is_off() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 10, Policy { record: false, ..Policy::default() });

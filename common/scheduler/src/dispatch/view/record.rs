@@ -222,6 +222,7 @@ impl Records {
         lanes: u64,
     ) {
         let now = self.now;
+        let mut frees_lane = false;
         self.each(attempt, range, |stretch| {
             let (part, whole) = (stretch.range.len().into(), u64::from(range.len()).max(1));
             stretch.run_us = run_us.saturating_mul(part) / whole;
@@ -229,6 +230,7 @@ impl Records {
                 End::Ran if stretch.pauses.is_empty() => {
                     let began = now.before(stretch.run_us / lanes.max(1));
                     stretch.started = Some(began).max(stretch.assigned);
+                    frees_lane = true;
                 }
                 End::Returned | End::Refused => stretch.started = None,
                 End::Ran
@@ -244,6 +246,14 @@ impl Records {
             }
             (stretch.finished, stretch.end) = (Some(now), Some(end));
         });
+        if frees_lane && lanes <= 1 {
+            // The rest of the range has inherited the start time of its first task.
+            self.each(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
+                if rest.range.start == range.end && rest.pauses.is_empty() {
+                    rest.started = rest.started.and(Some(now));
+                }
+            });
+        }
         if end == End::Ran {
             self.join(attempt, range);
         }
