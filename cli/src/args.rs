@@ -125,7 +125,8 @@ pub(crate) enum Cache {
     Stat(QueryCache),
     /// Remove all cached results, or only the least recently used ones until a limit is met
     ///
-    /// The disk space of small results is reused, not freed. To free it, remove the directory while nothing uses it.
+    /// The cache's database file does not shrink; its space is reused. To free the space, delete the cache directory while no
+    /// program or coordinator uses it.
     Clear(Clear),
 }
 
@@ -235,8 +236,8 @@ pub(crate) struct Coordinator {
     /// The maximum cache space for one namespace [default: all of it]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
-    /// When a change to the cluster's state counts as saved: once a majority of the coordinators has it on disk (`disk`), or in
-    /// the page cache, which survives a process crash but not a power cut (`process`)
+    /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
+    /// survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// How long finished jobs are kept; `0` keeps none
@@ -291,8 +292,8 @@ pub(crate) struct Worker {
     /// The address at which others reach --data-listen, if it differs, for example behind NAT; repeatable
     #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = address)]
     pub(crate) data_addresses: Vec<String>,
-    /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half of the space that would be
-    /// free if it stored none]
+    /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half of the disk space available
+    /// to it]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) store_bytes: Option<u64>,
     /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
@@ -355,8 +356,8 @@ pub(crate) struct Dev {
     /// Workers share no files, as if each had its own machine
     #[arg(long)]
     pub(crate) apart: bool,
-    /// When a change to the cluster's state counts as saved: once a majority of the coordinators has it on disk (`disk`), or in
-    /// the page cache, which survives a process crash but not a power cut (`process`)
+    /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
+    /// survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// Print the address of each coordinator's /metrics (Prometheus), and fail if a coordinator cannot listen there. A
@@ -371,15 +372,15 @@ pub(crate) struct Dev {
 #[derive(Debug, Args)]
 pub(crate) struct Query {
     /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them, or the directory that
-    /// `allhands init` or `allhands dev` made
+    /// `allhands up`, `dev`, `init` or `join` made
     #[arg(
         long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
-    /// The folder with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs
-    /// [default, in this order: the folder `admin` in the cluster's directory, `admin` next to the folder ALLHANDS_IDENTITY,
-    /// ALLHANDS_IDENTITY itself, `client` in the cluster's directory]
+    /// The folder with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs. By
+    /// default, admin identities are tried first: CLUSTER_DIR/admin, $ALLHANDS_IDENTITY, $ALLHANDS_IDENTITY/../admin. Without
+    /// one, $ALLHANDS_IDENTITY is used if set, else CLUSTER_DIR/client
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2 seconds
@@ -527,13 +528,13 @@ fn voters(text: &str) -> Result<u32, &'static str> {
 fn member(text: &str) -> Result<(CoordinatorId, String), String> {
     let wrong = || "expected ID=HOST:PORT, as in 1=10.0.0.1:7100".to_owned();
     let (id, at) = text.split_once('=').ok_or_else(wrong)?;
-    Ok((coordinator_id(id).map_err(|_| wrong())?, address(at)?))
+    Ok((coordinator_id(id).map_err(|why| format!("invalid ID: {why}"))?, address(at)?))
 }
 
 fn http(text: &str) -> Result<SocketAddr, &'static str> {
     let port = text.parse().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     port.or_else(|_| text.parse())
-        .map_err(|_| "expected a port or ADDRESS:PORT, as in 9100 or 10.0.0.1:9100")
+        .map_err(|_| "expected PORT or IP:PORT (not a host name), as in 9100 or 10.0.0.1:9100")
 }
 
 fn address(text: &str) -> Result<String, String> {
@@ -553,8 +554,8 @@ fn days() -> RangedU64ValueParser<u32> {
 
 /// Rejects an empty value, such as an empty environment variable.
 fn cluster(text: OsString) -> Result<OsString, &'static str> {
-    let wrong = "no cluster is given: expected HOST:PORT,HOST:PORT,…, or the directory that \
-                 `allhands init` or `allhands dev` made, as --cluster or ALLHANDS_CLUSTER";
+    let wrong = "no cluster is given: set --cluster or ALLHANDS_CLUSTER to HOST:PORT,…, \
+                 exec:COMMAND, or the directory that `allhands up`, `dev`, `init` or `join` made";
     if text.to_string_lossy().trim().is_empty() { Err(wrong) } else { Ok(text) }
 }
 

@@ -202,7 +202,7 @@ async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
         member_ids == given || members.since.1 > FOUNDING,
-        "--members names coordinators {}, but the cluster stored in {} has coordinators {}: \
+        "--members has the ids [{}], but the cluster stored in {} has the ids [{}]: \
          --members cannot change an existing cluster; use `allhands member` for that",
         Ids(&given),
         config.dir.display(),
@@ -229,7 +229,9 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
         // A leader has heard from a majority. Any other state may be stale.
         if !am_leader && let Ok(changed) = timeout(SETTLED, leadership.changed()).await {
-            changed.context("the coordinator has stopped")?;
+            changed
+                .ok()
+                .context("the coordinator stopped while waiting for a leader; see its log")?;
             continue;
         }
         match leader.map(|leader| leader.id) {
@@ -246,7 +248,11 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
                     "coordinator {own} is waiting for a majority of the coordinators: {answer} of {of} answer"
                 ))?;
             }
-            Some(_) | None => leadership.changed().await.context("the coordinator has stopped")?,
+            Some(_) | None => leadership
+                .changed()
+                .await
+                .ok()
+                .context("the coordinator stopped while waiting for a leader; see its log")?,
         }
     }
 }

@@ -184,8 +184,9 @@ fn start(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
         fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
     launcher.args(["host", "keep"]).arg(dir).current_dir("/");
     launcher.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-    let mut keeper =
-        launcher.spawn().context("cannot start the process that supervises this host's daemons")?;
+    let mut keeper = launcher
+        .spawn()
+        .with_context(|| format!("cannot run {}", launcher.get_program().display()))?;
     let first_line = keeper.stdout.take().and_then(|out| BufReader::new(out).lines().next());
     ensure!(first_line.is_some(), "{}", fs::read_to_string(&path)?.trim().replace('\n', " "));
     Ok(keeper)

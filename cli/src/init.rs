@@ -52,8 +52,8 @@ fn create(command: &Init) -> anyhow::Result<InitReport> {
     let dir = &command.dir;
     ensure!(
         is_vacant(dir)?,
-        "{} is not empty, and nothing is ever overwritten: give a new directory, or use --add \
-         ROLE:NAME to issue more identities of the cluster that is there",
+        "{} is not empty, and nothing is ever overwritten: give a new directory. To add an \
+         identity to an existing cluster, use --add ROLE:NAME",
         dir.display()
     );
     let distinct: BTreeSet<&String> = command.at.iter().collect();
@@ -298,7 +298,7 @@ impl Display for InitReport {
         writeln!(f, "  export ALLHANDS_CLUSTER={dir}")?;
         writeln!(
             f,
-            "  (programs need {ADDRESSES_FILE} and {CLIENT}/ from that directory; operators need {ADMIN}/)"
+            "  (programs need the file `{ADDRESSES_FILE}` and the folder `{CLIENT}` from that directory; operators also need `{ADMIN}`)"
         )?;
         writeln!(
             f,

@@ -42,8 +42,8 @@ pub(crate) struct Up {
 /// Selects a cluster of `allhands up`.
 #[derive(Debug, Args)]
 pub(crate) struct UpDir {
-    /// The cluster's directory on this machine [default: ALLHANDS_CLUSTER if `allhands up` made it, else ~/.allhands-up, in
-    /// a Slurm allocation ~/.allhands-up-JOB]
+    /// The cluster's directory on this machine [default: $ALLHANDS_CLUSTER if `allhands up` made that directory, else
+    /// ~/.allhands-up (under Slurm, ~/.allhands-up-JOB)]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
 }
@@ -66,7 +66,9 @@ impl FromStr for Destination {
             return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
         if address.is_some_and(|address| place::check(&format!("{address}:1")).is_err()) {
-            return Err("expected a name or an address after `=`, as in 10.0.0.1 or [fd00::1]");
+            return Err(
+                "expected a host name or IP address without a port after `=`, as in 10.0.0.1 or [fd00::1]",
+            );
         }
         Ok(Self { name: name.to_owned(), address: address.map(str::to_owned) })
     }

@@ -33,7 +33,7 @@ impl FromStr for Resource {
         let none = "the count must be at least 1: omit the resource if there is none";
         let given = match name {
             "" => return Err(wrong),
-            "cpus" | "slots" => return Err("cannot set cpus as a resource: use --slots"),
+            "cpus" | "slots" => return Err("use --slots to set how many tasks run at once"),
             "memory" => bytes(amount).map(Self::Memory),
             name => amount.parse().ok().map(|count| Self::Counted(name.into(), count)),
         };
@@ -46,7 +46,7 @@ impl FromStr for Resource {
 
 /// Parses a size above zero, as for `--store-bytes`.
 pub(super) fn some_bytes(text: &str) -> Result<u64, &'static str> {
-    let wrong = "expected a number of bytes, as in 40GiB (40 * 2^30) or 40GB (40 * 10^9)";
+    let wrong = "expected a size above 0, as in 40GiB (40 * 2^30) or 40GB (40 * 10^9)";
     bytes(text).filter(|bytes| *bytes > 0).ok_or(wrong)
 }
 

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::idle::End;
-use super::{Plan, STATE, TROUBLE, idle, orphans, read_plan};
+use super::{PLAN, Plan, STATE, TROUBLE, idle, orphans, read_plan};
 use crate::invocation::Invocation;
 use crate::supervisor::{Daemon, Supervisor};
 use crate::{directory, output};
@@ -33,13 +33,15 @@ const STOP_DEADLINE: Duration = Duration::from_secs(40);
 
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
-    let _lock = directory::lock(dir, "lock", "the supervisor of this host's daemons")?;
-    let plan = read_plan(dir).context("cannot read the file that lists this host's daemons")?;
+    let _lock = directory::lock(dir, "lock", "another allhands process")?;
+    let plan = read_plan(dir).with_context(|| {
+        format!("cannot read {} (run `allhands up` again to rewrite it)", dir.join(PLAN).display())
+    })?;
     if !plan.in_step {
-        setsid().context("cannot detach from the login session")?;
+        setsid().context("the host does not let allhands run in the background (setsid)")?;
     }
     orphans::adopt().context(
-        "cannot become a subreaper, which is needed to clean up processes left by tasks",
+        "the host's kernel or sandbox does not let allhands track the child processes of tasks",
     )?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut end = signal(SignalKind::terminate())?;

@@ -92,8 +92,8 @@ fn coordinator_logs_missing_peers_and_its_leader() {
     let alone = Coordinators { addresses: three.addresses[..1].to_vec(), ..three };
     let (code, _, error) = run(&mut alone.command(1));
     assert_eq!(code, Some(1), "{error}");
-    let names_both = error.contains("--members names coordinators 1,")
-        && error.contains("has coordinators 1, 2, 3");
+    let names_both =
+        error.contains("--members has the ids [1],") && error.contains("has the ids [1, 2, 3]");
     assert!(names_both && error.contains("cannot change an existing cluster"), "{error}");
 }
 
