@@ -46,13 +46,13 @@ pub(crate) struct Operator {
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
-    #[error("no coordinator answered as the leader{}{tried}", Waited(*waited))]
+    #[error("no answer from the cluster's leader{}{tried}", Waited(*waited))]
     NoLeader { waited: Duration, tried: Tried },
     #[error("{what}")]
     Unknown { what: String },
     #[error("{why}")]
     Refused { why: String },
-    #[error("not now: {why}")]
+    #[error("not safe to stop: {why}")]
     NotSafe { why: String },
     #[error(
         "unexpected reply from the leader; use the same release of allhands for this command and the coordinators"
@@ -74,6 +74,9 @@ struct Waited(Duration);
 
 impl fmt::Display for Waited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0 < PAUSE {
+            return f.write_str(":");
+        }
         write!(f, " within {:.1} s:", self.0.as_secs_f64())
     }
 }

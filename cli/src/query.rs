@@ -181,7 +181,7 @@ async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
     let what = match found[..] {
         [batch] => return Ok(batch),
         [] => format!(
-            "no batch id begins with {short}: `allhands job ID --timeline` lists a job's batches"
+            "no task id begins with {short}: `allhands job ID --timeline` lists a job's tasks"
         ),
         [one, other, ..] => format!(
             "several batches begin with {short}, such as {one} and {other}: give the whole id"

@@ -43,24 +43,24 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
 
         let all: BTreeSet<CoordinatorId> = others.into_keys().collect();
         let mut missing = format!(
-            "The Raft log in {} ends with entry {index} of term {term}: recovering from it loses \
-             any jobs, calls and results that the cluster accepted after that entry",
+            "Recovery loses any jobs, calls and results that are newer than the data in {} \
+             (last log entry: term {term}, entry {index})",
             from.display()
         );
         if !there.is_empty() {
             write!(
                 missing,
-                ". Coordinator {} can be reached as well, and may have newer data: the newest log \
-                 is the one that ends with the highest term or, if terms are equal, the highest \
-                 entry",
+                ". Coordinator {} can be reached as well, and may have newer data: stop it and \
+                 run this command there too, then recover from the one with the highest term or, \
+                 if terms are equal, the highest entry",
                 list(&there, " and ")
             )?;
         }
         ensure!(
             command.without.iter().copied().collect::<BTreeSet<_>>() == all,
-            "{missing}. If a majority of the coordinators is lost for good, repeat the command \
-             with `--without {}` to remove those coordinators and rebuild the cluster from this \
-             log",
+            "confirmation is needed; nothing has changed yet.\n{missing}.\n\
+             If a majority of the coordinators is lost for good, repeat the command \
+             with `--without {}` to remove those coordinators and rebuild the cluster from this data",
             list(&all, ",")
         );
         survivor.found_again().await?;

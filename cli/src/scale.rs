@@ -165,10 +165,16 @@ impl Pool<'_> {
         let before = std::mem::replace(&mut self.demand, demand);
         let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
-            let what = if what == "memory" { "bytes of memory" } else { what };
+            let (need, has) = match what == "memory" {
+                true => (
+                    format!("{} of", bytesize::ByteSize(need)),
+                    bytesize::ByteSize(has).to_string(),
+                ),
+                false => (need.to_string(), has.to_string()),
+            };
             say(format_args!(
                 "cannot start a worker for tasks that need {need} {what}: this pool's workers \
-                 have {has}; give them more with --resource or --slots, or run another pool"
+                 have {has}; raise that with --resource or --slots, or run another pool"
             ));
         }
         // One command at a time, so that one failure stops the rest.

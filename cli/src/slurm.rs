@@ -69,7 +69,10 @@ fn memory_bytes(shown: &str, cores: u32) -> Option<u64> {
 fn ask(words: &[&str]) -> anyhow::Result<String> {
     let ended = Command::new("timeout").arg(DEADLINE).args(words).stdin(Stdio::null()).output()?;
     let stderr = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.success(), "`{}` fails ({}): {}", words[0], ended.status, stderr.trim());
+    // `timeout` exits with 124 at the deadline.
+    ensure!(ended.status.code() != Some(124), "`{}` did not answer within {DEADLINE} s", words[0]);
+    let stderr = stderr.trim_start_matches("timeout: ");
+    ensure!(ended.status.success(), "`{}` failed ({}): {}", words[0], ended.status, stderr.trim());
     Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
 }
 

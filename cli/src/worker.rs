@@ -196,7 +196,7 @@ fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
     };
     let account = uzers::get_user_by_name(name).with_context(|| {
         format!(
-            "--user: there is no user {name} on this machine: `useradd --system {name}` makes one"
+            "--user: there is no user `{name}` on this machine: `useradd --system {name}` makes one"
         )
     })?;
     Ok((account.uid(), account.primary_group_id()))

@@ -69,7 +69,7 @@ impl Display for FunctionsView {
             "size",
             "hits",
             "misses",
-            "saved (s)",
+            "time saved (s)",
             "last used (s ago)",
         ]);
         for function in &self.functions {
@@ -137,7 +137,7 @@ impl Display for TotalsView {
             "size",
             "hits",
             "misses",
-            "saved (s)",
+            "time saved (s)",
         ]);
         for total in &self.namespaces {
             table.row([

@@ -92,7 +92,8 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
             Ok((before < gateways.len()).then(|| (*id, gateways.swap_remove(before))))
         }
         _ => bail!(
-            "cannot forward {link}: it is on loopback; use `ssh -L` to the host of coordinator {id}"
+            "coordinator {id} serves the dashboard only on its own host: forward the port with \
+             `ssh -L PORT:localhost:PORT HOST`, then open {link}"
         ),
     }
 }
@@ -100,7 +101,10 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
 /// Prints the link with a local address, and serves that until this process is ended.
 fn forward(coordinator: u64, link: &str, gateway: &Gateway, json: bool) -> anyhow::Result<()> {
     const READY: &str = "allhands-forwards";
-    let far = link.split('/').nth(2).context("the dashboard's login link has no address")?;
+    let far = link
+        .split('/')
+        .nth(2)
+        .context("the dashboard's login link has no address: this is a bug in allhands")?;
     let near: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (ports, login) =
         (format!("{near}:{far}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));

@@ -66,7 +66,7 @@ impl Display for ErrorsView {
         for GroupView { tries, errors } in &self.groups {
             writeln!(
                 f,
-                "\nfailed tries with this error {}  tasks listed below {}",
+                "\nattempts that failed with this error: {}; tasks shown: {}",
                 count(*tries),
                 count(errors.len() as u64)
             )?;

@@ -155,7 +155,7 @@ impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(source: &Source<'_>) -> Self {
         let Ok(Answer::Summaries(all)) = source.ask(&Question::Over).await else {
-            output::say("finished jobs are not listed: the history is not available yet");
+            output::say("finished jobs are not listed: the job history is not available");
             return Self { over: Vec::new(), more_over: 0 };
         };
         Self {

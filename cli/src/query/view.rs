@@ -114,15 +114,19 @@ impl WorkerView {
             refuses: worker.refuses,
             lost_ms: worker.lost.as_ref().map(|lost| lost.ago_ms),
             why: worker.lost.map(|lost| match lost.silent {
-                true => "connected, and nothing was heard of it",
+                true => Self::SILENT,
                 false => "its connection has ended",
             }),
         }
     }
 
+    /// The JSON value of `why` for a worker that stopped responding.
+    const SILENT: &'static str = "connected, and nothing was heard of it";
+
     /// The worker's resources, or when and why it was lost.
     fn has(&self) -> String {
         if let (Some(lost), Some(why)) = (self.lost_ms, self.why) {
+            let why = if why == Self::SILENT { "stopped responding" } else { why };
             return format!("{} ago: {why}", ago(lost));
         }
         let memory = (self.memory_bytes > 0).then(|| memory(self.memory_bytes));

@@ -101,7 +101,7 @@ impl Login {
             match line.split_once(' ').unwrap_or((&line, "")) {
                 ("send", _) => self.write(command),
                 ("ok", json) => {
-                    return serde_json::from_str(json).context("cannot parse the host's answer");
+                    return serde_json::from_str(json).context("allhands on the host sent an invalid reply (a bug, unless the connection broke)");
                 }
                 ("failed", why) => bail!("{why}"),
                 _ => {}

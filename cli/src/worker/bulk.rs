@@ -104,7 +104,9 @@ fn announced(
     let mut addresses = Vec::new();
     for name in given {
         let found = name.to_socket_addrs();
-        addresses.extend(found.with_context(|| format!("cannot resolve --data-address {name}"))?);
+        addresses.extend(
+            found.with_context(|| format!("cannot resolve --data-address {name} as HOST:PORT"))?,
+        );
     }
     ensure!(
         addresses.len() <= ADDRESSES_MAX,

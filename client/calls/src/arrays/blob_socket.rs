@@ -76,9 +76,9 @@ pub struct LentRange {
 pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
-            "the data of an array ({content}) is not held by this process: a deserialized array \
-             handle only refers to the data, so keep the original handle alive while you use the \
-             copy"
+            "an array of {} bytes is not held by this process: keep the original handle alive \
+             while you use a deserialized copy of it",
+            content.bytes()
         );
         return Err(Cause::BlobLost { message, blob: None });
     };

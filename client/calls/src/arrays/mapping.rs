@@ -232,9 +232,7 @@ impl Mapping {
         let map = match &self.origin {
             Origin::Put(stored) => stored.blob.map(self.mapped.clone()).map_err(|error| {
                 let message = format!(
-                    "cannot read an array ({}): {}. The embedded cluster that stored it may have \
-                     shut down",
-                    self.content,
+                    "cannot read an array, perhaps because its cluster has shut down: {}",
                     chain(&error)
                 );
                 Cause::BlobLost { message, blob: None }
@@ -261,8 +259,8 @@ impl Mapping {
             },
             Origin::Remote(remote) => (remote.keeper(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
-                let what = "cannot set how many workers keep a copy of this array: that works \
-                    only outside tasks, for task results and for arrays stored with `put`";
+                let what = "cannot set how many workers keep a copy of this array: the array must \
+                    come from `put` or a task's result, and the caller must not be a task";
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };

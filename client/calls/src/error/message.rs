@@ -13,7 +13,7 @@ const UNPLACED_NAMED_MAX: usize = 4;
 /// Why workers do not keep a blob.
 fn why(placement: &Placement) -> &str {
     match placement {
-        Placement::Kept => "the data has reached the workers since then",
+        Placement::Kept => "the data arrived late, and is stored now",
         Placement::Coming => "the data was still being copied to a worker",
         Placement::NoWorker => {
             "no worker is available to store the data (start one with `allhands worker`)"
@@ -49,9 +49,9 @@ impl fmt::Display for Kind {
                          ALLHANDS_CLUSTER"
                     }
                     false => {
-                        ". Retrying will not help: the addresses and the identity \
+                        ". Retrying will not help. Check that the addresses and the identity \
                          (ALLHANDS_CLUSTER and ALLHANDS_IDENTITY, or the arguments of \
-                         Cluster::connect) must come from the same `allhands init` or `allhands \
+                         Cluster::connect) come from the same `allhands init` or `allhands \
                          dev`. The identity must have the client role. The program and the \
                          cluster must run the same or consecutive releases"
                     }
@@ -59,14 +59,12 @@ impl fmt::Display for Kind {
             }
             Self::Address { text, cause } => write!(
                 f,
-                "`{text}` is not a list of coordinator addresses ({cause}): write \
-                 `host:port,host:port`, as `allhands dev` prints it"
+                "cannot use `{text}` as the coordinator addresses (`host:port,host:port`): {cause}"
             ),
             Self::Identity { directory } => write!(
                 f,
-                "cannot use the identity in {directory} (ALLHANDS_IDENTITY, or the second \
-                 argument of Cluster::connect, must name a directory with a client's certificate \
-                 and key, which `allhands init` creates)"
+                "cannot use the identity in {directory} (set by ALLHANDS_IDENTITY, \
+                 ALLHANDS_CLUSTER or Cluster::connect)"
             ),
             Self::Environment { cause } => write!(f, "ALLHANDS_CLUSTER is set, but {cause}"),
             Self::NotInitialised => f.write_str(
@@ -129,12 +127,12 @@ impl fmt::Display for Kind {
             ),
             Self::Unreadable { reason } => write!(
                 f,
-                "cannot read the results: {reason}; run the call again. If this recurs, check the \
-                 coordinators' disks, or report it as a bug in allhands"
+                "cannot read the results: {reason}; run the call again. If this recurs, report it \
+                 as a bug in allhands, unless a coordinator's disk is failing"
             ),
             Self::Closed => f.write_str(
-                "the session has ended: every `Cluster` handle was dropped, or the thread that \
-                 talks to the cluster panicked",
+                "the program's cluster session has ended: keep a `Cluster` handle alive while you \
+                 use its calls and arrays. If you did, this is a bug in allhands",
             ),
             Self::Shape(what) => f.write_str(what),
             Self::Data => f.write_str("cannot access a shared array"),
@@ -171,8 +169,8 @@ impl fmt::Display for Kind {
             Self::Uncommitted { job, calls } => write!(
                 f,
                 "the program detached from job {job} before the cluster confirmed receiving \
-                 {calls} calls: they may never run. Check `allhands status`, and submit those \
-                 calls again in another job"
+                 {calls} of its calls, which may never run. Check `allhands status`, and submit \
+                 those calls again in another job"
             ),
             Self::TooManyPersisted => write!(
                 f,
@@ -182,13 +180,12 @@ impl fmt::Display for Kind {
             Self::Unplaced { job, blobs } => {
                 write!(
                     f,
-                    "the program detached from job {job}, but workers had not stored {} of the \
-                     arrays, large arguments and files that its calls use: tasks that need missing \
-                     data will fail",
+                    "the program detached from job {job} before workers had stored {} of the job's \
+                     inputs (arrays, large arguments or files), so tasks may fail",
                     blobs.len()
                 )?;
                 for (blob, placement) in blobs.iter().take(UNPLACED_NAMED_MAX) {
-                    write!(f, "; blob {blob}: {}", why(placement))?;
+                    write!(f, "; input {blob}: {}", why(placement))?;
                 }
                 let more = blobs.len().saturating_sub(UNPLACED_NAMED_MAX);
                 if more > 0 {
