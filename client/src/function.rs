@@ -219,7 +219,10 @@ fn write_again(
 #[cold]
 fn wrong_count(wanted: u8, got: usize) -> BadArgument {
     let position = u8::try_from(got).unwrap_or(u8::MAX).min(wanted);
-    BadArgument { position, message: format!("the function takes {wanted} arguments, not {got}") }
+    BadArgument {
+        position,
+        message: format!("wrong number of arguments: expected {wanted}, got {got}"),
+    }
 }
 
 macro_rules! arities {

@@ -197,7 +197,7 @@ pub(crate) fn unrecoverable_array_is_an_error() {
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
     for part in
-        ["task 0 of batch", "stored an array", "on worker worker-", "returned different bytes"]
+        ["cannot download the array", ":0 stored", "on worker worker-", "returned different bytes"]
     {
         assert!(text.contains(part), "{text}");
     }

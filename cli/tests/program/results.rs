@@ -137,8 +137,8 @@ pub(crate) fn lost_result_that_may_not_be_recomputed_is_an_error() {
     let text = error.to_string();
     for part in [
         "its result is lost",
-        "no worker has the task's result",
-        "not run again",
+        "is gone or has lost it",
+        "not rerun automatically",
         "call the task again",
     ] {
         assert!(text.contains(part), "{text}");

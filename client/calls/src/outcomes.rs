@@ -60,7 +60,7 @@ pub enum StoredError {
     #[error("the worker that ran the task no longer has its result")]
     Gone,
     /// The blob cannot be mapped.
-    #[error("its file on this machine is unusable: {0}")]
+    #[error("cannot load its temporary file: {}", allhands_common::chain::chain(.0))]
     Read(#[from] ReadError),
 }
 
@@ -125,9 +125,7 @@ impl Outcomes {
         let why = |_, tag, string: &[u8]| {
             let BlobRef { id, bytes } = BlobRef::from_bytes(string).filter(|_| tag == STORED)?;
             let (_, why) = lost.iter().find(|(lost, _)| *lost == id)?;
-            Some(format!(
-                "the result ({bytes} bytes) was stored on the worker that ran the task; {why}"
-            ))
+            Some(format!("cannot download its {bytes} bytes: {why}"))
         };
         let segment = if lost.is_empty() { segment } else { without(&segment, why)? };
         Ok(Self { segment, stored, named: Vec::new() })
@@ -221,7 +219,9 @@ pub fn without(
         let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
         match why(row, tag, strings[0]) {
             Some(why) => {
-                let cause = Cause::ResultLost { message: format!("{why}; call the task again") };
+                let cause = Cause::ResultLost {
+                    message: format!("{why}. To get a new result, call the task again"),
+                };
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
                 // Encoding this cannot fail. If it did, the empty string would decode as damage, not as a value.

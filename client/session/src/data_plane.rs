@@ -118,7 +118,9 @@ impl DataPlane {
         self.holdings()?;
         match self.session.order(FetchOrder::Fetch(result)) {
             true => Ok(()),
-            false => Err(Error::data_plane("the data transfer thread has exited".into())),
+            false => {
+                Err(Error::data_plane("this program's data transfer thread has exited".into()))
+            }
         }
     }
 
@@ -128,7 +130,7 @@ impl DataPlane {
     /// # Errors
     /// The bytes are lost, or unavailable for now.
     pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, CannotLoad> {
-        let ended = || CannotLoad::Now("the program's cluster session has ended".into());
+        let ended = || CannotLoad::Now("this program has disconnected from the cluster".into());
         self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
         let (tell, told) = blocking::sync_channel(1);
         if !self.session.order(FetchOrder::Load { result, range, tell }) {
@@ -182,7 +184,9 @@ impl Node {
         match begins.recv() {
             Ok(begun) => begun?,
             Err(blocking::RecvError) => {
-                return Err(Error::data_plane("cannot start the data transfer thread".into()));
+                return Err(Error::data_plane(
+                    "cannot start the data transfer thread: see this program's log".into(),
+                ));
             }
         }
         data_plane.session.tell_dials(wanted);

@@ -108,8 +108,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
     let unmade = |error| {
         let folder = std::env::temp_dir();
         Error::embedded(format!(
-            "cannot create a directory in {}: {error}. Set TMPDIR to one that this program may \
-             write to",
+            "cannot create a directory in {}: {error}. Set TMPDIR to a writable directory",
             folder.display()
         ))
     };

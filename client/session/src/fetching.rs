@@ -83,27 +83,28 @@ pub(super) type FetchedResult = Result<Arc<Received>, String>;
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(
-        "no worker has the task's result (blob {blob}), even after {} s: the worker that ran the \
-         task is gone, or has lost its stored data",
+        "the worker that stored the data is gone or has lost it (data id {:.8}, waited {} s)",
+        blob.to_string(),
         waited.as_secs()
     )]
     NobodyHasIt { blob: BlobId, waited: Duration },
     #[error(
-        "the cluster's leader has not answered for {} s, so this program cannot find out which \
-         worker has the data (blob {blob})", waited.as_secs())]
+        "the cluster's leader has not answered for {} s (data id {:.8})",
+        waited.as_secs(),
+        blob.to_string()
+    )]
     Leaderless { blob: BlobId, waited: Duration },
     #[error(transparent)]
     Transfer(#[from] Unfetched),
     #[error(transparent)]
     KeepAlive(#[from] HoldError),
     #[error(
-        "a task's result (blob {blob}) disappeared from this machine after it was downloaded: \
-         check that nothing removes files in {}", std::env::temp_dir().display())]
-    Gone { blob: BlobId },
-    #[error(
-        "the download of the data (blob {blob}) was stopped, because this program is \
-         disconnecting from the cluster"
+        "the local copy has disappeared (data id {:.8}): check that nothing removes files in {}",
+        blob.to_string(),
+        std::env::temp_dir().display()
     )]
+    Gone { blob: BlobId },
+    #[error("this program is disconnecting from the cluster (data id {:.8})", blob.to_string())]
     Stopped { blob: BlobId },
 }
 
@@ -217,7 +218,7 @@ impl Fetching {
                 // The load panicked, which closed its caller's channel. Its inquiry stays in `loads`.
                 Err(error) => tracing::error!(
                     %error,
-                    "a background download of task results panicked"
+                    "a tokio task that downloads results panicked; this is a bug in allhands"
                 ),
             },
         }

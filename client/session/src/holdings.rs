@@ -64,8 +64,7 @@ struct Inventory {
 #[derive(Debug, thiserror::Error)]
 pub enum NotPut {
     #[error(
-        "there is no room for the data in {}, where this program stores its arrays: free some \
-         space there, or set TMPDIR to a directory on a larger disk",
+        "cannot store the data in {} (set TMPDIR to use another disk)",
         std::env::temp_dir().display()
     )]
     NoRoom(#[source] PutError),
@@ -110,9 +109,7 @@ impl From<PutError> for HoldError {
 pub enum OpenError {
     #[error("cannot create a data directory in {}", std::env::temp_dir().display())]
     Folder(#[source] io::Error),
-    #[error(
-        "cannot open the temporary directory in which this program keeps arrays and large values"
-    )]
+    #[error("cannot set up temporary storage")]
     Store(#[from] OpenStoreError),
 }
 
@@ -246,8 +243,7 @@ impl Shared {
                     tracing::debug!(
                         %blob,
                         %error,
-                        "cannot delete an unused array or large value from this program's \
-                         temporary directory"
+                        "cannot delete temporary data"
                     )
                 }
             }

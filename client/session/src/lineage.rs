@@ -20,9 +20,8 @@ use bytes::Bytes;
 const BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.
-pub const NO_LINEAGE: &str = "the lost result cannot be recomputed: a task is not run again if \
-     its options forbid a rerun, if it has called other tasks, or if its arguments are no longer \
-     available";
+pub const NO_LINEAGE: &str = "The task was not rerun automatically, because its options forbid \
+     that, it called other tasks, or its arguments were not kept";
 
 /// Everything needed to rerun one task.
 #[derive(Debug)]

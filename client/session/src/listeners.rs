@@ -104,7 +104,10 @@ fn trace(note: &Note) {
     match &note.said {
         TaskMessage::Line(line) => event(line, &format_args!("{task}: {line}")),
         TaskMessage::Dropped(lines) => {
-            tracing::warn!(target: "allhands::task", "{task}: {lines} log lines were dropped");
+            tracing::warn!(
+                target: "allhands::task",
+                "execution {task}: {lines} log lines were dropped, because tasks log too fast"
+            );
         }
         TaskMessage::Progress { .. } => {}
     }

@@ -84,21 +84,23 @@ impl RemoteArray {
         }
         let load = || self.data_plane.load(self.reference, range.clone());
         let lost = |why: &str| Cause::BlobLost {
-            message: format!("{}; {why}; call the task again", self.origin()),
+            message: format!(
+                "cannot download {}: {why}. To get a new array, call the task again",
+                self.origin()
+            ),
             blob: Some(self.reference.id),
         };
         let loaded = match load() {
             Err(CannotLoad::Lost(why)) => {
                 let again = self.data_plane.session().make_again(self.reference.id);
-                again.map_err(|not| lost(&format!("{why}; {not}")))?;
+                again.map_err(|not| lost(&format!("{why}. {not}")))?;
                 load()
             }
             loaded => loaded,
         };
         match loaded {
-            Ok(_hold) => find(&received).ok_or_else(|| {
-                self.unlent("the downloaded result has disappeared from this machine")
-            }),
+            Ok(_hold) => find(&received)
+                .ok_or_else(|| self.unlent("the local copy has disappeared: was TMPDIR cleaned?")),
             Err(CannotLoad::Lost(why)) => Err(lost(&why)),
             Err(CannotLoad::Now(why)) => Err(self.unlent(&why)),
         }
@@ -114,25 +116,19 @@ impl RemoteArray {
     }
 
     fn unlent(&self, why: &str) -> Cause {
-        Cause::Unlent { message: format!("{}; {why}", self.origin()) }
+        Cause::Unlent { message: format!("cannot download {}: {why}", self.origin()) }
     }
 
     /// Describes the array for error messages.
     fn origin(&self) -> String {
-        let BlobRef { id, bytes } = self.reference;
+        let bytes = self.reference.bytes;
         let Maker { worker, batch, task } = self.maker;
         let Some(worker) = worker else {
-            return format!(
-                "the cached result of task {task} of batch {batch} contains an array (blob {id}, \
-                 {bytes} bytes)"
-            );
+            return format!("the cached array ({bytes} bytes) of execution {batch}:{task}");
         };
         let name = self.data_plane.session().workers().name(worker);
         let name = name.unwrap_or_else(|| worker.to_string());
-        format!(
-            "task {task} of batch {batch} stored an array (blob {id}, {bytes} bytes) on worker \
-             {name}"
-        )
+        format!("the array ({bytes} bytes) that execution {batch}:{task} stored on worker {name}")
     }
 }
 

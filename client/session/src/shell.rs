@@ -461,7 +461,7 @@ impl Shell {
                             ));
                         }
                     }
-                    Err(error) => tracing::error!(%error, "cannot read the program's executable"),
+                    Err(error) => tracing::error!(%error, "cannot upload the program's executable"),
                 },
             }
         }

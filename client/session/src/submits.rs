@@ -427,7 +427,7 @@ impl Session {
             promise.settle(Settled::Ended(end.clone()));
         }
         for promise in fetching.into_values().flatten().filter_map(|promise| promise.upgrade()) {
-            promise.put_long(Err("the program's cluster session has ended".into()));
+            promise.put_long(Err("this program has disconnected from the cluster".into()));
         }
     }
 

@@ -235,7 +235,7 @@ impl fmt::Display for TaskErrorKind {
             Self::Failed(_) => f.write_str("returned an error"),
             Self::Ended(cause) => cause.fmt(f),
             Self::Call(error) => {
-                write!(f, "the call that this task belongs to failed: {}", chain(&**error))
+                write!(f, "the whole call failed: {}", chain(&**error))
             }
             Self::Cluster(error) => write!(f, "cannot get the task's result: {}", chain(&**error)),
             Self::Overdue { waited } => write!(f, "the task has not ended within {waited:?}"),

@@ -153,9 +153,8 @@ fn put<'a, C: Conversion>(
         }
         Layers::ResultOfExecution => {
             return Err(refused(
-                "cannot pass this execution as an argument: its task returns \
-                 `Result<Execution<T>, E>`, which can be passed only to a parameter of type `T`; \
-                 change the parameter's type, or pass `execution.result()?`",
+                "an execution that returns `Result<Execution<T>, E>` needs a parameter of type \
+                 `T`: change the parameter's type, or pass `execution.result()?`",
             ));
         }
     }
@@ -165,8 +164,8 @@ fn put<'a, C: Conversion>(
     }
     if writer.codec() == Codec::Bincode && needs_cbor::<C>() {
         return Err(refused(
-            "cannot pass another task's result as this argument: its type needs a self-describing \
-             codec, such as CBOR, but the call uses bincode",
+            "bincode does not support this type: put `#[task(codec = \"cbor\")]` on the function \
+             that receives it",
         ));
     }
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;

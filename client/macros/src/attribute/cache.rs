@@ -75,7 +75,7 @@ impl Cache {
             "a task with `defer` cannot be cached: it runs for its side effects, which a cache \
              hit would skip"
         } else if beside.idempotent == Some(false) {
-            "a task that must not run twice cannot be cached: it runs for its side effects, \
+            "a task with `idempotent = false` cannot be cached: it runs for its side effects, \
              which a cache hit would skip"
         } else {
             return Ok(());

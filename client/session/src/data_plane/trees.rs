@@ -105,7 +105,9 @@ impl DataPlane {
             }
         };
         let Some(served) = self.trees.get(tree) else {
-            let cause = "the program's files have changed since the call was made".to_owned();
+            let cause =
+                "the program's files have changed since the call was made; run the call again"
+                    .to_owned();
             return Some(FromProgram::Failed { tree, cause });
         };
         let mut state = served.state();
@@ -242,7 +244,8 @@ fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<Offere
         error => chain(error),
     })?;
     let stored = offered.stored().ok_or(
-        "an archive of files for the workers is missing from this program's temporary directory",
+        "the program's temporary archive has disappeared: check that nothing removes temporary \
+         files",
     )?;
     Ok((BlobRef { id: stored.id(), bytes: stored.manifest().bytes() }, Arc::new(offered)))
 }

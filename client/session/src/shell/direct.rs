@@ -78,8 +78,7 @@ impl Shell {
                 let error = chain(&error);
                 tracing::warn!(
                     error,
-                    "cannot prepare task arguments for download, which workers with an older \
-                     release of allhands need"
+                    "cannot store task arguments for workers that run an older release of allhands"
                 );
             }
         }

@@ -105,11 +105,7 @@ impl Shell {
         let Rerun { blob, waiting, is_unread, _lineage } = rerun;
         let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
         let Some(outcome) = outcome else {
-            self.not_again(
-                blob,
-                waiting,
-                "the task was run again to recompute the result, but the new result is unreadable",
-            );
+            self.not_again(blob, waiting, "An automatic rerun returned an unreadable result");
             return true;
         };
         let (made, by) = made_in(&outcome);
@@ -148,13 +144,9 @@ impl Shell {
         let why = match (end, error_of_end(end)) {
             (End::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
             (_, Some(error)) => chain(&error),
-            (_, None) => "the task produced neither a result nor an error".into(),
+            (_, None) => "the cluster sent neither a result nor an error".into(),
         };
-        self.not_again(
-            blob,
-            waiting,
-            &format!("the task was run again to recompute the result, but failed: {why}"),
-        );
+        self.not_again(blob, waiting, &format!("An automatic rerun failed: {why}"));
         true
     }
 
@@ -164,7 +156,7 @@ impl Shell {
         self.events.push(Event::Remade { blob, by: None });
         for requester in waiting {
             match requester {
-                Requester::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}; {why}"))),
+                Requester::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}. {why}"))),
                 requester => requester.tell(Err(why.to_owned())),
             }
         }
@@ -178,10 +170,7 @@ impl Shell {
         match replaced {
             Ok(ready) => self.hand_on(ready),
             Err(error) => {
-                let why = format!(
-                    "the task was run again to recompute the result, but the new result is \
-                     unusable: {error}"
-                );
+                let why = format!("an automatic rerun returned an unusable result: {error}");
                 self.result_is(blob, &Err(why));
             }
         }
@@ -227,12 +216,10 @@ fn why_not(outcome: &Segment) -> String {
     };
     match failed {
         Some(failed) => {
-            format!("the task was run again to recompute the result, but failed: {}", failed.cause)
+            format!("An automatic rerun failed: {}", failed.cause)
         }
         None => {
-            "the task was run again to recompute its lost result, but returned different bytes, \
-             and the first result is already in use"
-                .into()
+            "An automatic rerun returned different bytes, which cannot replace the original".into()
         }
     }
 }

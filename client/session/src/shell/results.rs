@@ -140,7 +140,7 @@ impl Shell {
         let fetched = self.data.data_plane().map(|data_plane| data_plane.fetch(result));
         if let Some(Err(error)) = fetched {
             let why = allhands_common::chain::chain(&error);
-            self.result_is(result.id, &Err(format!("the download did not start: {why}")));
+            self.result_is(result.id, &Err(why));
         }
     }
 
@@ -165,7 +165,7 @@ impl Shell {
         self.end(batch, End::Unreadable(why.to_owned()));
         self.events.push(Event::Cancel {
             batch,
-            reason: "the program cannot read the results of these tasks".into(),
+            reason: "the calling program received damaged results for this call".into(),
         });
     }
 

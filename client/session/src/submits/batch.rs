@@ -115,7 +115,9 @@ impl EndedBatch {
         let end = match end {
             End::Complete { rest: None } => {
                 let cause = Cause::Cancelled {
-                    reason: "the cluster finished the batch without a result for this task".into(),
+                    reason: "the cluster reported the call as finished, but sent no result; call \
+                     the task again"
+                        .into(),
                 };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
                 End::Complete { rest }

@@ -99,7 +99,7 @@ impl Session {
         let first = waiting.len() == 1;
         drop(table);
         if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
-            let why = format!("the download did not start: {}", chain(&error));
+            let why = chain(&error);
             self.submits_fetched(reference.id, &Err(why));
         }
     }
@@ -115,7 +115,7 @@ impl Session {
         for promise in waiting.iter().filter_map(Weak::upgrade) {
             promise.put_long(result.clone().and_then(|received| match received.blob().cloned() {
                 Some(blob) => Ok(Long::Here(blob, Some(received))),
-                None => Err("the downloaded result has disappeared from this machine".into()),
+                None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
             }));
         }
     }

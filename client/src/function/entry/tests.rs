@@ -128,5 +128,5 @@ fn error_names_the_argument_that_cannot_be_decoded() {
     let CallStatus::BadArgument { position: 0, message } = run(&[&[1, 2]]) else { panic!() };
     assert!(message.contains("cannot decode `u64`"), "{message}");
     let CallStatus::BadArgument { position: 0, message } = run(&[]) else { panic!() };
-    assert_eq!(message, "the function takes 1 arguments, not 0");
+    assert_eq!(message, "wrong number of arguments: expected 1, got 0");
 }

@@ -192,15 +192,15 @@ fn lost_array_is_named_in_the_error() {
     let error = array.load().unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
-    let id = blob.id.to_string();
-    for part in ["task 3 of batch 0101", &id, "3145728 bytes) on worker 7", "call the task again"] {
+    let array_of = "(3145728 bytes) that execution 0101";
+    for part in [array_of, ":3 stored on worker 7", "call the task again"] {
         assert!(text.contains(part), "{text}");
     }
     // What was fetched is still here; the rest is not, and reading it says so.
     assert_eq!(slice[..], content[2 * MIB..2 * MIB + 4]);
     let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| array[0])).unwrap_err();
     let words = panic.downcast::<String>().unwrap();
-    assert!(words.starts_with("cannot read a shared array") && words.contains(&id), "{words}");
+    assert!(words.starts_with("cannot read a shared array") && words.contains(array_of), "{words}");
 }
 
 #[test]
@@ -212,5 +212,5 @@ fn loading_a_remote_array_fails_after_the_client_disconnects() {
     let array = handle(&client, blob, 1);
     drop(client);
     let error = array.load().unwrap_err();
-    assert!(error.to_string().contains("session has ended"), "{error}");
+    assert!(error.to_string().contains("has disconnected"), "{error}");
 }
