@@ -411,10 +411,9 @@ fn fail(reason: Reason) -> RunError {
 /// The error for an `Err` that the executor did not detect. Only its index is known.
 fn unnoticed(index: usize) -> RunError {
     let cause = Cause::BadResult {
-        message:
-            "the function returned an `Err` that the worker mistook for a success, because the \
-             return type does not serialize it as `Result::Err`"
-                .into(),
+        message: "the task returned an `Err`, which was detected only at the end of the call, \
+                  because the return type has a custom `Serialize`"
+            .into(),
     };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()
 }

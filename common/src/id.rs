@@ -105,11 +105,11 @@ hex_id! {
 }
 hex_id! {
     /// The secret of a join token. Knowing it is enough to join.
-    TokenSecret(32), "the secret of a join token"
+    TokenSecret(32), "a valid first part of a join token"
 }
 hex_id! {
     /// An authority: blake3 of its certificate.
-    AuthorityHash(64), "the hash of a certificate authority"
+    AuthorityHash(64), "a valid second part of a join token"
 }
 hex_id! {
     /// A user's executable: the id of the [blob](crate::blob) of its bytes.

@@ -162,7 +162,7 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
     });
     match lent {
         Some(context) => context,
-        None => panic!("a function of `map_with` was called outside of a task"),
+        None => panic!("the context of `map_with` is available only inside a task"),
     }
 }
 

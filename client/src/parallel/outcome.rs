@@ -136,7 +136,7 @@ impl Run {
         let failed = match end {
             Some(End::Complete { rest: Some(failed) }) => failed,
             _ => {
-                let reason = "the call ended before it".to_owned();
+                let reason = "the `Parallel` call ended before this task finished".to_owned();
                 let cause = Cause::Cancelled { reason };
                 Failed { cause, worker: None, attempt: None, tries: 0 }
             }

@@ -90,8 +90,8 @@ impl DecodeError {
             type_name,
             format_args!(
                 "{bytes} bytes are left over after decoding: the type's `Serialize` and \
-                 `Deserialize` do not agree (for a type that bincode cannot represent put \
-                 #[task(codec = \"cbor\")] on the function)"
+                 `Deserialize` do not agree. If bincode cannot represent the type, put \
+                 #[task(codec = \"cbor\")] on the function"
             ),
         )
     }
@@ -103,8 +103,9 @@ impl DecodeError {
         let cause = match cause {
             Bincode::OtherString(text) => text,
             Bincode::Other(text) => text.to_owned(),
-            Bincode::UnexpectedEnd { additional } => {
-                format!("unexpected end of data: at least {additional} more bytes are needed")
+            Bincode::UnexpectedEnd { .. } => {
+                "unexpected end of data: check that the type's `Serialize` and `Deserialize` agree"
+                    .to_owned()
             }
             Bincode::Serde(_) => {
                 "the type's `Deserialize` needs a self-describing format (`untagged`, `flatten`, \

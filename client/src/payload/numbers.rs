@@ -53,8 +53,8 @@ pub(super) struct OtherNumber;
 impl Display for OtherNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "expected the value to serialize as a primitive number of its own size, but it \
-             serialized as something else",
+            "the sequence was taken for numbers of one type, but an element serialized as \
+             another type",
         )
     }
 }

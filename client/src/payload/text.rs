@@ -131,7 +131,7 @@ impl Write for Truncated {
 pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
     let text = |(place, string): (usize, &&[u8])| match StandIn::from_bytes(string) {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {
-            format!("{} bytes in a blob", reference.bytes)
+            format!("a value of {} bytes", reference.bytes)
         }
         Some(StandIn::Outcomes(filling)) if stand_ins & 1 << place != 0 => match &filling.of[..] {
             [only] => format!("execution {only}"),

@@ -102,7 +102,8 @@ impl<T: Pod> ArrayWriter<T> {
         let elements = row.iter().try_fold(1u64, |product, axis| product.checked_mul(*axis));
         if elements.is_none_or(|elements| elements == 0) {
             let what = format!(
-                "cannot write rows of the shape {row:?}: a row must have at least one element"
+                "cannot write rows of the shape {row:?}: a row must have at least one element, \
+                 and fewer than 2^64"
             );
             return Err(Error::new(ErrorKind::Shape(what)));
         }

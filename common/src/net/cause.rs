@@ -75,8 +75,8 @@ pub enum Cause {
     )]
     PeerExpired { detail: String },
     #[error(
-        "the peer's certificate is for a different role (such as worker or coordinator) than \
-         expected ({detail})"
+        "the peer's certificate is invalid, or is for the wrong role, such as worker instead of \
+         coordinator ({detail})"
     )]
     PeerOfOtherRole { detail: String },
     #[error(
@@ -88,7 +88,7 @@ pub enum Cause {
         "the peer refused our certificate as out of date: issue a new one with `allhands init` and check both clocks"
     )]
     WeAreExpired,
-    #[error("the peer requires a certificate, and none was sent")]
+    #[error("the connecting side sent no certificate")]
     WeShowedNone,
     #[error(
         "the two sides share no application protocol: this one speaks allhands/1, the peer is \
@@ -193,6 +193,8 @@ impl Cause {
             }
             NO_APPLICATION_PROTOCOL => Self::OtherProtocol,
             code if ALERTS.contains(&code) => Self::Tls { detail },
+            // CONNECTION_REFUSED in RFC 9000.
+            0x2 => Self::Quic { detail: "the peer accepts no new connections now".into() },
             code => Self::Quic { detail: format!("code {code:#x} from the peer: {detail}") },
         }
     }

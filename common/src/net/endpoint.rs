@@ -311,8 +311,8 @@ impl Endpoint {
             let incoming = self.sockets.accept().await?;
             let under_way = HANDSHAKES_MAX - self.handshakes.available_permits();
             if under_way >= HANDSHAKES_UNPROVEN && incoming.may_retry() {
-                if let Err(error) = incoming.retry() {
-                    tracing::debug!(%error, "cannot send a QUIC retry packet to verify a connecting peer's address");
+                if incoming.retry().is_err() {
+                    tracing::debug!("refused a connection: cannot verify the peer's address");
                 }
                 continue;
             }

@@ -67,11 +67,11 @@ pub enum Refusal {
     )]
     Cluster { theirs: ClusterId, ours: ClusterId },
     #[error(
-        "a {opener} may not open a {purpose} link to a {acceptor}; connect with a certificate \
-         that was issued for another role"
+        "{opener} certificates cannot open {purpose} connections to {acceptor}s; \
+         connect with a certificate that was issued for another role"
     )]
     Role { opener: Role, purpose: Purpose, acceptor: Role },
-    #[error("the accepting side has too many connections open; try again in a moment")]
+    #[error("too many connections are open; try again in a moment")]
     Busy,
     #[error(
         "this coordinator serves {limit} programs, which is its limit; wait until some have ended, or start the coordinators \

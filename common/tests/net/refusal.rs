@@ -155,8 +155,9 @@ async fn worker_may_not_open_a_client_link_but_the_refusal_leaves_its_connection
         assert_eq!(
             chain(&error),
             format!(
-                "coordinator c1 at {address} refused the link: a worker may not open a client link \
-                 to a coordinator; connect with a certificate that was issued for another role"
+                "coordinator c1 at {address} refused the link: worker certificates cannot open \
+                 client connections to coordinators; connect with a certificate that was \
+                 issued for another role"
             )
         );
         let told = soon(server.refusals.recv()).await.unwrap();

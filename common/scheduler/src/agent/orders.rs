@@ -154,8 +154,8 @@ impl Agent {
         for bytes in segments {
             let Ok(segment) = Segment::parse(bytes.bytes) else {
                 let message =
-                    "the worker cannot decode the task's arguments, as the leading coordinator \
-                     sent them: see that coordinator's log"
+                    "the task's arguments reached the worker damaged or missing: see the leading \
+                     coordinator's log"
                         .into();
                 return refuse(self, RangeEnd::Refused { cause: Cause::Program { message } });
             };

@@ -146,7 +146,10 @@ impl Client {
 
     fn unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
         out.push(Action::End { batch, end: End::Unreadable(why) });
-        self.cancel(batch, "the program cannot read the results of these tasks".into());
+        self.cancel(
+            batch,
+            "the calling program could not fetch or decode the results of this call".into(),
+        );
     }
 
     fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {

@@ -558,7 +558,7 @@ pub(super) fn refusal(spec: &allhands_common::policy::BatchSpec) -> Option<Strin
         return Some("the tasks ask for 0 cpus: ask for at least 1".into());
     }
     if spec.functions.is_empty() {
-        return Some("the submitted batch of tasks has no function to call".into());
+        return Some("the call names no function; this is a bug in allhands".into());
     }
     None
 }

@@ -536,7 +536,7 @@ fn failed(end: TaskId, fate: Fate<'_>) -> Cause {
         Fate::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
         Fate::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
         Fate::Fault(FaultKind::Cycle) => {
-            (end, "it returned a handle on a task whose result depends on itself (a cycle)".into())
+            (end, "tasks returned each other's handles in a cycle, so none has a result".into())
         }
         Fate::Stopped(rest) => (end, rest.cause.to_string()),
         Fate::Unknown | Fate::Unfinished | Fate::Value | Fate::Forwarded(_) => {

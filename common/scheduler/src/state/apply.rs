@@ -113,14 +113,15 @@ impl State {
             return false;
         }
         let Some(owner) = self.jobs.get_mut(&job).filter(|owner| owner.session == session) else {
-            let reason = alloc::format!("job {job} is not open in this session: open it first");
+            let reason = alloc::format!("job {job} has ended, or belongs to another program");
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         };
         // Clients choose the ids. A taken id belongs to another client's batch, or is a mistake.
         let is_taken = self.batches.contains_key(&batch) || self.ended_calls.contains(&batch);
         if is_taken && !crate::planted("batch_opened_twice") {
-            let reason = alloc::format!("batch {batch} already exists: it cannot be opened again");
+            let reason =
+                alloc::format!("the call's id {batch} is taken; this is a bug in allhands");
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         }

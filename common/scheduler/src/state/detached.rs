@@ -125,8 +125,8 @@ impl State {
                 who.replies.remove(&request);
             }
             return refuse(alloc::format!(
-                "job {job} is attached to another client: end that one first (a dead client \
-                 times out after 15 s)"
+                "job {job} is attached to another client: stop that client first (a dead \
+                 client times out after 15 s by default)"
             ));
         }
         if let Some(job_state) = self.jobs.get_mut(&job) {

@@ -66,7 +66,8 @@ impl State {
         match (fate, at) {
             (Fate::Stopped(rest), _) => Located::Failed(rest.clone()),
             (Fate::Fault(FaultKind::Cycle), _) => {
-                let message = alloc::format!("execution {task} was forwarded to itself");
+                let message =
+                    alloc::format!("execution {task} returned a handle that leads back to itself");
                 failed(Cause::Cycle { message })
             }
             (Fate::Value | Fate::Fault(_) | Fate::Forwarded(_), Some(outcome)) => {
@@ -86,7 +87,7 @@ fn circle(task: TaskId) -> Located {
         Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),
         None => alloc::format!("execution {task}"),
     };
-    let message = alloc::format!("{what} is waiting for this task in turn");
+    let message = alloc::format!("{what} is itself waiting for the caller");
     failed(Cause::Cycle { message })
 }
 

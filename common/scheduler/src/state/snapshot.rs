@@ -18,16 +18,16 @@ const DIGEST_BYTES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The digest does not fit the bytes.
-    #[error("a snapshot is damaged (checksum mismatch): copy it from another coordinator")]
+    #[error("a snapshot is damaged (checksum mismatch)")]
     Damaged,
     /// Another version made it.
     #[error(
-        "cannot read a snapshot of version {0}, this is version {VERSION}: upgrade this \
-         coordinator"
+        "the snapshot has format version {0}, but this release uses version {VERSION}: run the \
+         release that wrote the snapshot"
     )]
     Version(u8),
     /// The digest fits, but the bytes do not decode.
-    #[error("cannot read a snapshot")]
+    #[error("the snapshot has a valid checksum, but this release cannot decode it")]
     Decode(#[source] DecodeError),
 }
 

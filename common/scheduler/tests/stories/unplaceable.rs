@@ -30,7 +30,7 @@ fn task_that_no_worker_can_run_fails_soon_and_names_the_missing_resource() {
     assert_eq!(delivered(&leader.live(&[1, 2], 200)), [(0, range(0, 3))]);
     assert_eq!(
         lacks(&leader, 2),
-        "worker host1: needs 1 gpu, has 0; worker host2: needs 1 gpu, has 0"
+        "worker host1: has 0 gpu, the task needs 1; worker host2: has 0 gpu, the task needs 1"
     );
     assert!(leader.state.batches[&batch(0)].over());
     leader.submit(1, 1, needs_a_gpu());

@@ -28,7 +28,7 @@ pub enum AuthorityError {
     Read { path: PathBuf, source: io::Error },
     #[error("{path} holds no cluster id", path = path.display())]
     ClusterId { path: PathBuf, source: ParseIdError },
-    #[error("cannot sign certificates with {path}", path = path.display())]
+    #[error("{path} is damaged or has an unsupported format", path = path.display())]
     Unusable { path: PathBuf, source: rcgen::Error },
     #[error(
         "{path} was not issued by this cluster's certificate authority, or has expired (`allhands \
@@ -42,7 +42,7 @@ pub enum AuthorityError {
     OtherKey,
     #[error("cannot read back the certificate just generated (this is a bug in allhands)")]
     Unreadable { source: PeerIdentityError },
-    #[error("cannot generate a certificate")]
+    #[error("the cryptography library failed to generate a certificate")]
     Generate { source: rcgen::Error },
     #[error("cannot get random bytes from the system")]
     NoEntropy,

@@ -97,8 +97,8 @@ fn obstacle(worker: &Worker, program: &Program, need: &Resources) -> String {
         return obstacle;
     }
     match need.missing(&worker.total) {
-        Some(("memory", need, has)) => format!("needs {need} bytes of memory, has {has}"),
-        Some((what, need, has)) => format!("needs {need} {what}, has {has}"),
+        Some(("memory", need, has)) => format!("has {has} bytes of memory, the task needs {need}"),
+        Some((what, need, has)) => format!("has {has} {what}, the task needs {need}"),
         None if worker.draining => "the worker is draining (it accepts no new tasks)".into(),
         None if !worker.present => "the worker is not connected".into(),
         None => match worker.refused.get(&program.id) {
