@@ -124,7 +124,7 @@ pub enum TrustError {
          not starting with a hyphen; choose another with --name"
     )]
     BadName { name: String },
-    #[error("the cluster has {count} {what}, which is the limit; revoke some")]
+    #[error("the cluster has {count} {what}, which is the limit{}", if what.starts_with("revoked") { "" } else { "; revoke some" })]
     Full { count: u32, what: String },
 }
 

@@ -86,7 +86,7 @@ fn failed_join_changes_nothing_and_gives_advice() {
     let at = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
     let mut mixed = allhands(["worker", "--join", at.trim(), "--dir"]);
     mixed.arg(&dir).args(["--token", theirs["token"].as_str().unwrap()]);
-    refused(mixed, "new", &["one line", "another cluster"]);
+    refused(mixed, "new", &["this token", "another cluster"]);
 }
 
 #[test]

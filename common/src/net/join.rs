@@ -155,7 +155,7 @@ pub enum JoinRefusal {
     Trust(TrustError),
     #[error("this coordinator is not the leader{}", leader.map_or_else(
         || " and knows no leader: is a majority of the coordinators running, with their data?".into(),
-        |leader| format!(": the leader is coordinator {leader}; is its address among those given?")
+        |leader| format!(": the leader is coordinator {leader}; give the addresses of all coordinators")
     ))]
     NotLeader { leader: Option<CoordinatorId> },
     #[error(

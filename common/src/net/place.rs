@@ -49,7 +49,8 @@ pub enum PlaceError {
     #[error("cannot resolve {name:?}")]
     Unknown { name: String, source: io::Error },
     #[error(
-        "no address is given: HOST:PORT,HOST:PORT,… is expected, or exec:COMMAND that prints them"
+        "the list of addresses is empty: give HOST:PORT,HOST:PORT,… or exec:COMMAND, where \
+         COMMAND prints the list"
     )]
     Nobody,
     #[error("cannot list the coordinators: `{command}` failed: {cause}")]

@@ -39,9 +39,9 @@ pub(super) const JOIN_ALPN: &[u8] = b"allhands-join/1";
 /// Why certificates that were loaded cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the certificate of the cluster's authority is not a valid root certificate")]
+    #[error("the cluster's CA certificate is malformed")]
     Root { source: rustls::Error },
-    #[error("cannot build a verifier for client certificates")]
+    #[error("cannot set up certificate verification (this is a bug in allhands)")]
     Verifier { source: VerifierBuilderError },
     #[error("the built-in TLS library lacks TLS 1.3 (this is a bug in allhands)")]
     Config { source: rustls::Error },

@@ -364,8 +364,8 @@ impl Carries for FromExecutor {
 pub enum FrameError {
     /// Its header announces more than a frame may have.
     #[error(
-        "a message between the worker and an executor is too large: its header has {head} bytes \
-         (limit {HEAD_BYTES_MAX}), and its payload has {bulk} bytes (limit {BULK_BYTES_MAX})"
+        "oversized message: {head} header bytes (limit {HEAD_BYTES_MAX}), {bulk} payload bytes \
+         (limit {BULK_BYTES_MAX})"
     )]
     TooLong {
         /// Bytes of the head.
@@ -374,10 +374,10 @@ pub enum FrameError {
         bulk: usize,
     },
     /// Its head is not a message.
-    #[error("a message between the worker and an executor has an invalid header")]
+    #[error("malformed message header (a bug in allhands, or a task used the worker's socket)")]
     Head(#[from] DecodeError),
     /// Its bulk is not what its head announces.
-    #[error("a message between the worker and an executor has a payload of the wrong length")]
+    #[error("wrong message length (a bug in allhands, or a task used the worker's socket)")]
     Bulk(#[from] BulkMismatch),
 }
 

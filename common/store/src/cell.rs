@@ -50,8 +50,8 @@ pub enum CellError {
     System(&'static str, #[source] io::Error),
     /// The descriptor is not that of a cell.
     #[error(
-        "the worker sent an invalid shared-memory file: {0}; run the same release of allhands on \
-         both sides"
+        "the worker sent an invalid shared-memory file: {0}; the program and the worker must use \
+         compatible releases of allhands"
     )]
     NotACell(&'static str),
 }
@@ -108,7 +108,7 @@ impl Cell {
         let memory = rustix::fs::memfd_create(c"allhands-cell", flags).map_err(system("make"))?;
         rustix::fs::ftruncate(&memory, CELL_BYTES as u64).map_err(system("size"))?;
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL;
-        rustix::fs::fcntl_add_seals(&memory, seals).map_err(system("seal"))?;
+        rustix::fs::fcntl_add_seals(&memory, seals).map_err(system("lock the size of"))?;
         let cell = Self::map(memory)?;
         cell.layout().head.magic.store(MAGIC, Ordering::Release);
         Ok(cell)

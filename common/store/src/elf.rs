@@ -17,7 +17,7 @@ pub enum ElfError {
     #[error("unsupported ELF file: only 64-bit little-endian programs are supported")]
     Unsupported,
     /// A table points outside of the file.
-    #[error("the ELF file is damaged: its {0} extends past the end of the file")]
+    #[error("the ELF file is damaged: invalid {0}")]
     Damaged(&'static str),
 }
 

@@ -105,7 +105,7 @@ pub enum AssemblyError {
     )]
     OtherManifest,
     /// A chunk does not match its hash.
-    #[error("the executable's chunk {chunk} was damaged in transit or at its source")]
+    #[error("chunk {chunk} of the executable does not match its checksum")]
     Damaged { chunk: u32 },
     /// The program is longer than announced.
     #[error("the program's executable has {bytes} bytes, but its sender declared only {bytes_max}")]

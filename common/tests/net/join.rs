@@ -105,7 +105,7 @@ async fn join_sends_nothing_to_a_coordinator_of_another_cluster() {
     let (ours, theirs) = (open_door(&authority(1)), open_door(&authority(2)));
     let error = join(&theirs, Role::Worker, ours.token).await.unwrap_err();
     let text = chain(&error);
-    assert!(text.contains("one line") && text.contains("another cluster"), "{text}");
+    assert!(text.contains("this token") && text.contains("another cluster"), "{text}");
     let text = ours.token.to_string();
     assert_eq!(text.parse(), Ok(ours.token));
     for wrong in [&text[..text.len() - 1], &text[1..], "", "a.b", &text[..32]] {

@@ -39,7 +39,7 @@ pub enum IdentityError {
     OtherAuthority { place: PathBuf },
     #[error("the certificate in {place} was replaced by one for {found}, but this process runs as {own}; restart the process with the right certificate", place = place.display())]
     Another { place: PathBuf, found: String, own: String },
-    #[error("{path} is not usable as the cluster's CA certificate", path = path.display())]
+    #[error("cannot use {path}", path = path.display())]
     Authority { path: PathBuf, source: TlsError },
     #[error("cannot use {path}", path = path.display())]
     Invalid { path: PathBuf, source: rustls::Error },

@@ -18,14 +18,14 @@ use crate::net::tls::TlsError;
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
-        "no coordinator accepted this machine's request to join:{tried}\nif these are the wrong \
-         addresses for this token, copy both from one line printed by `allhands token create`"
+        "no coordinator accepted this machine's request to join:{tried}\nthe addresses must be \
+         those that `allhands token create` printed with this token"
     )]
     Nobody { tried: String },
     #[error("the cluster refused this machine: {0}")]
     Refused(JoinRefusal),
     #[error(
-        "the coordinator's certificate authority does not match the token; this is a bug in allhands"
+        "the coordinator's certificate authority is not the one that the token was created for"
     )]
     OtherAuthority,
     #[error("the host name resolves to no IP address")]
@@ -91,7 +91,7 @@ pub enum ServeError {
     Gone(Cause),
     #[error("cannot receive the peer's message")]
     Read(#[from] ReadToEndError),
-    #[error("cannot send a message to the peer")]
+    #[error("the connection was closed while a message was being sent")]
     Write(#[from] WriteError),
 }
 

@@ -12,15 +12,15 @@ use crate::net::cause::Cause;
 /// Why a frame was not sent, or none was received. Every variant names the peer.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LinkError {
-    #[error("a message to {peer} is too large to send")]
+    #[error("a message to {peer} exceeds the size limit of allhands' protocol")]
     Oversized { peer: Arc<str>, source: FrameError },
-    #[error("cannot encode a message to {peer}")]
+    #[error("cannot encode a message to {peer} (this is a bug in allhands)")]
     Encode { peer: Arc<str>, source: EncodeError },
-    #[error("{peer} sent an invalid frame")]
+    #[error("{peer} sent an invalid message (a bug in allhands, or incompatible releases)")]
     Frame { peer: Arc<str>, source: FrameError },
-    #[error("{peer} sent a message that cannot be read")]
+    #[error("{peer} sent an unreadable message (a bug in allhands, or incompatible releases)")]
     Decode { peer: Arc<str>, source: DecodeError },
-    #[error("{peer} sent a message whose payload does not match its header")]
+    #[error("{peer} sent a malformed message (this is a bug in allhands)")]
     Bulk { peer: Arc<str>, source: BulkMismatch },
     #[error("{peer} ended the link in the middle of a message")]
     Truncated { peer: Arc<str> },

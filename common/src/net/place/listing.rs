@@ -95,7 +95,10 @@ fn run(command: &str) -> Result<Vec<String>, PlaceError> {
     let ended = ended.map_err(|error| failed(error.to_string()))?;
     if !ended.status.success() {
         let stderr = String::from_utf8_lossy(&ended.stderr);
-        return Err(failed(format!("{}: {}", ended.status, stderr.trim())));
+        return Err(failed(match stderr.trim() {
+            "" => ended.status.to_string(),
+            stderr => format!("{}: {stderr}", ended.status),
+        }));
     }
     let printed = String::from_utf8_lossy(&ended.stdout);
     let mut listed: Vec<String> = Vec::new();

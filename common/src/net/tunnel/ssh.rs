@@ -38,14 +38,14 @@ impl Ssh {
             .map_err(|error| format!("cannot start ssh ({error}); is it installed?"))?;
         let last_error = tokio::spawn(last_line(errors));
         let deadline = Instant::now() + LOGIN_DEADLINE;
-        let late = |_| format!("ssh did not log in within {} s", LOGIN_DEADLINE.as_secs());
+        let late = |_| format!("the tunnel did not open within {} s", LOGIN_DEADLINE.as_secs());
         if timeout_at(deadline, ssh.skip_banner()).await.map_err(late)? {
             return Ok(ssh);
         }
         drop(ssh);
         let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
-        let reason =
-            reason.unwrap_or_else(|| format!("`{} tunnel` does not answer", gateway.command));
+        let reason = reason
+            .unwrap_or_else(|| format!("`{} tunnel` ended without answering", gateway.command));
         // `allhands up` copies the command, and an idle cluster removes it.
         match gateway.command.contains('/')
             && (reason.contains("No such file") || reason.contains("not found"))

@@ -92,10 +92,10 @@ pub enum ReserveError {
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The blob has no such chunk. Trying again cannot help.
-    #[error("blob {id} has {chunks} chunks, so index {index} is out of range")]
+    #[error("received chunk {index} of a blob that has only {chunks} (this is a bug in allhands)")]
     Beyond { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
-    #[error("the {bytes} bytes received do not match chunk {index} of blob {id}")]
+    #[error("chunk {index} arrived damaged (checksum mismatch)")]
     Mismatch {
         id: BlobId,
         index: u32,
@@ -103,7 +103,7 @@ pub enum WriteError {
         bytes: usize,
     },
     /// The blob was removed meanwhile. Trying again helps after it is reserved again.
-    #[error("blob {id} is no longer in the store")]
+    #[error("the blob was evicted or deleted while it was being written")]
     Gone { id: BlobId },
     /// No space was reserved for the chunk, and there is none now.
     #[error(transparent)]
@@ -123,7 +123,7 @@ pub enum WriteError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The position is beyond the blob's end. Trying again cannot help.
-    #[error("blob {id} has {bytes} bytes, so offset {at} is out of range")]
+    #[error("offset {at} was requested, but the blob has only {bytes} bytes")]
     Beyond {
         id: BlobId,
         bytes: u64,
@@ -174,7 +174,7 @@ pub enum PutError {
     Full(StoreFull),
     /// The disk is full although the quota allows more, and nothing may be evicted. Trying again helps once
     /// there is space.
-    #[error("the disk of {dir} is full: free space there")]
+    #[error("the disk of {dir} is full")]
     DiskFull {
         /// The bytes allocated so far.
         bytes: u64,
@@ -184,7 +184,7 @@ pub enum PutError {
     /// The bytes changed while they were stored, because they map a file that is being written. Trying again helps once
     /// the writing is done.
     #[error(
-        "the source file was modified while its data was being stored; try again once nothing \
+        "a memory-mapped file changed while it was being copied; try again once nothing \
          writes to it"
     )]
     Changed,
@@ -216,7 +216,7 @@ pub enum PinError {
     #[error("blob {id} is not in the store")]
     Unknown { id: BlobId },
     /// It is pinned and cannot be removed. Trying again helps after it is released.
-    #[error("cannot remove blob {id}: it is still needed by {owner} and {others} other owners")]
+    #[error("the blob is still in use")]
     Pinned {
         id: BlobId,
         /// One of its owners.

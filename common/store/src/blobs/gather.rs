@@ -24,9 +24,7 @@ pub enum GatherError {
     #[error(transparent)]
     NoSpace(ReserveError),
     /// A chunk that another blob has cannot be written.
-    #[error(
-        "another file on this machine already holds part of the data, but copying that part failed"
-    )]
+    #[error("copying from a local file failed")]
     Copy(#[source] WriteError),
 }
 

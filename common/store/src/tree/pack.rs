@@ -200,14 +200,18 @@ fn compress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
 }
 
 fn decompress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let unreadable = |error: io::Error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => damaged("the archive is truncated"),
+        _ => damaged(error),
+    };
     let mut lengths = [[0; 4]; 2];
-    source.read_exact(lengths.as_flattened_mut()).map_err(damaged)?;
+    source.read_exact(lengths.as_flattened_mut()).map_err(unreadable)?;
     let [plain, stored] = lengths.map(|length| u32::from_le_bytes(length) as usize);
     if plain.max(stored) > BLOCK_BYTES {
         return Err(damaged("a compressed block exceeds the size limit"));
     }
     let mut bytes = vec![0; stored];
-    source.read_exact(&mut bytes).map_err(damaged)?;
+    source.read_exact(&mut bytes).map_err(unreadable)?;
     if plain == stored {
         Ok(bytes)
     } else {

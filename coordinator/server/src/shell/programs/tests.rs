@@ -334,7 +334,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
     assert_eq!(asked(&mut rig), [Piece::Chunk(4)], "only one was asked for");
     rig.shell.take_piece(FIRST, id_of(&bytes), Piece::Chunk(0), "wrong".into());
     rig.work().await;
-    assert!(rig.refused().contains("chunk 0 was damaged"));
+    assert!(rig.refused().contains("chunk 0 of the executable does not match"));
 }
 
 #[tokio::test]
