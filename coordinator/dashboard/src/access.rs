@@ -31,7 +31,7 @@ pub(crate) async fn check_origin(
     next: Next,
 ) -> Result<Response, Problem> {
     let host = text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
-    let host = host.ok_or_else(|| Problem::forbidden("The request has no Host header."))?;
+    let host = host.ok_or_else(|| Problem::forbidden("The request has no valid Host header."))?;
     if site.address.ip().is_loopback() {
         // DNS rebinding: any site can point its own name at loopback.
         let name = host.host().trim_matches(['[', ']']);

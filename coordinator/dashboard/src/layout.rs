@@ -83,7 +83,7 @@ impl Problem {
     }
 
     pub(crate) fn no_leader() -> Self {
-        let text = "No coordinator answers as the leader. An election takes a few seconds, and needs a majority of the coordinators.";
+        let text = "No coordinator answers as the leader. If this lasts more than a few seconds, check that a majority of the coordinators are running and can reach each other.";
         Self { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
     }
 }

@@ -62,7 +62,7 @@ pub struct Config {
 /// Why no pages are served.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("cannot read {path} as PEM")]
+    #[error("cannot read a PEM certificate or key from {path}")]
     Pem { path: PathBuf, source: pem::Error },
     #[error(transparent)]
     Tls(#[from] TlsError),

@@ -149,9 +149,9 @@ impl Site {
                 .map(|run| make(&run, &viewer))
                 .ok_or(missing)
         });
-        made.await.map_err(|error| Problem {
+        made.await.map_err(|_| Problem {
             status: StatusCode::INTERNAL_SERVER_ERROR,
-            text: format!("Cannot render this page: {error}."),
+            text: "Cannot render this page (this is a bug in allhands).".into(),
         })?
     }
 }

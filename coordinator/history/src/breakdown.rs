@@ -275,7 +275,7 @@ impl Cause {
             Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
             Self::Delay => "Tasks waited for their start delay, or for a retry.",
             Self::Program if run.has_unrecorded_tasks() => {
-                "The job's history is incomplete, so tasks that are missing from it may have run in this time."
+                "This share may be too high: some tasks were not recorded, and their time counts as idle."
             }
             Self::Program => "The program had submitted no tasks to run.",
             Self::Deaths => {

@@ -33,11 +33,11 @@ pub enum FetchError {
          expected {expected}; store the data again with `put`"
     )]
     OtherLength { node: Node, blob: BlobId, expected: u64, bytes: u64 },
-    #[error("blob {blob} was not fetched in time{missing}", missing = Missing(missing))]
+    #[error("timed out fetching blob {blob}{missing}", missing = Missing(missing))]
     Late { blob: BlobId, missing: Option<u32> },
     #[error("cannot fetch blob {blob}")]
     Store { blob: BlobId, source: Arc<StoreError> },
-    #[error("cannot fetch blob {blob}: this process is shutting down")]
+    #[error("cannot fetch blob {blob}: the process that was fetching it is shutting down")]
     Stopped { blob: BlobId },
 }
 
@@ -68,12 +68,12 @@ impl core::fmt::Display for Lost<'_> {
         let Self { blob, holders, unreached, closed } = self;
         let (asked, absent) = (Names(holders), Absent(unreached));
         match closed {
-            [] => write!(
+            [] if unreached.is_empty() => write!(
                 f,
-                "blob {blob} is lost: no node has the parts that this machine lacks (nodes asked: \
-                 {asked}{absent}); store the data again with `put`, or rerun the task that \
-                 produced it"
+                "no node has a complete copy of blob {blob} (asked: {asked}); store the data again \
+                 with `put`, or rerun the task that produced it"
             ),
+            [] => write!(f, "cannot fetch blob {blob} (asked: {asked}){absent}"),
             [first, rest @ ..] => {
                 write!(
                     f,
@@ -112,8 +112,8 @@ impl core::fmt::Display for Absent<'_> {
             [] => Ok(()),
             clients => write!(
                 f,
-                "; these programs should have the data, but are not connected: {}; check that \
-                 they can reach this machine's data address",
+                "; a program that should have it is not connected: {}; check that the program \
+                 still runs, and can reach the cluster's machines over UDP",
                 Names(clients)
             ),
         }
@@ -125,8 +125,9 @@ struct Missing<'a>(&'a Option<u32>);
 impl core::fmt::Display for Missing<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self.0 {
-            Some(chunks) => write!(f, ": {chunks} chunks are missing"),
-            None => f.write_str(": its download has not begun"),
+            Some(1) => f.write_str(", with 1 chunk left"),
+            Some(chunks) => write!(f, ", with {chunks} chunks left"),
+            None => f.write_str(", before any data arrived"),
         }
     }
 }

@@ -44,12 +44,13 @@ pub(super) enum WriteResult<T> {
 async fn blocking<T: Send + 'static>(
     job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    tokio::task::spawn_blocking(job).await.unwrap_or_else(|panic| {
-        Err(StoreError {
-            what: "the data store failed unexpectedly".to_owned(),
-            retry_can_help: false,
-            source: Some(Box::new(panic)),
-        })
+    tokio::task::spawn_blocking(job).await.unwrap_or_else(|error| {
+        // The panic hook has printed the details. Tokio's task number would read as a user's task.
+        let what = match error.is_panic() {
+            true => "the data store panicked (this is a bug in allhands)",
+            false => "the data store is shutting down",
+        };
+        Err(StoreError { what: what.to_owned(), retry_can_help: false, source: None })
     })
 }
 

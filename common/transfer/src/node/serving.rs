@@ -45,7 +45,7 @@ pub(super) async fn accept(endpoint: Endpoint, inputs: mpsc::Sender<Input>) {
                     }
                 }
                 Ok(Err(error)) => tracing::debug!(error = chain(&error), "cannot accept a peer's connection"),
-                Err(panic) => tracing::error!(%panic, "accepting a peer's connection failed unexpectedly"),
+                Err(panic) => tracing::error!(%panic, "accepting a peer's connection panicked (this is a bug in allhands)"),
             },
         }
     }

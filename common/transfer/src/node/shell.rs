@@ -266,10 +266,7 @@ impl Shell {
             && !self.askers.contains_key(&peer)
             && let Some((_, _, Some(connection))) = self.peers.route_to(peer)
         {
-            connection.close(
-                CloseCode::Done,
-                "the connection is idle: this process has nothing left to download",
-            );
+            connection.close(CloseCode::Done, "nothing is left to download");
         }
     }
 

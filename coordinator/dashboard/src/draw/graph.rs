@@ -106,7 +106,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
             @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(names) {
                 span { i.(class) {} (word) span.quiet { (meaning) } }
             }
-            @if left_out > 0 { span { (left_out) " arrows are hidden to keep the graph readable. They are those that stand for the fewest tasks." } }
+            @if left_out > 0 { span { (left_out) " arrows with the fewest tasks are hidden to keep the graph readable." } }
         }
     }
 }

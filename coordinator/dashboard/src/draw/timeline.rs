@@ -98,7 +98,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
         }
         p.legend {
             @for (colour, name) in functions.collect::<BTreeSet<_>>() { span { i.(colour.class()) {} (short(name)) } }
-            @for phase in phases.collect::<BTreeSet<_>>() { span { i.(class(phase)) {} (phase.text()) } }
+            @for phase in phases.collect::<BTreeSet<_>>() { span { i.(class(phase)) {} (phase.text()) @if phase == Phase::Blocked { " after starting" } } }
             span.quiet { "Drag to zoom." }
         }
     }

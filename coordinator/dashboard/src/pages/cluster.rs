@@ -129,7 +129,7 @@ pub(super) async fn coordinators(
         @for (member, own) in members.iter().zip(own) {
             @let seen = seen.iter().find(|one| one.coordinator == member.coordinator);
             tr {
-                td { (member.coordinator) @if member.coordinator == observer.id() { span.quiet { " serves this page" } } }
+                td { (member.coordinator) @if member.coordinator == observer.id() { span.quiet { " (this coordinator)" } } }
                 td { (badge(own.as_ref().map_or("silent", state))) }
                 td { (member.place) }
                 td { @if let Some(leader) = own.and_then(|own| own.leader) { "coordinator " (leader) } }

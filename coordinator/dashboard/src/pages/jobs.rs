@@ -58,10 +58,14 @@ pub(super) async fn page(
             site.catch_up().await;
             (
                 running.jobs,
-                (running.more > 0).then(|| "Only the newest thousand jobs are listed.".into()),
+                (running.more > 0)
+                    .then(|| "Only the newest thousand running jobs are listed.".into()),
             )
         }
-        other => (Vec::new(), other.err().map(|problem| problem.text)),
+        other => (
+            Vec::new(),
+            other.err().map(|problem| format!("Cannot list the running jobs. {}", problem.text)),
+        ),
     };
     let q = params.q.clone();
     let wanted = move |job: &Summary| viewer.sees(job) && params.wants(job);
@@ -73,7 +77,7 @@ pub(super) async fn page(
     let is_still = problem.is_none() && jobs.iter().all(is_settled);
     let body = html! {
         div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
-        @if let Some(problem) = problem { p.notice { "Cannot list the running jobs. " (problem) } }
+        @if let Some(problem) = problem { p.notice { (problem) } }
         @if site.observer().is_none() {
             p.quiet {
                 "Programs that you run without a cluster store this history, including some task arguments, in "
@@ -81,7 +85,7 @@ pub(super) async fn page(
             }
         }
         @if jobs.is_empty() {
-            p.quiet { @if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
+            p.quiet { @if q.is_empty() && site.observer().is_none() { "No jobs yet." } @else if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {
             (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
         }

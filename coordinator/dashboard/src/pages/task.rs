@@ -83,7 +83,7 @@ fn details(run: &Run, task: TaskId) -> Markup {
                 }
             }
         }
-        h2 { "Attempts" @if last.stretch.range.len() > 1 { small { "the task ran together with others, as " (run.title(last)) } } }
+        h2 { "Attempts" @if last.stretch.range.len() > 1 { small { "the task ran in a batch, shown as " (run.title(last)) } } }
         (draw(run, &rows.collect::<Vec<_>>(), &window))
         @if !errors.is_empty() { h2 { "Errors" } }
         @for (error, _) in errors.iter().take(LISTED_MAX) { pre.error { (error.cause) } }

@@ -230,7 +230,7 @@ impl Table {
             return first;
         }
         let aside = place.with_extension("damaged");
-        tracing::warn!(error = %damage, place = %place.display(), aside = %aside.display(), "the result cache is damaged; starting an empty one");
+        tracing::warn!(error = %damage, path = %place.display(), moving_to = %aside.display(), "the result cache is damaged; starting an empty one");
         let moved = std::fs::remove_dir_all(&aside).or_else(|error| match error.kind() {
             std::io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),

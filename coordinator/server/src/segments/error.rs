@@ -23,7 +23,7 @@ pub enum AppendError {
     Latched,
     /// This write failed; the node must stop.
     #[error(
-        "cannot write task data to {path}: {source}; free space on that disk or fix the cause, then restart"
+        "cannot write task data to {path}: {source}; free space if the disk is full, then restart the coordinator"
     )]
     Io {
         id: SegmentId,
@@ -37,7 +37,7 @@ pub enum AppendError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// Not stored here: discarded, or never received.
-    #[error("task data segment {id} is not stored here")]
+    #[error("task data segment {id} is not stored on this coordinator")]
     Unknown { id: SegmentId },
     /// The disk gave back other bytes than were written; another coordinator has them.
     #[error("task data segment {id} is damaged on disk, at byte {offset} of {path}")]

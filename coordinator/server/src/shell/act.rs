@@ -110,15 +110,12 @@ impl Shell {
     /// Refuses a command that is too long for a log entry, and tells its sender.
     fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
         let reason = |what: &str, advice: &str| {
-            format!(
-                "{what} take {bytes} bytes, more than the {ENTRY_BYTES_MAX} that fit in a Raft \
-                 log entry: {advice}"
-            )
+            format!("{what} take {bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")
         };
         match *command {
             Command::OpenBatch { session, batch, .. } => {
                 let reason = reason(
-                    "the context data, environment variables and names that a call's tasks share",
+                    "the values, options and environment variables that all its tasks share",
                     "put large values into files, or pass fewer environment variables",
                 );
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
@@ -145,8 +142,7 @@ impl Shell {
                 self.links.send_to_session(job.session, message);
             }
             Command::OpenJob { session, request, .. } => {
-                let reason =
-                    reason("the names that describe this program and its job", "use shorter names");
+                let reason = reason("the names of the job and the program", "use shorter names");
                 let message = ToClient::Refused { batch: None, request: Some(request), reason };
                 self.links.send_to_session(session, message);
             }
@@ -164,7 +160,8 @@ impl Shell {
                 _ = self.proposals.push(self.now(), fail, true);
             }
             other => {
-                tracing::error!(command = ?other, bytes, "a state change is too large for the Raft log; dropping it")
+                let command: String = format!("{other:?}").chars().take(200).collect();
+                tracing::error!(%command, bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it")
             }
         }
     }

@@ -44,7 +44,7 @@ impl Service {
 
     pub(super) fn note_lacks(&mut self, lacks: Option<Bound<CacheKey>>) {
         if let Some(Err(error)) = self.table().map(|table| table.set_lacks(lacks)) {
-            tracing::warn!(%error, "cannot copy cached results from other coordinators; they will be computed again");
+            tracing::warn!(%error, "cannot save the progress of copying the result cache from other coordinators");
         }
     }
 

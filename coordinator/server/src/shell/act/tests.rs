@@ -69,7 +69,7 @@ fn leader_confirms_the_accepted_tasks_of_a_batch_before_it_refuses_oversized_one
     assert_eq!(rig.client.try_recv(), Ok(ToClient::Appended(vec![appended])));
     match rig.client.try_recv() {
         Ok(ToClient::Refused { batch: Some(BATCH), request: None, reason }) => {
-            assert!(reason.contains("fit in a Raft log entry"), "{reason}");
+            assert!(reason.contains("more than the limit of"), "{reason}");
         }
         other => panic!("{other:?}"),
     }
@@ -84,7 +84,7 @@ fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
     let Cause::Cancelled { reason } = &stop.rest.cause else { panic!("{stop:?}") };
-    assert!(reason.contains("fit in a Raft log entry"), "{reason}");
+    assert!(reason.contains("more than the limit of"), "{reason}");
 }
 
 #[test]
