@@ -119,7 +119,7 @@ fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
     /// The members do not form a valid cluster, or the log has stopped.
-    #[error("recording the initial list of coordinators failed")]
+    #[error("cannot create the cluster")]
     Members(#[from] MembershipError),
     /// The log has stopped.
     #[error(transparent)]

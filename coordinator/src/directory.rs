@@ -44,10 +44,10 @@ impl LogStatus {
 pub enum DirectoryError {
     /// The directory is empty.
     #[error(
-        "{dir} is empty, but this coordinator last ran with data in {last}. If a disk is not mounted \
-         there, mount it and start again. If that data is lost for good, start with --data-lost: \
-         the coordinator then copies the others' data, which needs all of them running; data \
-         that none of them has is lost"
+        "{dir} is empty, but this coordinator last ran with data in {last}. Check --dir, and \
+         that the disk is mounted. If the data is lost for good, start with --data-lost to copy \
+         it from the other coordinators, which must all be running. Data that only this \
+         coordinator had cannot be restored"
     )]
     Empty {
         dir: PathBuf,

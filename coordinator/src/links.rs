@@ -65,8 +65,12 @@ impl Acceptor {
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.complaint.is_due(&cause, Instant::now()) {
-            let others = std::mem::take(&mut refusals.unlogged);
-            tracing::warn!(error = chain(error), others, "refused an incoming connection");
+            let suppressed_warnings = std::mem::take(&mut refusals.unlogged);
+            tracing::warn!(
+                error = chain(error),
+                suppressed_warnings,
+                "refused an incoming connection"
+            );
         } else {
             refusals.unlogged += 1;
         }
@@ -202,10 +206,7 @@ impl Acceptor {
             Purpose::Chunks | Purpose::Direct => Err(applicant.refuse(Refusal::Busy).await),
         };
         if let Err(error) = served {
-            tracing::info!(
-                error = chain(&error),
-                "cannot accept a stream on an incoming connection"
-            );
+            tracing::info!(error = chain(&error), "an incoming stream failed");
         }
     }
 }

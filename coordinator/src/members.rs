@@ -73,7 +73,7 @@ enum Refusal {
     Elsewhere { id: NodeId, at: String },
     #[error(
         "the cluster would stop after this change: it would need {} of its coordinators (ids {}) \
-         running, and cannot reach those with ids {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
+         running, but cannot reach coordinator(s) {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
     )]
     Majority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
@@ -256,7 +256,7 @@ impl MembershipChanger {
         match self.peers.own(id.0).await {
             Err(error) => Ok(does_not_answer(id, at, &error)),
             Ok(own) if own.whole => refused(format!(
-                "coordinator {id} already has the data of another cluster: empty its directory, \
+                "coordinator {id} already has data, probably of another cluster: empty its directory, \
                  and start it with --members that name coordinators of this cluster"
             )),
             Ok(_) => {
@@ -305,8 +305,8 @@ impl MembershipChanger {
 
 fn does_not_answer(id: CoordinatorId, at: &str, error: &PeerError) -> Answer {
     Answer::Awaits(format!(
-        "coordinator {id} does not answer at {at} ({error}); it must run there, with --members \
-         that list it and the existing coordinators"
+        "coordinator {id} does not answer at {at}: start it there, with all coordinators \
+         (including the new one) in --members. Cause: {error}"
     ))
 }
 
@@ -316,9 +316,8 @@ fn summary(all: &BTreeMap<NodeId, String>) -> String {
     let count = all.len();
     let advice = match count % 2 {
         0 => format!(
-            ". A cluster of {count} coordinators survives losing {} of them, and so does a cluster \
+            ". A cluster of {count} coordinators tolerates no more failures than a cluster \
              of {}: add or remove one to get an odd number",
-            (count - 1) / 2,
             count - 1
         ),
         _ => String::new(),
@@ -403,7 +402,7 @@ mod tests {
             |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(
             summary_of(&[1, 3]),
-            "the coordinators are 1=c1:1,3=c3:1. A cluster of 2 coordinators survives losing 0 of them, and so does a cluster of 1: add or remove one to get an odd number"
+            "the coordinators are 1=c1:1,3=c3:1. A cluster of 2 coordinators tolerates no more failures than a cluster of 1: add or remove one to get an odd number"
         );
         assert_eq!(summary_of(&[1, 2, 4]), "the coordinators are 1=c1:1,2=c2:1,4=c4:1");
     }

@@ -64,7 +64,7 @@ pub enum RecoveryError {
     #[error("cannot read or write the Raft log")]
     Io(#[from] io::Error),
     /// A name in the new entries is too long.
-    #[error("cannot create the Raft log entries that record the recovery")]
+    #[error("cannot encode the Raft log entries of the recovery (a name may be too long)")]
     Encode(#[from] EncodeError),
 }
 

@@ -78,10 +78,7 @@ pub enum RunError {
     #[error("the coordinator's startup failed")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
-    #[error(
-        "{source}. Everything that the coordinator reported as stored is in {dir}{}",
-        advice(source)
-    )]
+    #[error("{source}. The data directory is {dir}{}", advice(source))]
     Stopped {
         /// Its data directory.
         dir: PathBuf,

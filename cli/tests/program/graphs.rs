@@ -215,7 +215,7 @@ pub(crate) fn parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_task
     let workers = [0, 1].map(|parent: usize| {
         eventually("it waits, and that is explained", || {
             let printed = output(&mut dev.ask(["explain", &parents[parent].id().to_string()]));
-            let (begun, _) = printed.split_once(" and waits, without a slot")?;
+            let (begun, _) = printed.split_once(" and has freed its slot")?;
             begun.rsplit(' ').next().map(str::to_owned)
         })
     });

@@ -121,9 +121,10 @@ pub(crate) fn all_initial_coordinators_are_replaced_under_load() {
     load.goes_on();
 
     let (four, at) = newcomers.start(4);
-    assert!(member(&dev, ["add", &at]).contains(
-        "A cluster of 4 coordinators survives losing 1 of them, and so does a cluster of 3"
-    ));
+    assert!(
+        member(&dev, ["add", &at])
+            .contains("A cluster of 4 coordinators tolerates no more failures than a cluster of 3")
+    );
     load.goes_on();
 
     // Whoever leads ends while the next one is being added; the order goes on.
@@ -191,7 +192,7 @@ pub(crate) fn member_change_that_would_stop_the_cluster_is_refused() {
         (safe(&[&Newcomers::name(other)]).0 == Some(5)).then_some(())
     });
     let (code, _, error) = run(&mut dev.ask(["member", "remove", &other.to_string()]));
-    let says = format!("cannot reach those with ids {dead}");
+    let says = format!("cannot reach coordinator(s) {dead}");
     assert!(code == Some(1) && error.contains(&says), "{error}");
     let (code, _, error) = run(&mut dev.ask(["member", "add", "4=127.0.0.1:9", "--patience", "1"]));
     assert!(code == Some(1) && error.contains("does not answer at 127.0.0.1:9"), "{error}");

@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::config::Compaction;
+use super::error::describe;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::snapshot::Snapshots;
@@ -52,7 +53,7 @@ impl Compactor {
 
     async fn look(&self, asked: &mut Option<u64>, purged: &mut Option<u64>) -> io::Result<()> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        metrics.running_state.map_err(io::Error::other)?;
+        metrics.running_state.map_err(|fatal| io::Error::other(describe(&fatal)))?;
         let snapshot = metrics.snapshot.map(|id| id.index);
         if *asked <= snapshot {
             *asked = None;

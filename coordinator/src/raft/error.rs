@@ -3,10 +3,24 @@
 use std::io;
 
 use allhands_server::log::Leader;
+use openraft::errors::Fatal;
 
 use super::identity::ClaimError;
 use super::log::OpenLogError;
-use super::types::NodeId;
+use super::types::{NodeId, TypeConfig};
+
+/// Says why openraft stopped, without the names of its operations and types.
+pub(super) fn describe(fatal: &Fatal<TypeConfig>) -> String {
+    match fatal {
+        Fatal::StorageError(error) => {
+            // The source is private. The text reads "when Write Logs: std::io::error::Error: CAUSE".
+            let text = error.to_string();
+            text.split_once("::Error: ").map_or(text.as_str(), |(_, cause)| cause).to_owned()
+        }
+        Fatal::Panicked => "it panicked (this is a bug in allhands)".to_owned(),
+        Fatal::Stopped => "it was shut down".to_owned(),
+    }
+}
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -18,10 +32,10 @@ pub enum StartError {
     #[error(transparent)]
     Log(#[from] OpenLogError),
     /// The snapshots cannot be read or made.
-    #[error("cannot open the Raft snapshots")]
+    #[error("cannot open the Raft snapshots in the data directory")]
     Snapshots(#[source] io::Error),
     /// openraft refused: the settings, or a log and snapshots that do not connect.
-    #[error("the Raft library reports: {cause}")]
+    #[error("cannot start Raft: {cause}")]
     Raft { cause: String },
 }
 

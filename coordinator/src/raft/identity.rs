@@ -24,7 +24,7 @@ pub enum ClaimError {
     InUse { dir: PathBuf },
     /// It belongs to another node or cluster.
     #[error(
-        "{dir} belongs to {found}, but this is {expected}: give this coordinator a directory of its own"
+        "{dir} belongs to another coordinator ({found}): give this one ({expected}) a directory of its own"
     )]
     NotOurs {
         dir: PathBuf,

@@ -139,7 +139,9 @@ pub enum PeerReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// Meant for another node or cluster: the sender's address book is outdated.
-    #[error("the request reached the wrong node: this is coordinator {node} of cluster {cluster}")]
+    #[error(
+        "the request reached the wrong node (coordinator {node} of cluster {cluster}): check --members"
+    )]
     NotMe {
         /// The coordinator that answers.
         node: NodeId,
@@ -156,7 +158,7 @@ pub enum Refusal {
     Stopped { cause: String },
     /// The node's log is empty, and it does not take part yet.
     #[error(
-        "the coordinator started with an empty Raft log, so it refuses Raft requests until it has \
+        "the receiving coordinator started with an empty Raft log, so it refuses Raft requests until it has \
          heard from all other coordinators"
     )]
     NotAdmitted,

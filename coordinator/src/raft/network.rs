@@ -347,7 +347,8 @@ where
             // that lost its log.
             Ok(Err(StreamAppendError::Conflict(at))) if self.agreed => {
                 let cause = format!(
-                    "the follower accepted log entries, but then reported that its log differs from the leader's at {at}"
+                    "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",
+                    at.index
                 );
                 (Err(RPCError::Network(NetworkError::from_string(cause))), None)
             }
@@ -372,7 +373,7 @@ pub(crate) fn rpc_error(error: PeerError) -> RPCError<TypeConfig> {
 
 pub(crate) fn unexpected(reply: &PeerReply) -> RPCError<TypeConfig> {
     match reply {
-        PeerReply::Refused(refusal) => RPCError::Network(NetworkError::new(refusal)),
+        PeerReply::Refused(refusal) => RPCError::Network(NetworkError::from_string(refusal)),
         other => {
             RPCError::Network(NetworkError::from_string(format!("unexpected answer {other:?}")))
         }

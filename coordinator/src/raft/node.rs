@@ -28,7 +28,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::compaction::Compactor;
 use super::config::{self, Config};
-use super::error::{MembershipError, ProposeError, ReadIndexError, StartError, StoppedError};
+use super::error::{
+    MembershipError, ProposeError, ReadIndexError, StartError, StoppedError, describe,
+};
 use super::identity::Claim;
 use super::leadership;
 use super::log::LogStore;
@@ -127,7 +129,7 @@ impl Node {
         let machine = Machine::new(core, segments.clone(), snapshots.clone());
         let members = machine.members();
         let built = Raft::build(config.node, Arc::new(settings), peers, log.clone(), machine).await;
-        let raft = built.map_err(|fatal| StartError::Raft { cause: fatal.to_string() })?;
+        let raft = built.map_err(|fatal| StartError::Raft { cause: describe(&fatal) })?;
         raft.runtime_config().elect(config.may_stand);
         raft.run();
         let (seen, leadership) = watch::channel(Leadership::NONE);
@@ -159,7 +161,7 @@ impl Node {
 
     /// Starts an election at once if this node is the only voter, without waiting for the election timeout.
     async fn elect_if_alone(&self) -> Result<(), StartError> {
-        let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: fatal.to_string() };
+        let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: describe(&fatal) };
         // Not from the metrics: they are empty until the first event.
         let voters = self.raft.with_raft_state(|state| {
             state.membership_state.effective().voter_ids().collect::<Vec<_>>()
@@ -184,7 +186,7 @@ impl Node {
         let (responder, outcome) = ProgressResponder::complete_only();
         let write =
             self.raft.write(Proposal(entry)).with_leader(leader_id_of(fence)).responder(responder);
-        write.await.map_err(|fatal| ProposeError::Stopped { cause: fatal.to_string() })?;
+        write.await.map_err(|fatal| ProposeError::Stopped { cause: describe(&fatal) })?;
         Ok(async move {
             match outcome.await {
                 Ok(Ok(written)) => Ok(written.log_id.index),
@@ -208,7 +210,7 @@ impl Node {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.log_id().index),
             Err(RaftError::Fatal(fatal)) => {
-                Err(ReadIndexError::Stopped { cause: fatal.to_string() })
+                Err(ReadIndexError::Stopped { cause: describe(&fatal) })
             }
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(ReadIndexError::NotLeader { leader: forward.leader_id })
@@ -287,7 +289,7 @@ impl Node {
                 Err(MembershipError::Refused { cause: error.to_string() })
             }
             Err(RaftError::Fatal(fatal)) => {
-                Err(MembershipError::Stopped { cause: fatal.to_string() })
+                Err(MembershipError::Stopped { cause: describe(&fatal) })
             }
         }
     }
@@ -406,8 +408,10 @@ impl Node {
         let mut leadership = self.leadership.clone();
         while leadership.changed().await.is_ok() {}
         match &self.raft.metrics().borrow_watched().running_state {
-            Err(fatal) => StoppedError { cause: fatal.to_string() },
-            Ok(()) => StoppedError { cause: "it reported no error".to_owned() },
+            Err(fatal) => StoppedError { cause: describe(fatal) },
+            Ok(()) => StoppedError {
+                cause: "the cause is unknown; see the earlier log messages".to_owned(),
+            },
         }
     }
 
@@ -425,7 +429,7 @@ impl Node {
 }
 
 fn stopped(fatal: Fatal<TypeConfig>) -> StoppedError {
-    StoppedError { cause: fatal.to_string() }
+    StoppedError { cause: describe(&fatal) }
 }
 
 fn changed<T>(
@@ -433,7 +437,7 @@ fn changed<T>(
 ) -> Result<(), MembershipError> {
     match result {
         Ok(_) => Ok(()),
-        Err(RaftError::Fatal(fatal)) => Err(MembershipError::Stopped { cause: fatal.to_string() }),
+        Err(RaftError::Fatal(fatal)) => Err(MembershipError::Stopped { cause: describe(&fatal) }),
         Err(RaftError::APIError(error)) => Err(match error {
             ClientWriteError::ForwardToLeader(forward) => {
                 MembershipError::NotLeader { leader: forward.leader_id }

@@ -13,6 +13,7 @@ use futures_util::{StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::{mpsc, oneshot};
 
+use super::error::describe;
 use super::machine::Machine;
 use super::message::{PeerReply, Refusal, Turn};
 use super::network::APPENDS_IN_FLIGHT_MAX;
@@ -101,7 +102,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                 let Some(asker) = asked.pop_front() else { return };
                 let (reply, ends) = match answer {
                     Some(Ok(result)) => (PeerReply::Append(result.clone()), result.is_err()),
-                    Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: fatal.to_string() }), true),
+                    Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe(&fatal) }), true),
                     None => (overtaken("the stream of log entries from the leader was closed"), true),
                 };
                 // The asker may have given up; the entries are appended all the same.

@@ -98,7 +98,7 @@ impl Shell {
             Question::CancelJob(id) => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job(*id) };
                 if let Some(cancelled) = &job.cancelled {
-                    return Answer::Done(format!("job {id} is over: {}", cancelled.cause));
+                    return Answer::Done(format!("job {id} is already over ({})", cancelled.cause));
                 }
                 // An attached client may submit more.
                 if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.over()) {
@@ -132,8 +132,10 @@ impl Shell {
                 };
                 let one = TaskRange::new(task.index, task.index.saturating_add(1));
                 if task.index >= batch.tasks {
-                    let text =
-                        format!("batch {} has only {} tasks so far", task.batch, batch.tasks);
+                    let text = format!(
+                        "task {task} was not submitted: its batch has {} task(s) so far",
+                        batch.tasks
+                    );
                     return Answer::Unknown(text);
                 }
                 if batch.over() || batch.unfinished(one).is_empty() {
@@ -147,7 +149,7 @@ impl Shell {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
                 if range.is_empty() || range.end > batch.tasks {
                     return Answer::Unknown(format!(
-                        "batch {id} has only {} tasks so far",
+                        "the range is empty or out of bounds: batch {id} has {} task(s) so far",
                         batch.tasks
                     ));
                 }
@@ -165,10 +167,10 @@ impl Shell {
                 }
                 if batch.is_none_or(Batch::over) {
                     let how = match batch.and_then(Batch::stopped) {
-                        Some(stop) => format!("the batch was stopped: {}", stop.rest.cause),
+                        Some(stop) => stop.rest.cause.to_string(),
                         None => "all its tasks have ended".into(),
                     };
-                    return Answer::Done(format!("batch {id} is over: {how}"));
+                    return Answer::Done(format!("batch {id} is already over ({how})"));
                 }
                 let text = format!("batch {id} is being cancelled");
                 self.handle_operator(name, question);
@@ -225,7 +227,7 @@ impl Shell {
         };
         if job.is_none_or(|job| job.owner != owner) {
             return Answer::Unknown(format!(
-                "{subject} is over, or does not belong to {owner}: `allhands jobs` lists that owner's jobs"
+                "{subject} is over, or does not belong to {owner}: `allhands jobs` lists your jobs"
             ));
         }
         self.answer(owner, question)
@@ -327,11 +329,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         Explanation::UnknownBatch => return unknown_batch(task.batch),
         Explanation::NotSubmitted { tasks } => {
             let text =
-                format!("task {task} was not submitted: its batch has only {tasks} tasks so far");
+                format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
             return Answer::Unknown(text);
         }
         Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
-        Explanation::Stopped { reason } => vec![format!("the task's batch was stopped: {reason}")],
+        Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };
             vec![format!(
@@ -340,11 +342,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             )]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
-            "the task has started on worker {name} and waits, without a slot, until some of the \
-             many tasks that it submitted have ended"
+            "the task has started on worker {name} and has freed its slot while it waits for \
+             tasks that it submitted"
         )],
         Explanation::Blocked { name, on } => vec![format!(
-            "the task has started on worker {name} and waits, without a slot, for {}",
+            "the task has started on worker {name} and has freed its slot while it waits for {}",
             list(on)
         )],
         Explanation::Waits { on } => {
@@ -381,7 +383,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         }
         Explanation::Resuming { workers } => {
             vec![format!(
-                "the task is held back while a newly elected leader waits for {workers} workers to report their tasks"
+                "the task is held back while a newly elected coordinator waits for {workers} worker(s) to report their tasks"
             )]
         }
         Explanation::Unread { bytes } => vec![format!(
@@ -401,8 +403,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             std::iter::once("no worker can run the task".into()).chain(lines).collect()
         }
         Explanation::Queued { before, holders } => {
-            let own =
-                format!("the task waits for a slot; {before} tasks of its batch are ahead of it");
+            let own = format!("the task waits for a slot, behind {before} task(s) of its batch");
             let held = holders
                 .iter()
                 .map(|(job, owner)| format!("slots are occupied by job {job} of {owner}"));

@@ -389,7 +389,7 @@ impl Shell {
     /// Proposes a command on behalf of the cache.
     fn recall(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, true).is_err() {
-            tracing::error!("a cached result is too large for a Raft log entry");
+            tracing::error!("cannot deliver a cached result: it is too large for a Raft log entry");
         }
     }
 }

@@ -71,7 +71,7 @@ impl Drop for Threads {
 enum RelayError {
     #[error("cannot start the thread that relays data between programs and workers")]
     Thread(#[from] std::io::Error),
-    #[error("cannot get the data relay's address")]
+    #[error(transparent)]
     Bind(#[from] BindError),
 }
 

@@ -42,7 +42,7 @@ impl Shell {
                 ControlFlow::Continue(result)
             }
             Err(error) => {
-                tracing::error!(%error, "background work on a Raft snapshot failed unexpectedly");
+                tracing::error!(%error, "internal error while building or installing a Raft snapshot; coordinator stopping");
                 ControlFlow::Break(())
             }
         }

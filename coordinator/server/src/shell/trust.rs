@@ -95,7 +95,7 @@ impl Shell {
         match change {
             Change::AddToken { token, .. } => {
                 let Some(credentials) = &self.credentials else {
-                    return Err("this coordinator does not accept join requests".into());
+                    return Err("cannot create a join token: this coordinator has no key to issue identities with".into());
                 };
                 if credentials.issuing.is_none() {
                     let coordinator = credentials.identity.own().name.clone();
@@ -126,8 +126,8 @@ impl Shell {
                 Err("cannot issue an identity for another node: that node must request it itself, with a join token".into())
             }
             Change::Revoke { name } if name == operator => Err(format!(
-                "cannot revoke your own identity {name}: another admin can revoke it, and \
-                 `allhands init DIR --add admin:NAME` creates one"
+                "cannot revoke your own identity {name}: ask another admin, or create a second \
+                 admin with `allhands init DIR --add admin:NAME`"
             )),
             Change::Revoke { name }
                 if named(name).is_some_and(|id| self.members.get(id).is_some()) =>
@@ -146,8 +146,8 @@ impl Shell {
                 });
                 if let (false, Some(link)) = (exists, machine) {
                     return Err(format!(
-                        "{name} is a worker's name, not an identity; that worker connects as {0}: \
-                         use `allhands identity revoke {0}`",
+                        "there is no identity `{name}`; worker {name} uses the identity `{0}`: \
+                         run `allhands identity revoke {0}`",
                         link.node
                     ));
                 }

@@ -176,7 +176,7 @@ impl Decode for Body {
             2 => layout::membership(&mut BytesIn(&bytes))
                 .map(|given| Self(Payload::Membership(given))),
             other => Err(invalid(format!(
-                "a log entry is of unknown kind {other}; a newer allhands may have written it"
+                "a log entry is of unknown kind {other}; if a newer allhands wrote it, keep the data and upgrade instead"
             ))),
         }
     }
