@@ -58,7 +58,7 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     if isinstance(error, ModuleNotFoundError) and error.name in withheld:
         error.add_note(
             f"{withheld[error.name]} was not sent, because its name suggests a secret. To send it, "
-            f"write {error.name} anywhere in the script, for example in a comment"
+            f"add the comment `# {error.name}` to the script"
         )
     error.__cause__ = RemoteTraceback(f"\n{trace}")
     return error

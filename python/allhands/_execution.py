@@ -242,5 +242,5 @@ def as_completed(
     while left:
         ended = watch.wait(None if deadline is None else deadline - time.monotonic())
         if not ended:
-            raise TimeoutError(f"{len(left)} executions did not finish within {timeout} s")
+            raise TimeoutError(f"{len(left)} of the executions did not finish within {timeout} s")
         yield from map(left.pop, ended)

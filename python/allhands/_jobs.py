@@ -225,7 +225,7 @@ class Job:
         """
         return _OfJob(self._job.execution(id), self.id, self)
 
-    def cancel(self, reason: str = "a program has cancelled its job") -> None:
+    def cancel(self, reason: str = "a program cancelled the job") -> None:
         """Cancel the job's unfinished calls.
 
         Parameters

@@ -80,7 +80,7 @@ def chain() -> tuple[dict[str, str], bool]:
     if chains > CHAINS_MAX:
         raise ClusterError(
             f"task recursion is too deep: it needs more than {OWN_PROCESS_DEPTH_MAX + CHAINS_MAX} "
-            "processes. In each task, submit the recursive call before any other call, "
-            "or make the task an `async def`"
+            "processes. Make the task an `async def`, or have it submit the recursive call first: "
+            "the first call can share its caller's process"
         )
     return SHARING | {_CHAIN: f"{chains}.{os.urandom(8).hex()}"}, False

@@ -292,7 +292,7 @@ def _definition(
     if spare is None:
         raise AttributeError(
             f"cannot find {'.'.join(place[1])} in {place[0]}: this process does not define it, "
-            "and its definition could not be pickled"
+            "and its definition could not be pickled. Move it to an importable module"
         )
     return unpack(spare)
 

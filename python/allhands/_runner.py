@@ -297,9 +297,10 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
     try:
         return read(call)
     except ModuleNotFoundError as error:
-        python = "the program's Python" if _environment.PYTHON_ROOT else f"{sys.executable} there"
+        is_sent = _environment.PYTHON_ROOT
+        where = "where you run the program" if is_sent else f"for {sys.executable} there"
         error.add_note(
-            f"The module is missing on worker {os.uname().nodename}: install it for {python}, or "
+            f"The module is missing on worker {os.uname().nodename}: install it {where}, or "
             "declare the script's dependencies (PEP 723)"
         )
         raise

@@ -56,7 +56,8 @@ impl Array {
         let shared = self.0.get()?;
         if start > end || end > shared.len() {
             return Err(PyBufferError::new_err(
-                "cannot slice a shared array: the byte range is out of bounds",
+                "cannot slice a shared array: the byte range is out of bounds; this is a bug in \
+                 allhands",
             ));
         }
         Ok(Self::new(shared.slice(start..end)))

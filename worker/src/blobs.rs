@@ -213,8 +213,10 @@ impl Blobs {
     fn lend_blob(&self, id: BlobId, range: Range<u64>) -> Result<Lent, Cause> {
         let unlent = |error: &dyn std::error::Error| Cause::Unlent { message: chain(error) };
         let store = self.store().map_err(|error| unlent(&error))?;
-        let lost =
-            |what: &str| Cause::BlobLost { message: format!("blob {id} {what}"), blob: None };
+        let lost = |what: &str| Cause::BlobLost {
+            message: format!("an array or large value (blob {id}) {what}"),
+            blob: None,
+        };
         // Only the lent part is protected: unused chunks may be evicted meanwhile.
         let blob = match store.get_part(&id) {
             Some(blob) => blob,
@@ -274,8 +276,9 @@ impl Blobs {
         let found = self.files().open.get(&file).and_then(Weak::upgrade);
         let found = found.ok_or_else(|| Cause::BlobLost {
             message: format!(
-                "{} was closed by the program that submitted the task",
-                Content::File(file)
+                "the program dropped a file-backed shared array ({} bytes) that the task needs: \
+                 keep the array until the task has ended",
+                file.bytes
             ),
             blob: None,
         })?;

@@ -49,7 +49,7 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
         );
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return format!("cannot make the executor process exit when its worker does: {error}");
+        return format!("cannot tie this process's lifetime to the worker: {error}");
     }
     if getppid() != Some(worker) {
         return "the worker that started this process has died".to_owned();

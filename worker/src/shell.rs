@@ -71,7 +71,7 @@ pub struct Config {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The executor pool cannot be created.
-    #[error("cannot start executors with {directory} as their scratch directory")]
+    #[error("cannot start task processes with {directory} as their scratch directory")]
     Pool {
         directory: PathBuf,
         #[source]

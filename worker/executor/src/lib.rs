@@ -77,10 +77,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     };
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
-        exit_with(
-            BROKEN,
-            &format!("cannot make the executor process exit when its worker does: {error}"),
-        );
+        exit_with(BROKEN, &format!("cannot tie this process's lifetime to the worker: {error}"));
     }
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
@@ -94,9 +91,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     stacks::answer(&socket, Some(stacks::describe));
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
-        Err(error) => {
-            exit_with(BROKEN, &format!("an executor process stopped serving its worker: {error}"))
-        }
+        Err(error) => exit_with(BROKEN, &format!("cannot take tasks from the worker: {error}")),
     }
 }
 

@@ -43,21 +43,27 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let (first, files) = passing::receive(&stream, READ_BYTES)?;
     let mut reader = Reader { stream, ready: first.into(), buffer: Vec::new() };
     let Some(ToExecutor::Welcome { version, worker, lanes }) = reader.next()? else {
-        return Err(io::Error::other("the worker sent no welcome message"));
+        return Err(io::Error::other("the handshake got no reply: see the worker's log"));
     };
-    if version < OLDEST_VERSION || !(1..=LANES_MAX).contains(&lanes) {
+    if version < OLDEST_VERSION {
         let words = format!(
-            "the worker speaks protocol version {version} and asks for {lanes} task threads, but \
-             this program needs at least version {OLDEST_VERSION} and 1 to {LANES_MAX} threads: \
-             upgrade the worker"
+            "the worker speaks protocol version {version}, but this program needs at least \
+             {OLDEST_VERSION}: upgrade the worker"
+        );
+        return Err(io::Error::other(words));
+    }
+    if !(1..=LANES_MAX).contains(&lanes) {
+        let words = format!(
+            "the worker asks for {lanes} task threads, but this program supports 1 to \
+             {LANES_MAX}: use the same release of allhands for both"
         );
         return Err(io::Error::other(words));
     }
     let mut files = files.into_iter();
     let (Some(cell), Some(blob_fd)) = (files.next(), files.next()) else {
         return Err(io::Error::other(
-            "the worker's welcome message lacks the file descriptors for shared memory and for \
-             the data socket",
+            "the worker's file descriptors did not arrive: either too many files are open \
+             (`ulimit -n`), or this is a bug in allhands",
         ));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;

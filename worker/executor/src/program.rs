@@ -116,7 +116,10 @@ pub(crate) fn set(program: &'static dyn Program) {
 /// # Errors
 /// A readable explanation, if there is no such function.
 pub(crate) fn find(name: FunctionName) -> Result<&'static dyn Callable, String> {
-    PROGRAM.get().ok_or("this process was not started by a worker to run tasks")?.find(name)
+    PROGRAM
+        .get()
+        .ok_or("this process is not set up to run tasks; this is a bug in allhands")?
+        .find(name)
 }
 
 /// See [`Program::forget_arguments`].

@@ -139,7 +139,7 @@ impl Blobs {
                         }
                     }
                 }
-                false => "the worker has no room for more cached results".to_owned(),
+                false => "the worker has no room to keep a copy".to_owned(),
             };
             if blobs.remove_failed(&blob.id) {
                 fetcher.send(cannot_keep(blob.id, why)).await;

@@ -202,7 +202,7 @@ fn check_deposit(
 ) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
     let StartedTask { attempt, task, .. } =
-        by.ok_or_else(|| bad("the data reached the worker after the task had ended"))?;
+        by.ok_or_else(|| bad("the task had already ended or been cancelled"))?;
     let file = file.ok_or_else(|| {
         bad("the executor's message lacks the result's file descriptor; this is a bug in allhands")
     })?;
@@ -218,7 +218,9 @@ async fn reply_when_stored<E: Display>(
         Err(cause) => return Reply::Refused(cause),
     };
     let stored = stored.unwrap_or_else(|error| {
-        Err(Cause::BadResult { message: format!("the worker cannot store the result: {error}") })
+        tracing::warn!(%error, "the thread that stores a task's result stopped early");
+        let message = "the worker was interrupted while storing it: see the worker's log";
+        Err(Cause::BadResult { message: message.to_owned() })
     });
     stored.map_or_else(Reply::Refused, Reply::Kept)
 }

@@ -123,7 +123,7 @@ impl Echo {
     fn missing(&self) -> Option<Note> {
         let current_task = self.handle.current_task().filter(|_| self.left_out.get() > 0)?;
         let missing =
-            format!("allhands: {} lines of task output were left out", self.left_out.take());
+            format!("allhands: tasks print too fast; {} lines were left out", self.left_out.take());
         Some(note(current_task, &missing, Stream::Err))
     }
 

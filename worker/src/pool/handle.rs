@@ -106,7 +106,7 @@ impl ExecutorHandle {
     pub(super) fn send(&self, message: &mut ToExecutor) {
         if let Err(error) = self.outbox.push(message) {
             self.kill(KillReason::Broken(format!(
-                "cannot encode a message to the executor: {error}"
+                "cannot encode a message to the executor: {error}; this is a bug in allhands"
             )));
         }
     }

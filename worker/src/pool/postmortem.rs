@@ -79,8 +79,8 @@ pub(super) fn cause(
         None if matches!(status.and_then(|status| status.code()), Some(BROKEN | FAILED)) => {
             "the worker could not start the program".to_owned()
         }
-        None => "the program did not reach allhands::init(): call that first in main, before \
-                 arguments are read, or put #[allhands::main] on main"
+        None => "the program did not reach allhands::init(): in Rust, call that first in main, \
+                 before arguments are read, or put #[allhands::main] on main"
             .to_owned(),
     };
     // Reading past the end of a truncated mapped file raises SIGBUS.

@@ -95,7 +95,7 @@ impl Supervisor {
             _ if leases.is_none() => (None, false, String::new()),
             (Err(error), _) | (_, Err(error)) => {
                 self.kill_as_broken(format!(
-                    "cannot create the executor's scratch directory: {error}"
+                    "cannot set up the task's temporary directory: {error}"
                 ));
                 (None, false, String::new())
             }
@@ -360,7 +360,7 @@ impl Supervisor {
         tokio::task::spawn_local(async move {
             if let Err(error) = blob_socket::serve(blob_socket, blobs, &handle, &events).await {
                 handle.kill(KillReason::Broken(format!(
-                    "cannot read the executor's request for data: {error}"
+                    "the executor's data connection failed: {error}"
                 )));
             }
         });
@@ -391,7 +391,8 @@ impl Supervisor {
                 message = inbox.next(stream), if !closed => match message {
                     Ok(Some(message)) => Woken::Message(message),
                     Ok(None) => Woken::SocketClosed,
-                    Err(error) => Woken::Damaged(format!("the executor sent an invalid message: {error}")),
+                    Err(error) => Woken::Damaged(format!("the executor sent an invalid message: {error}; either a task wrote to a file descriptor \
+                         that it does not own, or this is a bug in allhands")),
                 },
                 _ = exit.readable() => Woken::Exited,
                 () = self.handle.outbox.drain() => Woken::Time,

@@ -121,7 +121,7 @@ impl Children {
         let bytes = context.len() + cut.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
             return Err(End::Refused(format!(
-                "cannot submit {tasks} calls from inside a task: their arguments and any \
+                "cannot submit calls from inside a task ({tasks} at once): their arguments and any \
                  `map_with` context take {bytes} bytes, more than the {CALL_BYTES_MAX} that can be \
                  sent at once: store large values with `allhands::put`"
             )));

@@ -155,9 +155,7 @@ pub(super) fn run(
             damaged("the encoding of the task's arguments is invalid; this is a bug in allhands")
         })?;
         let codec = Codec::from_byte(segment.codec()).ok_or_else(|| {
-            damaged(
-                "the task's arguments are encoded with a codec that this program does not support",
-            )
+            damaged("the task's arguments have an unknown encoding; this is a bug in allhands")
         })?;
         let (function, stand_ins) = split_argument_tag(tag);
         let call = functions.get(function)?;

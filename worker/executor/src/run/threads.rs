@@ -74,7 +74,11 @@ pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
     let ended = spawn(move || run(link, None))?.join();
-    ended.unwrap_or_else(|_| Err(io::Error::other("the executor's task thread panicked")))
+    ended.unwrap_or_else(|_| {
+        Err(io::Error::other(
+            "a thread panicked outside any task; this is probably a bug in allhands",
+        ))
+    })
 }
 
 /// Like [`run_on_new_thread`], but on this thread, which starts all the tasks that it can.
@@ -238,10 +242,9 @@ impl Executor {
             // An interpreter ends in order only on its main thread.
             Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
-            Err(error) => exit_with(
-                crate::BROKEN,
-                &format!("an executor process stopped serving its worker: {error}"),
-            ),
+            Err(error) => {
+                exit_with(crate::BROKEN, &format!("cannot take tasks from the worker: {error}"))
+            }
         };
         thread::Builder::new().name("allhands-read".into()).spawn(read)?;
         self.has_reader.store(true, Ordering::Relaxed);

@@ -100,8 +100,8 @@ impl Supervisor {
             FromExecutor::Watch { task, of } => {
                 if of.len() > WATCHED_MAX {
                     return Err(format!(
-                        "a task asked to be notified of the results of {} other tasks at once; \
-                         the limit is {WATCHED_MAX}",
+                        "the executor asked for {} results in one message, over the limit of \
+                         {WATCHED_MAX}; this is a bug in allhands",
                         of.len()
                     ));
                 }
@@ -143,7 +143,7 @@ impl Supervisor {
                 } = *submitted;
                 let StartedTask { attempt, task: parent, .. } = self.handle.find(parent).ok_or(
                     "the executor process submitted a call on behalf of a task that it is not \
-                         running",
+                     running; this is a bug in allhands",
                 )?;
                 let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
                 if tasks == 0 || parsed != Ok(tasks) {
@@ -181,7 +181,11 @@ impl Supervisor {
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
         if on.len() > BLOCKED_ON_MAX {
-            return Err(format!("a task waits for too many results at once: {}", on.len()));
+            return Err(format!(
+                "the executor listed {} awaited results in one message, over the limit of \
+                 {BLOCKED_ON_MAX}; this is a bug in allhands",
+                on.len()
+            ));
         }
         let why = || {
             format!(
