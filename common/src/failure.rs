@@ -224,13 +224,13 @@ impl fmt::Display for Cause {
             Self::BadArgument { position, message } => {
                 write!(f, "cannot read argument {}: {message}", u16::from(*position) + 1)
             }
-            Self::BadResult { message } => write!(f, "cannot return its result: {message}"),
+            Self::BadResult { message } => write!(f, "cannot store the task's output: {message}"),
             Self::Program { message } if message.is_empty() => {
                 f.write_str("the program cannot run")
             }
             Self::Program { message } => f.write_str(message),
             Self::Unplaceable { message } => write!(f, "no worker can run it: {message}"),
-            Self::BlobLost { message, .. } => write!(f, "its data is lost: {message}"),
+            Self::BlobLost { message, .. } => write!(f, "data is unavailable: {message}"),
             Self::SourceChanged { path } => write!(
                 f,
                 "{path} was changed while it was in use: open it again, and write changes to a \

@@ -76,7 +76,7 @@ def place_of(value: Any) -> Place | None:
 
 
 def find(place: Place) -> Any:
-    """Look up `place`, a script's name and a qualified name in it. Returns None if missing."""
+    """Return the object that a (script name, qualified name) pair names, or None."""
     script, (first, *rest) = place
     found = (namespace(script) or {}).get(first)
     for name in rest:

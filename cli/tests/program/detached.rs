@@ -169,7 +169,7 @@ pub(crate) fn detached_job_can_be_cancelled_and_expires() {
         jobs["jobs"].as_array().unwrap().is_empty().then_some(())
     });
     let forgotten = cluster.job(id).unwrap_err().to_string();
-    assert!(forgotten.contains("is over and forgotten"), "{forgotten}");
+    assert!(forgotten.contains("is over and no longer kept"), "{forgotten}");
     let unknown = cluster.job(JobId(999)).unwrap_err().to_string();
     assert!(unknown.contains("job 999 does not exist"), "{unknown}");
 }

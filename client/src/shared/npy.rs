@@ -261,7 +261,10 @@ fn convert<From: Deserialize, T: Number>(
     loop {
         some.clear();
         for element in elements.by_ref().take(CONVERTED) {
-            some.push(to(element.map_err(|error| broken(&error))?));
+            some.push(to(element.map_err(|error| match error.kind() {
+                std::io::ErrorKind::UnexpectedEof => broken(&"the file is truncated"),
+                _ => broken(&error),
+            })?));
         }
         if some.is_empty() {
             return out.finish();

@@ -108,7 +108,8 @@ impl State {
             job_state.owner == who.owner || crate::planted("any_owner_attaches")
         };
         let Some(job_state) = self.jobs.get_mut(&job).filter(lets_in) else {
-            let what = if job < self.next_job { "is over and forgotten" } else { "does not exist" };
+            let what =
+                if job < self.next_job { "is over and no longer kept" } else { "does not exist" };
             return refuse(alloc::format!(
                 "job {job} {what}, or belongs to another identity: `allhands jobs` lists the jobs"
             ));

@@ -217,7 +217,7 @@ fn returned(description: Option<&str>) -> FaultKind {
     else {
         return FaultKind::Returned;
     };
-    FaultKind::ReturnedErr(shortened(format!("returned Err({error}). It was the call {call}")))
+    FaultKind::ReturnedErr(shortened(format!("returned Err({error}). That execution ran {call}")))
 }
 
 fn shortened(mut message: String) -> String {
@@ -230,10 +230,10 @@ fn failed(text: &[u8], description: Option<&str>) -> FaultKind {
     let (root, message) = match codec::decode::<Failed>(text).map(|failed| failed.cause) {
         Ok(Cause::DependencyFailed { root, message }) => (Some(root), message),
         Ok(cause) => match description {
-            Some(call) => (None, format!("{cause}. It was the call {call}")),
+            Some(call) => (None, format!("{cause}. That execution ran {call}")),
             None => (None, cause.to_string()),
         },
-        Err(_) => (None, "failed in a way that this release cannot read".into()),
+        Err(_) => (None, "this release cannot decode its error".into()),
     };
     FaultKind::Failed { root, message: shortened(message) }
 }

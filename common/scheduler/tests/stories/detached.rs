@@ -96,7 +96,7 @@ fn only_the_owner_can_attach_to_a_detached_job_and_only_one_client_at_a_time() {
     assert!(refusal(&attached).contains("attached to another client"));
     leaves(&mut leader);
     for (job, says) in
-        [(JOB, "another identity"), (JobId(9), "does not exist"), (JobId(0), "forgotten")]
+        [(JOB, "another identity"), (JobId(9), "does not exist"), (JobId(0), "no longer kept")]
     {
         let refused = attaches(&mut leader, 8, "bob", job);
         assert!(refusal(&refused).contains(says), "{job}: {refused:?}");
@@ -152,7 +152,7 @@ fn retention_period_of_a_finished_job_starts_when_its_last_reader_leaves() {
     assert!(leader.state.batches.is_empty() && !leader.state.jobs.contains_key(&JOB));
     comes(&mut leader, 7, "ann");
     let refused = attaches(&mut leader, 7, "ann", JOB);
-    assert!(refusal(&refused).contains("is over and forgotten"), "{refused:?}");
+    assert!(refusal(&refused).contains("is over and no longer kept"), "{refused:?}");
 }
 
 #[test]

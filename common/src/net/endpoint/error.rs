@@ -19,7 +19,7 @@ pub enum BindError {
     Socket { address: SocketAddr, source: io::Error },
     #[error("cannot set up TLS with this process's certificate and key")]
     Tls { source: TlsError },
-    #[error("invalid QUIC settings")]
+    #[error("the built-in QUIC settings are invalid (this is a bug in allhands)")]
     Config { source: quinn::ConfigError },
     #[error("cannot get the socket's local address")]
     Address { source: io::Error },
@@ -35,7 +35,7 @@ impl BindError {
 /// Why dialling gave no connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("there is no address to connect to")]
+    #[error("the host name resolves to no usable address")]
     Nowhere,
     #[error(transparent)]
     Unknown(#[from] PlaceError),

@@ -263,7 +263,7 @@ impl Shell {
 
     fn unknown_job(&self, id: JobId) -> Answer {
         Answer::Unknown(if self.state.job_was_opened(id) {
-            format!("job {id} is over and forgotten: its program has disconnected")
+            format!("job {id} is over and no longer kept: its program has disconnected")
         } else {
             format!("job {id} does not exist: `allhands jobs` lists those that do")
         })

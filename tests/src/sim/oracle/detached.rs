@@ -183,7 +183,7 @@ impl Oracle {
         let Some((job, owner)) = self.jobs.attached.get(&session) else { return Ok(()) };
         let Some(model) = self.jobs.of.get(job) else { return Ok(()) };
         let says = match () {
-            () if !state.jobs.contains_key(job) => "is over and forgotten",
+            () if !state.jobs.contains_key(job) => "is over and no longer kept",
             () if !self.may_attach(*job, owner) => "belongs to another identity",
             () if model.attached.is_some_and(|attached| attached != session) => {
                 "is attached to another client"

@@ -113,7 +113,7 @@ fn client_resumes_reading_a_detached_job_after_a_reconnect_or_session_expiry() {
 fn refusal_to_attach_to_a_detached_job_is_reported_once() {
     let mut bench = bench(Purpose::Attach(JOB));
     bench.attach();
-    let reason = || "is over and forgotten".to_owned();
+    let reason = || "is over and no longer kept".to_owned();
     let refused =
         || ToClient::Refused { batch: None, request: Some(RequestId(0)), reason: reason() };
     assert_eq!(bench.hear(refused()), [Action::JobRefused(reason())]);
