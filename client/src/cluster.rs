@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_resolve_or_are_named_in_the_error() {
+    fn address_resolution_accepts_host_port_pairs_and_reports_invalid_addresses() {
         let found = resolve("127.0.0.1:7001, localhost:7002", false).unwrap();
         let names: Vec<_> = found.iter().map(Place::name).collect();
         assert_eq!(names, ["127.0.0.1:7001", "localhost:7002"]);

@@ -315,7 +315,7 @@ fn squares(first: u64, last: u64) -> u64 {
 
 /// Each way on which a call goes takes the key along, and the function does not see it.
 #[allhands::test]
-fn cached_calls_run_like_uncached_ones() {
+fn cached_calls_return_correct_results_however_they_are_submitted() {
     let expected: Vec<u64> = (0..5000).map(|x| x * x).collect();
     assert_eq!(Parallel::new().run((0..5000).map(square::delayed)).unwrap(), expected);
     assert_eq!(Parallel::new().n_jobs(1).run((0..5000).map(square::delayed)).unwrap(), expected);

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn result_references_the_blobs_of_its_arrays_and_the_blob_that_holds_its_value() {
+    fn blobs_needed_by_a_result_include_its_arrays_and_its_stored_value() {
         let blob = |n| BlobRef { id: BlobId([n; 32]), bytes: n.into() };
         let string = |contents: Vec<Content>| {
             let contents = contents.into_iter().map(|content| (content, true)).collect();

@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn change_that_would_lose_the_majority_is_refused() {
+    fn membership_change_is_refused_if_it_would_leave_no_reachable_majority() {
         let silent = |all: &[u64], silent: &[u64]| {
             let set = |ids: &[u64]| ids.iter().copied().collect();
             Err(Refusal::Majority { all: set(all), silent: set(silent) })
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn even_member_count_gets_a_warning() {
+    fn membership_summary_warns_about_an_even_number_of_coordinators() {
         let summary_of =
             |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn failing_appends_to_a_peer_are_logged_even_if_its_heartbeats_succeed() {
+    fn replication_failures_are_logged_even_if_the_peer_answers_heartbeats() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let mut reports = Vec::new();
         for ms in (0..3000).step_by(100) {

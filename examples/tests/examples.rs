@@ -56,7 +56,7 @@ fn two_tasks_example_prints_both_results() {
 }
 
 #[test]
-fn orders_example_prints_the_same_purchase_however_its_tasks_pass_their_results() {
+fn example_named_orders_gives_the_same_result_by_value_and_by_reference() {
     let (text, errors) = run_to_its_end("orders");
     let order = "Order { text: \"product 42 for user 7\", cents: 4200 }";
     let lines: Vec<&str> = text.lines().collect();

@@ -114,7 +114,7 @@ def test_large_cached_result_is_writable(memory):
     np.testing.assert_array_equal(first, 2 * draw())
 
 
-def test_memory_object_caches_coroutines_unless_its_location_is_none(memory):
+def test_coroutine_results_are_cached_unless_the_cache_location_is_none(memory):
     async def run():
         return uuid4()
 
@@ -122,7 +122,7 @@ def test_memory_object_caches_coroutines_unless_its_location_is_none(memory):
     assert asyncio.run(allhands.Memory(None).eval(run)) != asyncio.run(memory.eval(run))
 
 
-def test_results_stay_cached_until_the_functions_source_changes(program):
+def test_results_stay_cached_until_the_source_code_of_the_function_is_edited(program):
     text = """
         import dataclasses, os, uuid, allhands
         @dataclasses.dataclass
@@ -149,7 +149,7 @@ def test_task_with_cache_option_reuses_results(tmp_path):
     assert allhands.task(lambda hit: hit.result())(one.submit(1, "c")) == one(1, "a")
 
 
-def test_cache_miss_is_computed_in_the_calling_process(memory):
+def test_cached_function_runs_in_the_calling_process_on_a_cache_miss(memory):
     where = memory.cache(lambda n, lock: os.getpid(), ignore=["lock"])
     assert where(0, threading.Lock()) == os.getpid()
     assert all(Parallel()([delayed(lambda n: where(n, None) == os.getpid())(n) for n in (1, 2)]))
@@ -232,7 +232,7 @@ def test_relative_cache_location_depends_on_the_working_directory(tmp_path, monk
     assert (seen[0][0] != seen[1][0], seen[0][1] == seen[1][1]) == (True, True)
 
 
-def test_new_package_version_keeps_cached_results(program):
+def test_cached_results_survive_an_upgrade_of_allhands(program):
     text = """
         import os, sys, uuid, allhands
         allhands._native.VERSION = sys.argv[1]
@@ -292,7 +292,7 @@ def test_caching_works_if_the_folder_cannot_be_created():
     assert draw() == draw() == allhands.task(draw)()
 
 
-def test_cached_coroutine_supports_call_and_shelve_without_await(memory):
+def test_call_and_shelve_method_of_a_cached_coroutine_works_without_await(memory):
     @memory.cache
     async def draw(items):
         return len(items), uuid4()

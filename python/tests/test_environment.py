@@ -273,7 +273,7 @@ def test_error_names_a_library_that_needs_a_newer_glibc(laptop):
     assert "PEP 723" in printed
 
 
-def test_python_environment_too_large_for_a_workers_storage_is_refused(laptop):
+def test_python_environment_is_refused_if_the_worker_has_no_room_for_it(laptop):
     with open(laptop.packages / "weights", "wb") as file:
         file.truncate(shutil.disk_usage(laptop.cluster).total)
     printed = laptop.run(f"""

@@ -85,7 +85,7 @@ def test_task_count_of_a_job_includes_calls_not_yet_sent(start, job, text):
     assert job("over")["state"] == "interrupted"
 
 
-def test_job_list_shows_no_total_for_a_generator_and_notices_a_killed_program(start, job, command):
+def test_job_fed_by_a_generator_has_no_task_total_and_is_disconnected_once_killed(start, job, command):
     program = start("Parallel()(delayed(time.sleep)(1000) for _ in range(500))")
     assert job("jobs", lambda one: one["running"] and one["total"] is None)["tasks"] < 500
     program.kill()

@@ -58,7 +58,7 @@ def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can start tasks as another user")
-def test_worker_running_tasks_as_another_user_finds_python_next_to_its_own_binary(
+def test_python_next_to_the_worker_binary_is_found_when_tasks_run_as_another_user(
     program, tmp_path
 ):
     text = """

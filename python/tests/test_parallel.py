@@ -131,7 +131,7 @@ def test_import_registers_the_joblib_backend(program, imports):
     assert program(text).stdout == "[1]\n"
 
 
-def test_missing_delayed_raises_type_error():
+def test_call_not_wrapped_in_delayed_raises_type_error():
     with pytest.raises(TypeError, match="delayed"):
         allhands.Parallel()(abs(n) for n in range(3))
 
@@ -140,7 +140,7 @@ def test_delayed_function_is_picklable():
     assert allhands.task(lambda later: allhands.Parallel()([later(-1)]))(delayed(abs)) == [1]
 
 
-def test_delayed_does_not_leak_its_function():
+def test_function_passed_to_delayed_can_be_garbage_collected():
     def function():
         pass
 
@@ -172,7 +172,7 @@ def test_stop_iteration_raised_by_a_task_becomes_a_runtime_error():
 
 
 @pytest.mark.parametrize("jobs", [6, 7])
-def test_prefer_threads_can_run_more_calls_at_once_than_there_are_cores(tmp_path, jobs):
+def test_concurrent_calls_can_outnumber_cores_when_threads_are_preferred(tmp_path, jobs):
     run = allhands.Parallel(n_jobs=jobs, prefer="threads")
     assert run(delayed(meet)(tmp_path, n, jobs) for n in range(jobs)) == [True] * jobs
 
@@ -196,7 +196,7 @@ def test_pre_dispatch_option_limits_the_number_of_concurrent_calls(tmp_path):
     assert all(allhands.Parallel(pre_dispatch="n_jobs // 2")([delayed(alone)(tmp_path)] * 6))
 
 
-def test_sharedmem_calls_share_the_programs_objects():
+def test_sharedmem_option_lets_calls_modify_objects_of_the_calling_program():
     seen = set()
     allhands.Parallel(n_jobs=2, require="sharedmem")(map(delayed(seen.add), range(3)))
     assert seen == {0, 1, 2}

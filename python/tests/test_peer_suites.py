@@ -115,7 +115,7 @@ def replaced(text, old, new):
     return text.replace(old, new)
 
 
-def test_backend_passes_joblibs_tests(tmp_path):
+def test_backend_passes_the_joblib_test_suite(tmp_path):
     text = (JOBLIB / "test_parallel.py").read_text()
     text = replaced(text, 'PROCESS_BACKENDS = ["', 'PROCESS_BACKENDS = ["allhands", "')
     (tmp_path / "test_parallel.py").write_text(text)
@@ -125,7 +125,7 @@ def test_backend_passes_joblibs_tests(tmp_path):
     check(*cases, PARALLEL_EXCEPTIONS, at_least=120)
 
 
-def test_memory_passes_joblibs_tests(tmp_path):
+def test_memory_class_passes_the_joblib_test_suite(tmp_path):
     ours = "Memory, MemorizedFunc, MemorizedResult, NotMemorizedFunc, NotMemorizedResult"
     after = "from joblib.parallel import"
     text = (JOBLIB / "test_memory.py").read_text()
@@ -167,7 +167,7 @@ script_helper.interpreter_requires_environment = lambda: True
 """
 
 
-def test_executor_passes_cpythons_process_pool_tests(tmp_path):
+def test_executor_passes_the_cpython_test_suite_for_process_pools(tmp_path):
     for path, text in cpythons_suite().items():
         text = text.replace("test.test_concurrent_futures", "test_concurrent_futures")
         text = text.replace("concurrent.futures import {executor_type}", "allhands import Executor")

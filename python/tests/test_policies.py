@@ -65,7 +65,7 @@ def test_time_limit_ends_a_call(run, limit):
         run(time.sleep, [1000], **{limit: 0.2})
 
 
-def test_timeout_error_shows_the_tasks_stack_trace():
+def test_timeout_error_shows_the_stack_trace_of_the_task():
     def stuck(seconds):
         time.sleep(seconds)
 

@@ -136,7 +136,7 @@ def test_crash_raises_broken_process_pool():
     assert isinstance(error, allhands.TaskCrashedError)
 
 
-def test_task_gets_the_environment_and_directory_at_call_time(tmp_path, monkeypatch):
+def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitted(tmp_path, monkeypatch):
     def look():
         return os.getenv("MODE"), os.getcwd()
 
@@ -235,7 +235,7 @@ def test_program_survives_deletion_of_its_temporary_files(embedded, program, tmp
         assert program(text, TMPDIR=folder).stdout == "1\n"
 
 
-def test_waiting_does_not_block_other_green_threads(program):
+def test_waiting_for_results_does_not_block_other_gevent_greenlets(program):
     ended = program("""
         from gevent import monkey; monkey.patch_all()
         import gevent, os, pathlib, time, allhands

@@ -72,7 +72,7 @@ def test_results_are_instances_of_the_original_classes_defined_in_the_script(pro
     assert ended.stdout == "after after\n"
 
 
-def test_tasks_see_no_state_from_the_programs_previous_run(program):
+def test_tasks_see_no_state_from_an_earlier_run_of_the_program(program):
     text = """
         import allhands, os
         mark = allhands.delayed(lambda x: os.environ.setdefault("MARK", x) == x)(str(os.getpid()))
@@ -97,7 +97,7 @@ def test_prints_and_logs_reach_the_program(program):
     assert (ended.stdout, ended.stderr) == ("printed\n", "INFO mine talk: 7%\n")
 
 
-def test_unawaited_failure_is_reported(program):
+def test_failure_of_a_task_whose_result_is_never_read_is_printed_to_stderr(program):
     ended = program("""
         import allhands
         gate = allhands.task(int, delay=1000).submit()
@@ -135,7 +135,7 @@ def test_log_record_arrives_while_its_task_runs(caplog, tmp_path):
     assert (execution.result(), caplog.messages) == (True, ["begun"])
 
 
-def test_programs_warning_filters_apply_to_tasks():
+def test_warning_filters_of_the_program_apply_to_tasks():
     warn = allhands.task(warnings.warn)
     with pytest.warns(DeprecationWarning, match="old"):
         warn("old", DeprecationWarning)

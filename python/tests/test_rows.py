@@ -115,7 +115,7 @@ def test_large_shared_argument_is_not_pickled_for_each_call():
     assert len(pickles) < 30
 
 
-def test_slow_calls_do_not_see_each_others_changes_to_a_shared_argument():
+def test_slow_calls_each_get_their_own_copy_of_a_common_argument():
     def grow(rows):
         rows.append(0)
         time.sleep(0.25)
@@ -149,7 +149,7 @@ def test_parallel_handles_many_distinct_functions():
     assert allhands.Parallel()(delayed(named(n))() for n in range(120)) == list(range(120))
 
 
-def test_input_generator_may_change_a_captured_value():
+def test_each_call_sees_a_captured_variable_as_it_was_when_the_call_was_yielded():
     def calls():
         for n in range(6):
             yield delayed(lambda: n)()  # noqa: B023

@@ -258,7 +258,7 @@ def test_changes_that_tasks_make_to_globals_do_not_carry_over_to_the_next_run(pr
     """)
 
 
-def test_lazily_loaded_global_is_reused_until_the_globals_used_to_load_it_change(program):
+def test_lazily_loaded_global_is_reloaded_only_when_a_global_it_depends_on_changes(program):
     program("""
         import os
         from allhands import Parallel, delayed
@@ -419,7 +419,7 @@ def test_task_reloads_a_module_when_the_program_imports_a_newer_version(script):
     """)
 
 
-def test_each_log_handler_gets_a_tasks_record_exactly_once(program):
+def test_log_record_from_a_task_reaches_each_handler_exactly_once(program):
     program("""
         import logging, pathlib, allhands
         pathlib.Path("app.py").write_text(
@@ -491,7 +491,7 @@ def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it
     """)
 
 
-def test_global_rng_set_by_an_initializer_is_not_overwritten_by_the_programs_rng(program):
+def test_global_rng_from_an_initializer_is_not_overwritten_by_that_of_the_program(program):
     program("""
         import random, allhands
         rng = random.Random(0)
@@ -516,7 +516,7 @@ def test_initializer_and_tasks_share_the_globals_of_a_script_run_through_exec(pr
     """)
 
 
-def test_non_propagating_logger_in_a_task_reaches_the_programs_handler_once(script):
+def test_record_of_a_non_propagating_logger_in_a_task_reaches_the_program_once(script):
     script("""
         import logging
         def work():
@@ -532,7 +532,7 @@ def test_non_propagating_logger_in_a_task_reaches_the_programs_handler_once(scri
     """)
 
 
-def test_async_call_and_shelve_works_inside_and_outside_an_event_loop(program):
+def test_result_of_a_cached_coroutine_can_be_shelved_with_or_without_an_event_loop(program):
     program("""
         import asyncio, allhands
         @allhands.Memory("cache").cache
@@ -545,7 +545,7 @@ def test_async_call_and_shelve_works_inside_and_outside_an_event_loop(program):
     """)
 
 
-def test_executor_tasks_see_the_programs_changes_to_module_globals(program, tmp_path):
+def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(program, tmp_path):
     files = {
         "config": "STEPS, RATES, KINDS, lock = 10, {'a': 1}, [], None\nclass Limits:\n    size = 1",
         "early": "from config import RATES, STEPS, KINDS\nKINDS.append('early')",
@@ -583,7 +583,7 @@ def test_warning_names_the_module_global_that_cannot_be_pickled(program, tmp_pat
     assert "value of config.guard" in ended.stderr
 
 
-def test_tasks_keep_the_old_value_of_a_from_import_after_its_module_is_reloaded(program, tmp_path):
+def test_name_imported_from_a_module_keeps_its_old_value_in_tasks_after_a_reload(program, tmp_path):
     (tmp_path / "units.py").write_text("BASE = 1\ndef scale(): return 1")
     (tmp_path / "model.py").write_text("from units import *\ndef f(): return BASE, scale()")
     program("""

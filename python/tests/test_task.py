@@ -23,7 +23,7 @@ def double(n):
         return 2 * n
 
 
-def test_tasks_call_tasks():
+def test_task_can_submit_other_tasks_and_use_their_results():
     @task()
     def fibonacci(n):
         if n < 2:
@@ -35,7 +35,7 @@ def test_tasks_call_tasks():
     assert (fibonacci(8), double(n=4), task(asyncio.sleep)(0, "awake")) == (21, 8, "awake")
 
 
-def test_task_handles_work_as_arguments_and_results_of_tasks():
+def test_tasks_can_receive_and_return_handles_of_other_tasks():
     @task
     def again(given):
         return [double.submit(given["x"].result())]

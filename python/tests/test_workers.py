@@ -101,7 +101,7 @@ def test_call_fails_if_the_worker_has_another_python_or_allhands_version(remote,
     assert "init()" not in printed
 
 
-def test_workers_own_python_runs_a_task_whose_interpreter_and_source_files_are_gone(
+def test_task_runs_even_if_the_interpreter_and_a_module_file_of_its_program_are_gone(
     remote, tmp_path
 ):
     (tmp_path / "near.py").write_text("def f(): return 1")

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blob_listing_names_a_few_of_the_workers_that_have_the_blob_and_counts_the_rest() {
+    fn list_of_blobs_shows_a_few_workers_per_blob_and_counts_the_rest() {
         let view = BlobsView::new(admin::Blobs {
             blobs: vec![admin::BlobView {
                 blob: BlobId([0xab; 32]),

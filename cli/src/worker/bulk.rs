@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn default_disk_quota_of_a_worker_counts_the_space_of_its_own_blobs_as_free() {
+    fn default_disk_quota_is_based_on_free_space_plus_the_size_of_stored_blobs() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let mut file = std::fs::File::create(dir.path().join("blobs/one")).unwrap();

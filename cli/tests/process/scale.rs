@@ -19,7 +19,7 @@ fn scale_command_refuses_invalid_flags() {
 }
 
 #[test]
-fn a_worker_leaves_when_it_is_idle_or_its_wall_time_is_over() {
+fn worker_exits_at_its_idle_timeout_or_wall_time_limit() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     let line = output(&mut dev.ask(["token", "create", "--uses", "2"]));
     let workers =

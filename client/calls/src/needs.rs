@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_data_that_tasks_need_has_one_entry_for_adjacent_tasks_with_the_same_data() {
+    fn adjacent_tasks_that_need_the_same_chunks_share_one_list_entry() {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_four_largest_inputs_of_a_task_are_reported_for_choosing_its_worker() {
+    fn task_placement_hint_includes_only_the_four_largest_inputs() {
         let mut gathering = Gathering::default();
         let mut many = ChunkNeeds::default();
         (0..8).for_each(|blob| many.add_all(&parts(blob, 0, u32::from(blob) + 1)));

@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn result_types_with_different_names_are_no_mismatch_if_either_is_user_defined() {
+    fn result_type_check_accepts_different_names_if_either_type_is_user_defined() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(differ("u64", "f64") && differ(vec, "alloc::vec::Vec<(u32, i8)>"));
         assert!(!differ(vec, vec));

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn non_npy_files_are_identified_in_the_error() {
+    fn error_says_whether_an_npy_file_is_truncated_or_is_an_npz_archive() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("array.npy");
         let error = |path: &Path| Shared::<[f64]>::open_npy(path).unwrap_err().to_string();

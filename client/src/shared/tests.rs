@@ -47,13 +47,13 @@ fn slicing_and_reshaping_an_array_reuse_its_memory_map() {
 
 #[test]
 #[should_panic(expected = "20..25 is out of bounds for a shared array of 24 elements")]
-fn a_slice_beyond_the_end_panics_as_slices_do() {
+fn out_of_bounds_array_slice_causes_a_panic() {
     _ = numbers(24).1.slice(20..25);
 }
 
 #[test]
 #[should_panic(expected = "1..3 is out of bounds for a shared array of 2 rows")]
-fn rows_out_of_bounds_panic() {
+fn out_of_bounds_row_range_causes_a_panic() {
     _ = numbers(24).1.reshape(&[2, 12]).unwrap().rows(1..3);
 }
 

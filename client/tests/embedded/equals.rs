@@ -64,7 +64,7 @@ fn is_cancelled(execution: &Execution<u64>) -> bool {
 }
 
 #[allhands::test]
-fn equal_memoized_calls_run_once() {
+fn identical_memoized_calls_run_once() {
     let (_directory, file) = file();
     let calls: Vec<_> = (0..4).map(|_| once::submit(&*file, 1).unwrap()).collect();
     let sum = add::submit(&calls[2], 1000).unwrap();
@@ -158,7 +158,7 @@ fn cancelling_a_named_group_also_cancels_members_submitted_by_tasks() {
 }
 
 #[allhands::test]
-fn memo_or_defer_in_a_parallel_run_and_invalid_group_names_are_errors() {
+fn parallel_run_rejects_the_memo_and_defer_options_and_invalid_group_names() {
     let refused =
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {

@@ -99,7 +99,7 @@ fn sleeps(_: u8) {
 }
 
 #[allhands::test]
-fn handle_set_to_cancel_on_drop_stops_its_task_and_frees_the_core_when_dropped() {
+fn dropped_handle_cancels_its_task_and_frees_the_core_if_cancel_on_drop_is_set() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let page = cluster.submit(delayed(sleeps)(0)).unwrap().cancel_on_drop();
     let execution = (*page).clone();
@@ -173,7 +173,7 @@ fn error_gives_the_path_of_an_array_file_that_is_too_short() {
 }
 
 #[allhands::test]
-fn killed_task_error_mentions_memory() {
+fn error_for_a_killed_task_says_that_memory_may_have_run_out() {
     use rustix::process::{Signal, getpid, kill_process};
 
     let killed = delayed(|_: u8| kill_process(getpid(), Signal::KILL).is_ok());

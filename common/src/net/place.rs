@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn address_list_parses_or_names_the_bad_entry() {
+    async fn comma_separated_addresses_are_parsed_and_an_empty_list_is_rejected() {
         let found = parse("127.0.0.1:7001, [::1]:7002,").unwrap();
         assert_eq!(found[0].name(), "127.0.0.1:7001");
         assert_eq!(found[0].addresses().await.unwrap(), [([127, 0, 0, 1], 7001).into()]);

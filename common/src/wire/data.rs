@@ -172,7 +172,7 @@ mod tests {
 
     /// These bytes are the protocol: a change here is a new `PROTOCOL_VERSION`.
     #[test]
-    fn requests_keep_their_golden_bytes() {
+    fn encoding_of_requests_matches_golden_bytes() {
         let seven = [7; 32];
         let golden = |head: &[u8], tail: &[u8]| [head, &seven, tail].concat();
         let here = Ask::Here { addresses: vec!["127.0.0.1:7100".parse().unwrap()] };
@@ -188,7 +188,7 @@ mod tests {
 
     /// These bytes are the protocol: a change here is a new `PROTOCOL_VERSION`.
     #[test]
-    fn answers_keep_their_golden_bytes() {
+    fn encoding_of_answers_matches_golden_bytes() {
         let bulk = || Bulk::from(Bytes::from_static(b"abc"));
         let manifest = Answer::Manifest { request: 1, bytes: 9, first: 2, ids: bulk() };
         assert_eq!(bytes_of(&manifest), [0, 1, 9, 2, 3]);

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn slurm_variables_give_the_job_resources() {
+    fn allocated_cores_and_memory_are_read_from_slurm_variables() {
         let of = |set: &[(&str, u64)]| {
             let set: std::collections::BTreeMap<_, _> = set.iter().copied().collect();
             Allocation::of(|name| set.get(name).copied())

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn database_error_explains_that_another_container_holds_the_lock_with_the_same_pid() {
+    fn lock_conflict_error_mentions_another_container_if_the_holder_has_the_same_pid() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         if let Some(closing) = heed::env_closing_event(dir.path().canonicalize().unwrap()) {

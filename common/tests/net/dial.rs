@@ -79,7 +79,7 @@ async fn outgoing_link_exchanges_messages_until_its_event_handler_returns_false(
 }
 
 #[tokio::test]
-async fn dial_finds_the_responding_address_of_a_host_name() {
+async fn connection_succeeds_if_only_one_of_several_addresses_responds() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "c1"));
     let deaf = deaf(std::net::Ipv4Addr::LOCALHOST);
@@ -93,7 +93,7 @@ async fn dial_finds_the_responding_address_of_a_host_name() {
 }
 
 #[tokio::test]
-async fn dial_reports_the_refusal_if_one_address_refuses_and_another_times_out() {
+async fn connection_error_reports_a_refusal_rather_than_the_timeout_of_another_address() {
     let server = serve_echo(identity(&authority(2), Role::Coordinator, "c1"));
     let silent = deaf(std::net::Ipv4Addr::LOCALHOST);
     let alone = silent.local_addr().unwrap();

@@ -53,7 +53,7 @@ async fn malformed_input_does_not_affect_other_peers() {
 }
 
 #[tokio::test]
-async fn an_oversized_frame_is_refused_from_its_header() {
+async fn oversized_frame_is_refused_as_soon_as_its_header_arrives() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let client = RawClient::with_certificate(&files(&ca, Role::Client, "mallory"));

@@ -158,7 +158,7 @@ async fn flush_one_by_one(endpoint: &Endpoint, server: SocketAddr) -> Result<usi
 /// with a larger congestion window to start from the connection died of its own idle timeout, which is here that
 /// of any process. A machine that stalls for as long gets another try.
 #[tokio::test(flavor = "multi_thread")]
-async fn tiny_frames_flushed_one_by_one_do_not_choke_the_connection() {
+async fn connection_delivers_many_tiny_frames_that_are_flushed_one_by_one() {
     // They take 400 round trips, which may be long ones.
     const WITHIN: Duration = Duration::from_secs(600);
     let ca = authority(1);

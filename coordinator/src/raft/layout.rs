@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_membership_keeps_its_golden_bytes() {
+    fn binary_format_of_a_raft_membership_is_stable() {
         let member = Member { name: "ab".into(), addresses: vec!["127.0.0.1:9".parse().unwrap()] };
         let given =
             Membership::new(vec![BTreeSet::from([7])], BTreeMap::from([(7, member)])).unwrap();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_and_a_log_id_keep_their_golden_bytes() {
+    fn binary_format_of_raft_votes_and_log_ids_is_stable() {
         let leader_id = LeaderId { term: 1, node_id: 2 };
         let mut out = Vec::new();
         put_vote(&Vote { leader_id, committed: true }, &mut out);

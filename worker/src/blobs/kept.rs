@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_inside_the_program_retains_a_dropped_blob_while_calls_still_need_it() {
+    fn in_process_worker_keeps_a_needed_blob_after_its_handle_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let (store, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let blobs = Blobs::embedded(StorePlace { dir: store, cluster, quota_bytes: 64 << 20 });

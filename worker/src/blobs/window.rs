@@ -37,7 +37,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn memory_map_is_rounded_out_to_aligned_boundaries_but_ends_within_the_blob() {
+    fn mapped_range_is_expanded_to_aligned_boundaries_but_not_past_the_end_of_the_blob() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_map_of_an_empty_or_out_of_bounds_byte_range_is_not_rounded_out() {
+    fn empty_or_out_of_bounds_range_is_not_expanded_for_alignment() {
         let around = |range, bytes| around(&range, bytes, GIB);
         assert_eq!(around(3..3, 9), 3..3);
         assert_eq!(around(3..10, 9), 3..10);

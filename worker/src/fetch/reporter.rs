@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn registering_worker_lists_its_pinned_blobs_first() {
+    fn worker_lists_its_pinned_blobs_first_when_it_registers() {
         let reporter = BlobReporter::default();
         let kept = BlobInfo { owners: vec![Owner::Lease(0)], ..info(1, 2, 1) };
         reporter.compare(vec![info(2, 2, 2), kept, info(3, 2, 3)]);

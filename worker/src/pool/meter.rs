@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_sampled_less_often_until_it_changes() {
+    fn memory_usage_is_sampled_less_often_while_it_is_steady() {
         let mut reader = Reader::new();
         let pauses: Vec<_> = (0..20).map(|_| reader.longest_pause(1 << 30)).collect();
         assert_eq!((pauses[0], pauses[19]), (PAUSE_MAX, STEADY_PAUSE_MAX));

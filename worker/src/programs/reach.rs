@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_download_avoids_all_workers_for_a_while_after_one_was_unreachable() {
+    fn program_is_not_downloaded_from_peer_workers_for_a_while_after_one_is_unreachable() {
         let holder =
             |role| Some(Holder { node: Node { role, name: String::new() }, addresses: Vec::new() });
         let holders = Holders { worker: holder(Role::Worker), relay: holder(Role::Coordinator) };

@@ -65,9 +65,9 @@ fn each_result_has_the_index_of_its_task() {
 }
 
 #[test]
-fn executor_runs_a_range_whose_arguments_span_several_segments() {
+fn executor_runs_consecutive_tasks_with_arguments_stored_in_separate_segments() {
     with_pool(
-        "outcomes::executor_runs_a_range_whose_arguments_span_several_segments",
+        "outcomes::executor_runs_consecutive_tasks_with_arguments_stored_in_separate_segments",
         async |rig| {
             let executor = rig.executor(1).await;
             let (first, second) =

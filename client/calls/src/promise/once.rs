@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_once_value_notifies_each_waiter_once_even_if_it_was_set_before_the_wait() {
+    fn once_cell_keeps_its_first_value_and_notifies_each_waiter_exactly_once() {
         let (once, told) = (Once::default(), Arc::new(AtomicU32::new(0)));
         let waiter = || {
             let told = Arc::clone(&told);

@@ -97,7 +97,7 @@ fn identical_result_of_several_tasks_is_downloaded_once() {
 }
 
 #[test]
-fn unavailable_result_does_not_delay_others() {
+fn failed_download_is_delivered_as_an_error_along_with_the_other_results() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1, 2]);
     here(&mut queue, 1);

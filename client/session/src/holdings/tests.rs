@@ -286,7 +286,7 @@ fn blob_used_as_both_argument_and_result_is_kept_until_both_handles_are_dropped(
 }
 
 #[test]
-fn result_identical_to_a_file_that_the_program_shares_is_copied_without_a_download() {
+fn result_is_copied_locally_if_a_shared_file_has_the_same_content() {
     let (holdings, _session) = holdings();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("array");

@@ -138,7 +138,7 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
 }
 
 #[test]
-fn client_forgets_a_batch_of_several_one_task_runs_once_the_batch_is_closed() {
+fn batch_shared_by_single_task_runs_is_forgotten_once_closed() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);

@@ -61,7 +61,7 @@ fn dependent_task_receives_the_value_of_its_dependency_unchanged() {
 }
 
 #[test]
-fn ok_value_of_a_dependency_is_unwrapped_unless_the_parameter_takes_ok_or_err() {
+fn dependency_result_is_unwrapped_unless_the_parameter_type_is_std_result() {
     type Loaded = Result<u64, String>;
     let execution = unknown::<Loaded>(task(1));
     let (value, needs) = filling_of(&given::<u64>(&execution));

@@ -190,7 +190,7 @@ fn large_arguments_of_separate_runs_are_never_merged_into_an_oversized_segment()
 }
 
 #[test]
-fn each_batch_of_a_run_that_is_split_into_several_gets_the_n_jobs_of_the_run() {
+fn n_jobs_option_is_copied_to_every_batch_of_a_run() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
@@ -318,7 +318,7 @@ fn endless_iterator_is_consumed_only_up_to_the_read_ahead_limit() {
 }
 
 #[test]
-fn blocking_iterator_does_not_delay_earlier_items() {
+fn earlier_calls_run_while_the_input_iterator_is_blocked() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     // The third call is made only when the first two have ended, which another thread tells.

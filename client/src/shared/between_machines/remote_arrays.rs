@@ -77,7 +77,7 @@ fn remote_array_transfers_only_the_parts_that_are_read() {
 }
 
 #[test]
-fn full_worker_evicts_an_array_only_after_all_its_handles_are_dropped() {
+fn worker_with_a_full_store_evicts_an_array_only_after_its_last_handle_is_dropped() {
     let cluster = TestCluster::start(1);
     let worker = cluster.worker_with("one", Vec::new(), 30 << 20);
     let client = cluster.client();
@@ -150,7 +150,7 @@ fn array_is_still_replicated_after_a_leader_change() {
 }
 
 #[test]
-fn stopping_worker_first_hands_over_arrays_that_no_other_worker_has() {
+fn worker_hands_over_the_only_copy_of_an_array_before_it_shuts_down() {
     let cluster = TestCluster::start(1);
     let mut one = cluster.worker("one");
     let client = cluster.client();
@@ -166,7 +166,7 @@ fn stopping_worker_first_hands_over_arrays_that_no_other_worker_has() {
 }
 
 #[test]
-fn stopping_worker_exits_at_once_if_no_other_worker_can_take_its_arrays() {
+fn worker_shuts_down_at_once_if_no_other_worker_can_take_its_arrays() {
     let cluster = TestCluster::start(1);
     let mut one = cluster.worker("one");
     let client = cluster.client();

@@ -198,7 +198,7 @@ fn client_is_not_listed_as_a_blob_source_once_two_workers_have_the_whole_blob() 
 }
 
 #[test]
-fn worker_that_sent_a_corrupt_blob_is_its_source_only_as_a_last_resort() {
+fn worker_that_sent_a_corrupt_blob_is_used_as_a_source_only_if_no_other_remains() {
     let mut leader = with_workers(4);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);

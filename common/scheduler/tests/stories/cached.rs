@@ -68,7 +68,7 @@ impl Leader {
 }
 
 #[test]
-fn cache_hit_is_not_executed() {
+fn task_with_a_cached_result_is_not_executed() {
     let mut leader = Leader::with_workers(1, 4);
     let asked = leader.submit(0, 4, cached());
     assert_eq!((looked_for(&asked), runs(&asked)), (vec![(task(0, 0), range(0, 4))], vec![]));

@@ -65,7 +65,7 @@ fn worker_is_told_to_stop_an_assignment_whose_tasks_are_all_cancelled() {
 }
 
 #[test]
-fn cancel_does_not_change_a_finished_task() {
+fn cancellation_does_not_change_a_finished_task() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -122,7 +122,7 @@ fn cancelled_non_idempotent_task_is_not_dispatched() {
 }
 
 #[test]
-fn cancelling_a_non_idempotent_task_does_not_stop_the_rest_of_its_range() {
+fn non_idempotent_task_still_runs_if_a_task_assigned_with_it_is_cancelled() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     let policy = Policy { idempotent: false, batch_size: Some(2), ..Policy::default() };
@@ -183,7 +183,7 @@ fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
 }
 
 #[test]
-fn cancelling_a_task_that_returns_its_argument_does_not_cancel_the_arguments_task() {
+fn cancellation_does_not_spread_through_a_task_handle_passed_in_and_returned() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);

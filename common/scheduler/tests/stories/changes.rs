@@ -161,7 +161,7 @@ fn reconnected_client_gets_only_the_outcomes_it_has_not_read() {
 }
 
 #[test]
-fn batch_is_removed_once_its_client_acknowledges_the_end() {
+fn batch_is_removed_once_its_client_acknowledges_that_it_has_finished() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, single());
     leader.finish(1, attempt(0), 0, range(0, 1));
@@ -262,7 +262,7 @@ fn leader_acknowledges_stale_results_so_that_the_worker_can_drop_them() {
 }
 
 #[test]
-fn n_jobs_cap_holds_when_more_slots_join() {
+fn n_jobs_limit_still_applies_after_another_worker_joins() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { n_jobs: 1, ..single() };
     assert_eq!(runs(&leader.submit(0, 9, policy)).len(), 2, "one slot: one runs, one is the next");
@@ -314,7 +314,7 @@ fn client_can_choose_how_long_its_session_survives_a_disconnect() {
 }
 
 #[test]
-fn a_snapshot_of_the_first_release_is_read() {
+fn snapshot_in_the_oldest_format_is_still_readable() {
     const DIGEST_BYTES: usize = 32;
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
@@ -327,7 +327,7 @@ fn a_snapshot_of_the_first_release_is_read() {
 }
 
 #[test]
-fn lost_worker_is_listed_until_it_returns() {
+fn status_lists_a_worker_as_lost_until_it_registers_again() {
     let mut leader = Leader::with_workers(2, 1);
     let lost = |leader: &Leader| -> Vec<(String, bool)> {
         let status = leader.dispatcher.status(leader.now, &leader.state);

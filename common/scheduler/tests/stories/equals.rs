@@ -236,7 +236,7 @@ fn memoized_call_that_returns_its_own_handle_fails_with_a_cycle_error() {
 }
 
 #[test]
-fn leader_ignores_the_memo_option_for_tasks_not_submitted_individually() {
+fn memoization_applies_only_to_individually_submitted_tasks() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, memo());
     leader.submit(1, 1, memo());

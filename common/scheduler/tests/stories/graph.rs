@@ -36,7 +36,7 @@ fn task_starts_only_once_the_result_of_its_dependency_is_committed() {
 }
 
 #[test]
-fn dependant_of_a_failed_task_is_skipped_and_names_that_task() {
+fn dependants_of_a_failed_task_are_skipped_with_an_error_naming_the_failed_task() {
     let fails: [fn(&mut Leader) -> Vec<Action>; 4] = [
         |leader| leader.tell(1, attempt(0), task(0, 0), ran(error(panic()), range(0, 1))),
         |leader| leader.tell(1, attempt(0), task(0, 0), returned_err()),
@@ -229,7 +229,7 @@ fn finished_batches_whose_results_hold_handles_to_each_other_are_removed_togethe
 }
 
 #[test]
-fn closed_session_retains_no_outcomes() {
+fn batches_and_results_are_removed_when_their_session_closes() {
     let mut leader = waiting(&[Need::Value]);
     leader.kept(2, 1, &[value(0, task(9, 0)), value(0, task(1, 0))]);
     leader.client(FromClient::Detach);

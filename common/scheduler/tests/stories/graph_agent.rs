@@ -178,7 +178,7 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
 }
 
 #[test]
-fn confirming_the_child_call_of_one_attempt_does_not_confirm_that_of_another() {
+fn worker_awaits_confirmation_of_a_child_call_separately_for_each_parent_attempt() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));

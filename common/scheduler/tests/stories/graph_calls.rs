@@ -57,7 +57,7 @@ fn blocked_task_yields_its_slot_to_its_children() {
 }
 
 #[test]
-fn unstarted_tasks_of_a_range_are_assigned_again_when_an_earlier_task_blocks() {
+fn tasks_queued_behind_a_blocked_task_are_reassigned() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
@@ -114,7 +114,7 @@ fn restarted_worker_gets_no_results_that_its_old_tasks_waited_for() {
 }
 
 #[test]
-fn children_of_a_task_keep_running_if_a_worker_presumed_lost_reports_its_result() {
+fn child_task_keeps_running_if_its_parent_finishes_on_a_worker_presumed_lost() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
@@ -127,7 +127,7 @@ fn children_of_a_task_keep_running_if_a_worker_presumed_lost_reports_its_result(
 }
 
 #[test]
-fn cancel_reaches_children_and_grandchildren() {
+fn cancellation_of_a_task_reaches_its_children_and_grandchildren() {
     let (mut leader, parent) = with_parent();
     let (on, deeper) = (child(parent, 0), child(child(parent, 0), 0));
     leader.call(1, vec![call(parent, attempt(0), 0)]);
@@ -190,7 +190,7 @@ fn leader_resends_a_result_if_a_heartbeat_shows_that_a_task_still_waits_for_it()
 }
 
 #[test]
-fn task_that_blocks_on_a_ready_outcome_gets_it_at_once() {
+fn task_that_waits_for_an_already_finished_task_gets_the_result_at_once() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 3, &[]);
     let on = task(0, 2);

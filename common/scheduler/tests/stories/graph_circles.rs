@@ -36,7 +36,7 @@ fn tasks_that_return_handles_to_each_other_fail_with_a_cycle_error() {
 }
 
 #[test]
-fn dependency_cycle_fails_the_task_that_completes_the_cycle() {
+fn last_task_added_to_a_dependency_cycle_fails_with_a_cycle_error() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 3, &[value(0, task(0, 1)), value(1, task(0, 2)), value(2, task(0, 0))]);
     assert!(is_circle(&leader, task(0, 2)));

@@ -33,7 +33,7 @@ fn threads(actions: &[Action]) -> BTreeMap<u64, u16> {
 }
 
 #[test]
-fn late_task_goes_to_the_worker_with_an_idle_thread() {
+fn task_added_to_a_running_batch_goes_to_the_worker_with_an_idle_thread() {
     let mut leader = Leader::with_workers(2, 1);
     leader.open(JobId(0), 0, threaded(7));
     assert_eq!(threads(&leader.append(0, range(0, 6))), [(1, 4), (2, 3)].into());
@@ -41,7 +41,7 @@ fn late_task_goes_to_the_worker_with_an_idle_thread() {
 }
 
 #[test]
-fn every_thread_gets_one_task_however_the_tasks_arrive() {
+fn every_thread_gets_one_task_whether_tasks_are_submitted_singly_or_in_groups() {
     for step in [1, 2, 3, 4, 6, 12] {
         let mut leader = Leader::with_workers(3, 1);
         leader.open(JobId(0), 0, threaded(12));
@@ -351,7 +351,7 @@ fn cancelling_a_batch_stops_its_tasks_on_workers_and_notifies_the_client() {
 }
 
 #[test]
-fn a_program_that_one_worker_refuses_runs_on_another() {
+fn program_refused_by_one_worker_is_tried_on_another() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 1, Policy::default());
     let refused = || RangeEnd::Refused { cause: Cause::Program { message: "no".into() } };

@@ -35,7 +35,7 @@ fn scarcest_resource_decides_how_many_more_workers_are_requested() {
 }
 
 #[test]
-fn autoscaler_is_not_asked_for_workers_for_tasks_that_n_jobs_keeps_from_running() {
+fn autoscaler_demand_excludes_tasks_held_back_by_the_n_jobs_limit() {
     for (n_jobs, tasks) in [(-1, 3), (3, 1), (2, 0), (1, 0)] {
         let mut leader = Leader::with_workers(1, 2);
         leader.submit(0, 5, Policy { n_jobs, ..Policy::default() });

@@ -64,7 +64,7 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
 }
 
 #[test]
-fn worker_delays_reporting_results_of_a_large_range_until_a_heartbeat_or_a_failure() {
+fn worker_buffers_results_of_a_large_assignment_until_a_heartbeat_or_a_failure() {
     let joined = [&[][..], &[], &[(0, 2)], &[], &[(2, 3), (3, 4)], &[], &[(4, 6)]];
     assert_eq!(reports(20, false), joined);
 }

@@ -214,7 +214,7 @@ fn task_deadline_counts_from_submission_and_applies_in_any_state() {
 }
 
 #[test]
-fn a_new_leader_keeps_a_tasks_deadline() {
+fn task_deadline_survives_a_leader_change() {
     let mut leader = Leader::with_workers(0, 0);
     leader.keep(0, 1, true, &[], Policy { task_deadline_ms: Some(500), ..Policy::default() });
     leader.wait(400);

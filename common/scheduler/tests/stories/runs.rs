@@ -118,7 +118,7 @@ fn idle_worker_steals_tasks_even_while_tasks_that_it_cannot_run_are_queued() {
 }
 
 #[test]
-fn work_stealing_finds_queued_tasks_on_a_worker_with_hundreds_of_newer_attempts() {
+fn queued_task_can_be_stolen_from_a_worker_that_has_hundreds_of_newer_tasks() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 4, Policy { n_jobs: 1, ..Policy::default() });
     let here = |number, tasks| held(attempt(number), batch(0), &[tasks], &[]);

@@ -169,7 +169,7 @@ fn worker_limits_how_many_processes_of_different_jobs_start_at_once() {
 }
 
 #[test]
-fn worker_holds_slots_free_for_a_waiting_multi_core_task_only_for_a_limited_time() {
+fn worker_reserves_slots_for_a_waiting_multi_core_task_only_for_a_limited_time() {
     let mut machine = Machine::new(2);
     let wide = machine.run(0, 1, 2).spawned[0];
     machine.wait(500);

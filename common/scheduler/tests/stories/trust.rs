@@ -95,7 +95,7 @@ fn only_a_worker_can_get_a_second_certificate_under_the_same_name() {
 }
 
 #[test]
-fn revoking_a_name_does_not_invalidate_certificates_issued_for_it_later() {
+fn revoked_user_can_be_issued_a_new_valid_certificate() {
     let mut log = Log::default();
     log.add(Role::Client, 9, NOW.0);
     log.issue("a", "1", Role::Client, NOW.0).unwrap();

@@ -50,7 +50,7 @@ fn program_for_another_platform_fails_soon() {
 }
 
 #[test]
-fn task_that_no_worker_can_run_is_saved_by_a_suitable_worker_joining_in_time() {
+fn unschedulable_task_runs_if_a_suitable_worker_joins_in_time() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, needs_a_gpu());
     leader.live(&[1], 3000);

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn blob_metadata_with_a_damaged_magic_length_or_chunk_hash_is_rejected() {
+    fn blob_metadata_is_rejected_if_its_magic_number_or_length_or_hashes_are_damaged() {
         let manifest = manifest(3);
         let bytes = encode(&manifest, 0, false);
         let proven = (0..16).chain(32..32 + 3 * 32);

@@ -97,7 +97,7 @@ fn file_replaced_by_rename_has_a_new_identity() {
 }
 
 #[test]
-fn hash_of_a_file_is_cached_only_if_the_file_was_not_modified_just_before() {
+fn hash_of_a_very_recently_modified_file_is_not_cached() {
     let (_dir, path) = file(b"some bytes");
     let file = FileInPlace::open(&path).unwrap();
     let changed_ns = file.identity().changed_ns;

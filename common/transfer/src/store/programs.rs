@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn executable_is_served_while_still_downloading_and_uses_no_data_quota() {
+    fn partly_downloaded_executable_is_served_and_does_not_count_toward_the_store_quota() {
         let (programs, blobs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = Store::open(blobs.path(), ClusterId([1; 16]), 1 << 20).unwrap();
         let store = WithPrograms::new(Some(programs.path().into()), Arc::new(data.clone()));

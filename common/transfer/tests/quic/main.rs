@@ -93,7 +93,7 @@ async fn nodes_that_fetch_the_same_blob_pass_chunks_to_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_bytes_are_refused_and_reported() {
+async fn fetch_rejects_corrupt_data_and_reports_the_peer_that_sent_it() {
     let cluster = Cluster::new();
     let (honest, sink) = (TestStore::new(), TestStore::new());
     let liar = TestStore::with(Fault { lies: true, ..Fault::default() });

@@ -142,7 +142,7 @@ mod tests {
     const OUTCOME: Outcome<'_> = Outcome { tag: 3, codec: 1, value: b"value", names: b"names!" };
 
     #[test]
-    fn entry_matches_golden_bytes() {
+    fn binary_format_of_a_cache_entry_is_stable() {
         let key = CacheKey([7; 32]);
         let bytes = encode(&key, &HEAD, OUTCOME);
         let head = [

@@ -137,7 +137,7 @@ fn cached_result_is_found_at_once_and_after_a_restart() {
 }
 
 #[test]
-fn lookup_with_a_max_age_misses_results_too_old_or_dated_far_in_the_future() {
+fn lookup_with_a_max_age_ignores_results_that_are_too_old_or_far_in_the_future() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 50_000);
@@ -305,7 +305,7 @@ fn full_cache_evicts_the_least_recently_used() {
 }
 
 #[test]
-fn selected_results_are_removed_on_request() {
+fn cached_results_can_be_removed_by_call_function_or_owner() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2, 3], 1, 0);
@@ -438,7 +438,7 @@ fn clearing_the_cache_reports_a_disk_failure() {
 }
 
 #[test]
-fn lookups_do_not_block_during_removal() {
+fn lookup_is_answered_while_the_cache_is_being_cleared() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &(0..100).collect::<Vec<_>>(), 1, 0);

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_evicts_the_least_used_to_stay_in_budget() {
+    fn full_cache_evicts_the_least_recently_used_segment() {
         let mut cache = Cache::new(10);
         for id in 1..=3 {
             cache.insert(SegmentId(id), Bytes::from(vec![0; 3]));

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_keep_their_golden_bytes() {
+    fn binary_format_of_file_and_segment_headers_is_stable() {
         let salt = Salt([7; 16]);
         let file = file_header(2, salt);
         assert_eq!(&file[..16], b"AHSEGS01\x02\0\0\0\0\0\0\0");

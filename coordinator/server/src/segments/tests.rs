@@ -96,7 +96,7 @@ fn append_refuses_oversized_data_and_different_data_under_an_existing_id() {
 }
 
 #[test]
-fn partly_written_tail_is_truncated_and_rewritten() {
+fn partly_written_last_segment_is_discarded_and_can_be_appended_again() {
     for cut in 1..STORED {
         let dir = tempfile::tempdir().unwrap();
         stored(&dir, 0..4);

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_leader_groups_raft_writes_by_delaying_only_the_results_of_long_tasks() {
+    fn busy_leader_delays_raft_writes_for_results_of_long_tasks_but_not_of_short_ones() {
         let waits_until = |now_us, task_us| {
             let finish = Command::Finish {
                 batch: BatchId([1; 16]),

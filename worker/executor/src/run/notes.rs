@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_log_lines_are_counted_and_the_last_progress_is_sent() {
+    fn number_of_dropped_log_lines_and_only_the_latest_progress_update_are_sent() {
         let mut state = State::default();
         let allowed = (0..=LINES_PER_SECOND_MAX).filter(|_| state.may_say()).count();
         assert!(allowed >= LINES_PER_SECOND_MAX as usize, "{allowed}");

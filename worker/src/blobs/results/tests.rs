@@ -221,7 +221,7 @@ fn arrays_that_a_task_did_not_return_are_deleted_once_its_result_is_committed() 
 }
 
 #[test]
-fn array_that_a_task_returns_stays_stored_after_the_child_that_made_it_is_removed() {
+fn array_from_a_child_task_outlives_the_child_if_the_parent_returns_it() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let called = Producer { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };

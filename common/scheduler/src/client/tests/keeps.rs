@@ -68,7 +68,7 @@ fn client_without_blob_handles_sends_no_request_to_retain_blobs() {
 }
 
 #[test]
-fn client_tells_the_next_leader_which_results_it_downloaded_while_there_was_none() {
+fn downloads_finished_without_a_leader_are_reported_to_the_next_leader() {
     let mut bench = Bench::new();
     let batch = BatchId([4; 16]);
     let fetched = |start, end| Event::Fetched { batch, tasks: TaskRange::new(start, end) };

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn tiny_tasks_are_assigned_in_larger_groups_while_more_may_follow() {
+    fn tiny_tasks_are_assigned_in_larger_groups_while_the_client_is_still_submitting() {
         let tasks = |task_us| {
             let mut cost = Cost::default();
             cost.measure(1, task_us);

@@ -126,7 +126,7 @@ fn worker_that_reruns_a_parent_task_retains_the_blob_that_its_children_need() {
 }
 
 #[test]
-fn worker_retains_a_lost_blob_that_it_recreated_even_if_another_was_told_to_copy_it() {
+fn worker_that_recreates_a_lost_blob_retains_it_despite_a_pending_replication() {
     let (mut leader, parent) = with_parent(3, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.

@@ -160,7 +160,7 @@ fn cache_needs(leader: &mut Leader, needed: bool) -> Vec<Action> {
 }
 
 #[test]
-fn cached_result_keeps_two_replicas_regardless_of_sessions() {
+fn cached_result_has_two_replicas_whether_or_not_a_client_needs_it() {
     let mut leader = with_workers(3);
     let needs = |leader: &mut Leader, needed| words(&cache_needs(leader, needed));
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
@@ -217,7 +217,7 @@ fn workers_may_evict_a_blob_that_only_the_result_cache_needs() {
 }
 
 #[test]
-fn replica_count_is_the_highest_that_a_session_requests() {
+fn blob_gets_the_highest_replica_count_requested_by_any_session() {
     let mut leader = with_workers(4);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     let other = SessionId([8; 16]);

@@ -50,7 +50,7 @@ fn leader_relays_blobs_to_a_client_that_cannot_reach_workers() {
 
 /// When a program or a worker is lost, those who have just tried to reach it can reach the others.
 #[test]
-fn leader_relays_a_blob_only_once_if_the_direct_transfer_failed_because_a_peer_left() {
+fn leader_does_not_keep_relaying_a_blob_if_a_peer_was_unreachable_because_it_left() {
     let mut leader = with_workers(3);
     have(&mut leader, 2, true);
     offer(&mut leader);

@@ -13,7 +13,7 @@ fn cancels(worker: &mut TestWorker) -> Vec<Option<String>> {
 }
 
 #[test]
-fn worker_resends_the_cancellation_of_a_job_to_a_new_leader_but_not_that_of_a_group() {
+fn worker_resends_job_cancellations_but_not_group_cancellations_to_a_new_leader() {
     let mut worker = working(Policy::default());
     let late = Some("late".to_owned());
     let ends = |group: &Option<String>| {
@@ -38,7 +38,7 @@ fn worker_resends_the_cancellation_of_a_job_to_a_new_leader_but_not_that_of_a_gr
 }
 
 #[test]
-fn cancels_made_without_a_leader_reach_the_next_leader() {
+fn cancellations_made_while_a_worker_is_disconnected_reach_the_next_leader() {
     let mut worker = working(Policy::default());
     worker.step(Instant(0), AgentEvent::Disconnected);
     let all = 0..200;
@@ -63,7 +63,7 @@ fn cancels_made_without_a_leader_reach_the_next_leader() {
 }
 
 #[test]
-fn cancel_of_a_call_waits_until_the_call_is_committed() {
+fn cancellation_of_a_child_call_is_sent_only_after_the_call_is_committed() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     let task = child(parent, 0);
@@ -78,7 +78,7 @@ fn cancel_of_a_call_waits_until_the_call_is_committed() {
 }
 
 #[test]
-fn cancel_of_a_task_group_is_sent_after_the_calls_made_just_before_it() {
+fn cancellation_of_a_task_group_is_sent_after_the_child_calls_that_preceded_it() {
     let mut worker = working(Policy::default());
     let (attempt, group, reason) = (attempt(0), Some("late".into()), String::new());
     let events = [
@@ -96,7 +96,7 @@ fn cancel_of_a_task_group_is_sent_after_the_calls_made_just_before_it() {
 }
 
 #[test]
-fn calls_and_group_cancels_made_without_a_leader_are_later_sent_in_order() {
+fn reconnected_worker_sends_pending_calls_and_group_cancellations_in_order() {
     let mut worker = working(Policy::default());
     let call = |number| ExecutorEvent::Called(call(task(0, 0), attempt(0), number));
     hear(&mut worker, call(0));

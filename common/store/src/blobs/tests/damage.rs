@@ -98,7 +98,7 @@ fn repairing_one_chunk_of_a_blob_detects_its_other_damaged_chunks() {
 }
 
 #[test]
-fn put_repairs_a_damaged_blob() {
+fn damaged_blob_is_repaired_by_storing_its_content_again() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, 2 * CHUNK + 7);
     let id = stored(&open(dir.path()), &content).id();
@@ -181,7 +181,7 @@ fn partial_blob_is_completed_in_a_new_file_if_a_crash_left_the_old_one_unwritabl
 }
 
 #[test]
-fn blobs_stored_without_a_hash_stay_distinct_and_are_never_taken_for_damaged() {
+fn blobs_stored_without_a_hash_stay_distinct_and_are_not_reported_as_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let blobs = [1, 2].map(|seed| {

@@ -12,7 +12,7 @@ fn verified(bytes: &[u8]) -> Verified {
 }
 
 #[test]
-fn chunk_is_verified_against_its_hash_whole_or_in_pieces() {
+fn chunk_hash_is_checked_whether_the_chunk_arrives_whole_or_in_pieces() {
     let bytes = content(1, 100);
     assert_eq!(Verified::check(bytes.clone().into(), &ChunkId::of(b"other")), None);
     let pieces = [Bytes::copy_from_slice(&bytes[..40]), Bytes::copy_from_slice(&bytes[40..])];
@@ -39,7 +39,7 @@ fn verified_chunks_are_written_at_their_offsets() {
 
 /// A manifest may name a chunk that is longer than its place: it would reach into the next one.
 #[test]
-fn verified_chunk_of_the_wrong_length_is_rejected() {
+fn chunk_with_the_right_hash_but_the_wrong_length_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let long = content(1, CHUNK + 1);

@@ -57,7 +57,7 @@ fn fetch(blob: &Blob, content: &[u8], chunks: Range<u32>) -> Map {
 }
 
 #[test]
-fn full_store_asks_its_users_to_unmap_blobs_and_waits_for_them() {
+fn full_store_requests_that_blobs_be_unmapped_and_waits_until_they_are() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));

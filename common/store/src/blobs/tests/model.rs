@@ -530,7 +530,7 @@ fn check(chunks: u64, operations: &[Operation]) {
 }
 
 #[test]
-fn nearly_full_store_stays_consistent_when_a_blob_it_has_reserved_is_streamed_in() {
+fn nearly_full_store_stays_consistent_when_a_blob_is_streamed_into_reserved_space() {
     check(3, &[Operation::Reserve(5), Operation::Pin(5, Owner::Cache), Operation::PutStream(5)]);
 }
 

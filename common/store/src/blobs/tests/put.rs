@@ -42,7 +42,7 @@ fn streaming_bytes_of_any_length_gives_the_same_blob_as_storing_them_at_once() {
 }
 
 #[test]
-fn put_completes_a_partial_blob() {
+fn partial_blob_is_completed_by_storing_its_whole_content() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, 3 * CHUNK + 1);

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn each_peer_that_requested_a_chunk_gets_two_later_requests_redirected_to_it() {
+    fn chunk_requests_are_redirected_to_earlier_requesters_two_to_each() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
             .map(|asker| recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true).unwrap().0)

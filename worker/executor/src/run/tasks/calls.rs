@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identical_child_calls_get_distinct_numbers_and_too_many_calls_are_an_error() {
+    fn identical_nested_calls_are_numbered_in_sequence_and_the_call_limit_is_enforced() {
         let mut calls = Calls { made: CALLS_MAX - 3, ..Calls::default() };
         let numbers = [[1; 32], [2; 32], [1; 32]].map(|hash| calls.add(hash));
         assert_eq!(numbers, [Ok(1), Ok(1), Ok(2)]);

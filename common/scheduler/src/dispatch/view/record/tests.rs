@@ -75,7 +75,7 @@ fn timeline_entry_is_small_in_memory() {
 }
 
 #[test]
-fn long_attempt_reaches_the_job_history_even_after_many_newer_attempts_have_ended() {
+fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_ended() {
     let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
