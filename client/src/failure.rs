@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn error_causes_survive_serialization() {
+    fn causes_of_an_error_are_preserved_when_it_is_converted_to_other_error_types() {
         let inner = std::io::Error::other(Link {
             text: "outer".into(),
             source: Some(Box::new(Link { text: "inner".into(), source: None })),

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_needed_by_a_result_include_its_arrays_and_its_stored_value() {
+    fn blob_list_of_a_result_includes_its_arrays_and_its_value_if_stored_as_a_blob() {
         let blob = |n| BlobRef { id: BlobId([n; 32]), bytes: n.into() };
         let string = |contents: Vec<Content>| {
             let contents = contents.into_iter().map(|content| (content, true)).collect();

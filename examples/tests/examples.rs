@@ -56,7 +56,7 @@ fn two_tasks_example_prints_both_results() {
 }
 
 #[test]
-fn example_named_orders_gives_the_same_result_by_value_and_by_reference() {
+fn example_builds_the_same_purchase_order_from_values_and_from_task_handles() {
     let (text, errors) = run_to_its_end("orders");
     let order = "Order { text: \"product 42 for user 7\", cents: 4200 }";
     let lines: Vec<&str> = text.lines().collect();

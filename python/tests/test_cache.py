@@ -59,7 +59,7 @@ def test_tasks_share_the_cache(memory):
     assert set(Parallel()([delayed(run)(1)] * 6)) == {run(1)}
 
 
-def test_cached_result_can_be_checked_and_refreshed(memory):
+def test_cached_function_supports_cache_lookup_and_forced_rerun_and_call_and_shelve(memory):
     run = memory.cache(lambda x: uuid4())
     assert not run.check_call_in_cache(1)
     assert run(1) != run.call(1)[0] == run(1)
@@ -78,7 +78,7 @@ def test_cached_results_can_be_cleared(memory, whose):
 
 
 @pytest.mark.parametrize("whose", ["result", "memory"])
-def test_clearing_the_cache_right_after_a_hit_does_not_rerun_the_function(memory, tmp_path, whose):
+def test_cache_hit_is_not_recomputed_if_the_cache_is_cleared_right_afterwards(memory, tmp_path, whose):
     run = memory.cache(lambda: (tmp_path / uuid4().hex).touch())
     for _ in range(20):
         shelved = run.call_and_shelve()
@@ -292,7 +292,7 @@ def test_caching_works_if_the_folder_cannot_be_created():
     assert draw() == draw() == allhands.task(draw)()
 
 
-def test_call_and_shelve_method_of_a_cached_coroutine_works_without_await(memory):
+def test_result_of_a_cached_coroutine_can_be_shelved_without_await(memory):
     @memory.cache
     async def draw(items):
         return len(items), uuid4()

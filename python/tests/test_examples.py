@@ -56,7 +56,7 @@ def test_cube_example_prints_the_expected_output():
     assert run("cube.py", "8") == "8 means, the first are [0. 1. 2.]\n"
 
 
-def test_rates_example_sends_one_request(server):
+def test_exchange_rate_example_sends_only_one_http_request_in_two_runs(server):
     requests = []
     server.asked = lambda: requests.append(1)
     assert (

@@ -197,7 +197,7 @@ def test_cache_key_includes_the_annotations_of_a_local_class():
     assert key(defined(text, kind=int)).digest != key(defined(text, kind=str)).digest
 
 
-def test_cache_key_of_a_function_argument_changes_when_its_global_state_changes():
+def test_cache_key_of_a_lambda_changes_with_the_state_of_a_global_that_it_uses():
     sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
     first = key(sampler)
     sampler()

@@ -124,7 +124,7 @@ def test_error_names_the_unknown_option(make):
 
 
 @pytest.mark.parametrize("jobs", [1, -1])
-def test_on_error_collect_returns_exceptions_in_place_of_results(jobs):
+def test_exceptions_are_returned_as_results_when_on_error_is_set_to_collect(jobs):
     results = parallel(int, "1x3y", on_error="collect", n_jobs=jobs)
     assert [type(one) for one in results] == [int, ValueError, int, ValueError]
     assert len(parallel(int, "1x3", fail_after=2, n_jobs=jobs)) == 3

@@ -94,7 +94,7 @@ def test_async_tasks_wait_concurrently():
     assert len({process for _, process in seen}) <= 6
 
 
-def test_parallel_and_executor_run_async_functions():
+def test_async_functions_work_with_both_parallel_and_executor():
     async def double(n):
         return 2 * n
 
@@ -275,7 +275,7 @@ def test_the_processes_of_an_executor_end_with_its_shutdown(embedded, program):
     """)
 
 
-def test_tasks_share_the_queues_conditions_and_memory_of_the_program(embedded, program):
+def test_task_can_use_a_multiprocessing_queue_and_condition_and_shared_array(embedded, program):
     program("""
         import logging.handlers, multiprocessing, numpy, allhands
         out = numpy.frombuffer(multiprocessing.RawArray("d", 3))[1:]

@@ -51,7 +51,7 @@ def test_killed_run_is_resumed(cluster, program, tmp_path):
 
 
 @pytest.mark.parametrize("is_cleared", [False, True])
-def test_killed_run_repeats_no_finished_call_unless_the_cache_is_cleared(
+def test_resumed_run_skips_finished_calls_unless_the_cache_was_cleared(
     monkeypatch, program, tmp_path, is_cleared
 ):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)

@@ -81,7 +81,7 @@ def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
 
 
 @each_way
-def test_calls_do_not_see_each_others_changes_to_captured_variables_or_to_self(run):
+def test_each_call_gets_its_own_copy_of_captured_variables_and_of_self(run):
     class Model:
         def __init__(self):
             self.seen = []
@@ -115,7 +115,7 @@ def test_large_shared_argument_is_not_pickled_for_each_call():
     assert len(pickles) < 30
 
 
-def test_slow_calls_each_get_their_own_copy_of_a_common_argument():
+def test_argument_mutated_by_one_slow_call_is_unchanged_for_the_other_calls():
     def grow(rows):
         rows.append(0)
         time.sleep(0.25)
@@ -228,7 +228,7 @@ def test_wait_all_also_waits_for_calls_whose_results_come_through_an_iterator(tm
         assert len(os.listdir(tmp_path)) == 12
 
 
-def test_crash_error_names_the_call_and_other_calls_succeed():
+def test_only_the_call_that_crashes_fails_and_its_error_shows_its_arguments():
     def fragile(n, name):
         return os._exit(3) if n == 249 else n
 
@@ -247,7 +247,7 @@ def test_map_runs_even_if_its_results_are_not_read(tmp_path):
     assert len(list(tmp_path.iterdir())) == 300
 
 
-def test_running_calls_finish_after_another_call_of_executor_map_raises(tmp_path):
+def test_exception_for_one_item_of_executor_map_lets_running_items_finish(tmp_path):
     def step(n):
         if n == 0:
             until((tmp_path / "begun").exists)
@@ -263,7 +263,7 @@ def test_running_calls_finish_after_another_call_of_executor_map_raises(tmp_path
     assert 0 < len(list(tmp_path.glob("ended-*"))) < 20
 
 
-def test_single_worker_executor_runs_map_and_submit_calls_in_order(tmp_path):
+def test_executor_with_one_worker_runs_mapped_and_submitted_calls_in_order(tmp_path):
     def note(n):
         with (tmp_path / "order").open("a") as file:
             print(n, file=file)

@@ -532,7 +532,7 @@ def test_record_of_a_non_propagating_logger_in_a_task_reaches_the_program_once(s
     """)
 
 
-def test_result_of_a_cached_coroutine_can_be_shelved_with_or_without_an_event_loop(program):
+def test_cached_coroutine_supports_call_and_shelve_with_or_without_an_event_loop(program):
     program("""
         import asyncio, allhands
         @allhands.Memory("cache").cache

@@ -81,7 +81,7 @@ def test_pep_723_dependencies_are_found_after_a_byte_order_mark(remote):
         remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
 
 
-def test_unavailable_dependency_fails_the_call(remote, uv):
+def test_call_fails_if_a_required_package_cannot_be_installed(remote, uv):
     printed = remote(f"""
         # /// script
         # dependencies = ["greeting>1"]

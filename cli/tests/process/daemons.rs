@@ -70,7 +70,7 @@ fn until_logged(log: &Path, what: &str) {
 }
 
 #[test]
-fn coordinator_logs_missing_peers_and_its_leader() {
+fn coordinator_waits_for_its_peers_at_first_start_and_rejects_a_changed_member_list() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
     // It was there before, for everybody to read.

@@ -125,7 +125,7 @@ fn up_command_skips_failing_hosts_and_can_be_rerun_to_add_hosts() {
 }
 
 #[test]
-fn failed_up_command_leaves_nothing_behind() {
+fn up_command_leaves_nothing_behind_when_it_fails() {
     let laptop = Laptop::new();
     for (words, cause) in [
         ("", "cannot start a cluster without hosts"),

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_tasks_that_need_the_same_chunks_share_one_list_entry() {
+    fn adjacent_tasks_that_need_the_same_chunks_are_grouped() {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));

@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_named_in_the_wait_and_ignore_options_become_a_bit_mask_of_positions() {
+    fn parameter_names_in_task_attribute_options_are_converted_to_a_bit_mask() {
         let function = syn::parse_quote!(
             fn f(user: u8, product: &str, _: u8) {}
         );

@@ -14,7 +14,7 @@ fn task(kind: TaskErrorKind) -> TaskError {
 }
 
 #[test]
-fn task_error_shows_task_cause_location_and_attempt() {
+fn error_message_shows_the_task_the_cause_the_location_and_the_number_of_attempts() {
     let cause = Cause::Panicked {
         message: "boom".into(),
         location: "src/main.rs:3:5".into(),
@@ -34,7 +34,7 @@ fn task_error_shows_task_cause_location_and_attempt() {
 }
 
 #[test]
-fn error_omits_unknown_details() {
+fn task_error_message_omits_fields_that_are_not_set() {
     let cause = Cause::QueueTimedOut { limit_ms: 50 };
     let error = task(TaskErrorKind::Ended(cause));
     assert_eq!(

@@ -463,7 +463,7 @@ async fn dies(gate: Execution<u64>, begun: &Path, n: u64) -> Result<u64, Failure
 }
 
 #[allhands::test]
-fn error_names_the_task_that_killed_its_process_and_other_tasks_are_rerun() {
+fn async_task_that_kills_its_process_does_not_make_other_tasks_fail() {
     let cluster = one_slot();
     let (folder, begun) = file();
     let open = folder.path().join("open");

@@ -169,7 +169,7 @@ fn cached_result_is_computed_once_for_all_callers() {
 }
 
 #[allhands::test]
-fn sequential_calls_are_cached_too() {
+fn results_are_cached_even_with_n_jobs_1() {
     let place = Place::new();
     let cluster = place.cluster();
     let one = Parallel::new().on(&cluster).n_jobs(1);
@@ -345,7 +345,7 @@ fn concurrent_identical_cached_calls_run_only_once() {
 }
 
 #[allhands::test]
-fn expired_and_refreshed_results_are_recomputed() {
+fn cached_result_is_recomputed_if_it_is_too_old_or_a_refresh_is_requested() {
     let place = Place::new();
     let cluster = place.cluster();
     let memory = Memory::new(&cluster);

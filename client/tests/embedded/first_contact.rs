@@ -42,7 +42,7 @@ fn killed_first(_: u8) -> i32 {
 }
 
 #[allhands::test]
-fn oom_killer_prefers_a_task_to_the_program_that_submitted_it() {
+fn task_has_a_higher_oom_score_than_the_program_that_submitted_it() {
     let task = Parallel::new().run([delayed(killed_first)(0)]).unwrap()[0];
     assert!(task > killed_first(0) || task == 1000, "{task}");
 }

@@ -17,7 +17,7 @@ fn save(path: &Path, descr: &str, by_column: bool, shape: &str, data: &[u8]) {
 }
 
 #[allhands::test]
-fn column_major_npy_is_opened_as_row_major() {
+fn column_major_npy_file_is_converted_to_row_major_when_opened() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("array.npy");
     // `np.save(path, frame.values)` of pandas: element (row, column) is at `column * rows + row`.

@@ -213,7 +213,7 @@ fn task_that_opens_too_many_array_writers_gets_a_recoverable_error() {
 }
 
 #[allhands::test]
-fn thread_outside_a_task_cannot_store_arrays() {
+fn thread_spawned_by_a_task_cannot_store_arrays() {
     let cluster = embedded();
     let elsewhere = |_: u64| {
         std::thread::spawn(|| allhands::put(&[1u8]).unwrap_err().to_string()).join().unwrap()

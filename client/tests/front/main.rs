@@ -162,7 +162,7 @@ fn task_may_return_a_non_serializable_error() {
 }
 
 #[test]
-fn async_functions_can_be_delayed() {
+fn async_functions_and_closures_can_run_as_tasks() {
     assert_eq!(run(delayed(later)(1)), 2);
     assert_eq!(run(delayed(boxed_future)(2)), 3);
     assert_eq!(run(delayed(async |n: u32| later(n).await * 2)(3)), 8);

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_role_uris_are_rejected() {
+    fn malformed_identity_uris_in_certificates_are_rejected() {
         let hex = ClusterId([7; 16]);
         for uri in [
             String::from("allhands://"),

@@ -81,13 +81,13 @@ mod tests {
     const ORIGIN: Origin = Origin::Outcomes(AttemptId { term: Term(2), number: 3 });
 
     #[test]
-    fn segment_stubs_cannot_be_concatenated() {
+    fn placeholder_segments_for_directly_sent_data_cannot_be_concatenated() {
         let stubs = [0, 5].map(|first| Stub::segment(ORIGIN, TaskRange::new(first, first + 5), 99));
         assert_eq!(Segment::concat(&stubs), None);
     }
 
     #[test]
-    fn slice_of_a_segment_stub_has_the_same_source_and_a_proportional_size() {
+    fn slice_of_a_placeholder_for_results_has_the_same_source_and_a_proportional_size() {
         let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
         let stub = Stub { origin: ORIGIN, first: 10, task_bytes: 100 };
@@ -96,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_segment_is_not_mistaken_for_a_segment_stub() {
+    fn ordinary_results_are_not_mistaken_for_a_placeholder() {
         let plain = SegmentBuilder::repeated(1, DONE, &[b"abc"], 5);
         assert_eq!((Stub::read(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
     }
 
     /// Stubs are in logs and snapshots.
     #[test]
-    fn encoding_of_a_segment_stub_matches_golden_bytes() {
+    fn placeholder_for_directly_transferred_data_matches_golden_bytes() {
         let stub = Stub::segment(ORIGIN, TaskRange::new(10, 12), 200);
         assert_eq!(stub[..2], [1, 255]);
         assert_eq!(stub[28..], [1, 2, 3, 10, 100]);

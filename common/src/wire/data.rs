@@ -188,7 +188,7 @@ mod tests {
 
     /// These bytes are the protocol: a change here is a new `PROTOCOL_VERSION`.
     #[test]
-    fn encoding_of_answers_matches_golden_bytes() {
+    fn responses_of_the_chunk_protocol_encode_to_golden_bytes() {
         let bulk = || Bulk::from(Bytes::from_static(b"abc"));
         let manifest = Answer::Manifest { request: 1, bytes: 9, first: 2, ids: bulk() };
         assert_eq!(bytes_of(&manifest), [0, 1, 9, 2, 3]);

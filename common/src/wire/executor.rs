@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_matches_golden_bytes() {
+    fn encoding_of_an_executor_message_matches_golden_bytes() {
         let (mut head, mut bulk) = (Vec::new(), Vec::new());
         write_frame(&mut outcomes(), &mut head, &mut bulk).unwrap();
         let expected = [

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffer_is_page_aligned_and_as_long_as_its_source() {
+    fn buffer_is_page_aligned_and_reads_at_most_one_chunk_at_a_time() {
         let source: Vec<u8> = (0..CHUNK_BYTES + 5).map(|at| (at / 7) as u8).collect();
         let (mut rest, mut buffer) = (&source[..], Buffer::take());
         buffer.fill(&mut rest).unwrap();

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn own_executable_is_compatible_with_this_machine() {
+    fn running_executable_needs_no_newer_glibc_than_this_machine_has() {
         let needed = glibc_needed(&own()).unwrap();
         let has = crate::glibc::of_this_machine();
         if cfg!(target_env = "gnu") {

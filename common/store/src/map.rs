@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_map_is_an_empty_slice() {
+    fn mapping_an_empty_file_gives_an_empty_slice() {
         let range = FileRange { file: file(b""), offset: 0, bytes: 0 };
         assert_eq!(&*range.map().unwrap(), b"");
     }

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptor_arrives_with_its_message() {
+    fn file_descriptor_is_received_with_the_message_it_was_attached_to() {
         let (one, other) = pair().unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"content").unwrap();

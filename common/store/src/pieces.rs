@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn finished_stream_round_trips() {
+    fn byte_stream_with_an_end_marker_is_read_back_unchanged() {
         let long: Vec<u8> = (0..3 * PIECE_BYTES + 7).map(|at| (at / 11) as u8).collect();
         for parts in [&[&long[..]][..], &[&long[..5], &long[5..]], &[], &[b""], &[b"x"]] {
             assert_eq!(read(&written(parts, true)).unwrap(), parts.concat());

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn spool_keeps_only_the_newest_results() {
+    fn crash_recovery_files_keep_only_the_newest_results() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
         (0..7).for_each(|n| writer.append(&CacheKey([n; 32]), 1, &vec![n; 2 << 20]).unwrap());
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn emptied_spool_still_records_new_results() {
+    fn result_recovery_file_accepts_new_results_after_it_is_emptied() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
         writer.append(&CacheKey([1; 32]), 1, b"old").unwrap();
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn spool_of_a_running_program_does_not_count_as_abandoned() {
+    fn result_recovery_files_of_a_running_program_do_not_count_as_abandoned() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, _) = create(cache.path());
         fs::create_dir(root(cache.path()).join("unrelated")).unwrap();

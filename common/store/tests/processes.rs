@@ -26,7 +26,7 @@ fn is_child() -> bool {
 }
 
 #[test]
-fn another_process_takes_tasks_from_the_same_shared_memory() {
+fn child_process_claims_tasks_through_memory_shared_with_its_parent() {
     if is_child() {
         let cell = Cell::open(io::stdin().as_fd().try_clone_to_owned().unwrap()).unwrap();
         while cell.take(1, 0, false).is_some_and(|index| index < 4) {}
@@ -34,7 +34,7 @@ fn another_process_takes_tasks_from_the_same_shared_memory() {
     }
     let cell = Cell::create().unwrap();
     cell.arm(1, 1000);
-    let status = again("another_process_takes_tasks_from_the_same_shared_memory")
+    let status = again("child_process_claims_tasks_through_memory_shared_with_its_parent")
         .stdin(cell.as_fd().try_clone_to_owned().unwrap())
         .stdout(Stdio::null())
         .status()

@@ -79,7 +79,7 @@ async fn outgoing_link_exchanges_messages_until_its_event_handler_returns_false(
 }
 
 #[tokio::test]
-async fn connection_succeeds_if_only_one_of_several_addresses_responds() {
+async fn connection_succeeds_even_if_only_one_of_several_addresses_responds() {
     let authority = authority(1);
     let server = serve_echo(identity(&authority, Role::Coordinator, "c1"));
     let deaf = deaf(std::net::Ipv4Addr::LOCALHOST);

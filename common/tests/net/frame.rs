@@ -39,7 +39,7 @@ fn frame_kind_codes_are_consecutive_and_stable() {
 }
 
 #[test]
-fn lengths_beyond_the_caps_are_refused_from_the_header_alone() {
+fn frame_header_with_a_length_over_the_limit_is_rejected() {
     for kind in Kind::ALL {
         let (head, bulk) = (kind.head_bytes_max() as usize, kind.bulk_bytes_max() as usize);
         assert!(Header::new(kind, head, bulk).is_ok());

@@ -135,7 +135,7 @@ async fn unknown_application_protocol_is_rejected() {
 }
 
 #[tokio::test]
-async fn worker_that_tries_to_act_as_a_client_is_refused_but_stays_connected() {
+async fn coordinator_refuses_a_client_stream_from_a_worker_without_closing_the_connection() {
     let ca = authority(1);
     let mut server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));

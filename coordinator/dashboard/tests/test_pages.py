@@ -17,7 +17,7 @@ def survey(cluster):
     return cluster.run("survey", 6)
 
 
-def test_pages_show_a_running_job_until_it_is_cancelled(cluster, page):
+def test_dashboard_shows_a_running_job_and_lets_a_logged_in_user_cancel_it(cluster, page):
     main = page.locator("main")
     page.goto(cluster.url())
     job = cluster.start("troubled", 600)

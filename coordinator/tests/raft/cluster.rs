@@ -141,7 +141,7 @@ async fn new_node_that_answers_slowly_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lagging_node_gets_a_snapshot_with_its_missing_segments() {
+async fn lagging_node_receives_a_snapshot_and_the_data_segments_that_it_lacks() {
     let mut cluster = Cluster::start_with(3, SHORT_LOG).await;
     let early = cluster.write("+early").await;
     cluster.applied(3, early).await;

@@ -27,7 +27,7 @@ fn store_is_created_on_first_use() {
 }
 
 #[test]
-fn task_can_map_only_the_requested_bytes_of_a_partly_downloaded_blob() {
+fn task_is_given_only_the_requested_range_of_a_blob_until_it_is_fully_downloaded() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let bytes: Vec<u8> = (0..3u32 << 20).map(|at| (at >> 12) as u8).collect();

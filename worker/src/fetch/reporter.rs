@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_reports_whether_it_has_a_blob_when_asked_even_if_it_did_so_before() {
+    fn worker_reports_the_status_of_a_blob_on_request_even_if_it_is_unchanged() {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1)]);
         reporter.report_now(id(1));

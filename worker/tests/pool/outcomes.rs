@@ -65,9 +65,9 @@ fn each_result_has_the_index_of_its_task() {
 }
 
 #[test]
-fn executor_runs_consecutive_tasks_with_arguments_stored_in_separate_segments() {
+fn executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers() {
     with_pool(
-        "outcomes::executor_runs_consecutive_tasks_with_arguments_stored_in_separate_segments",
+        "outcomes::executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers",
         async |rig| {
             let executor = rig.executor(1).await;
             let (first, second) =

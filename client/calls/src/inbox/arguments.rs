@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn wider_send_window_does_not_raise_the_limit_on_arguments_stored_on_disk() {
+    fn limit_on_pending_bytes_scales_for_arguments_in_memory_but_not_for_those_on_disk() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from(vec![0; 40]), 100);
         assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));

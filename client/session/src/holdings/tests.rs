@@ -286,7 +286,7 @@ fn blob_used_as_both_argument_and_result_is_kept_until_both_handles_are_dropped(
 }
 
 #[test]
-fn result_is_copied_locally_if_a_shared_file_has_the_same_content() {
+fn result_identical_to_a_shared_file_is_copied_from_it_and_survives_changes_to_it() {
     let (holdings, _session) = holdings();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("array");

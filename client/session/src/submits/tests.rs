@@ -138,7 +138,7 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
 }
 
 #[test]
-fn batch_shared_by_single_task_runs_is_forgotten_once_closed() {
+fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
     let session = session();
     let join = || {
         let (key, strings) = (&spec(), &[&b"7"[..]]);
@@ -206,7 +206,7 @@ fn all_handles_of_a_task_receive_its_result() {
 }
 
 #[test]
-fn client_can_wait_until_the_cluster_has_confirmed_its_local_cache_hits() {
+fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cache() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));

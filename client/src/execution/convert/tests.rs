@@ -106,7 +106,7 @@ fn list_of_task_handles_is_passed_as_a_list_of_their_values() {
 }
 
 #[test]
-fn list_of_fallible_task_handles_can_be_passed_as_their_ok_values() {
+fn vec_parameter_receives_the_ok_values_of_a_list_of_fallible_tasks() {
     type Loaded = Result<u16, String>;
     let all: Vec<_> = (0..2).map(|index| unknown::<Loaded>(task(index))).collect();
     let (many, needs) = filling_of(&given::<Vec<u16>>(&all));

@@ -154,7 +154,7 @@ fn zero_timeout_is_rounded_up_to_one_millisecond() {
 }
 
 #[test]
-fn delayed_call_is_not_evaluated_until_it_runs() {
+fn creating_a_delayed_call_does_not_run_its_function() {
     thread_local! { static CALLS: Cell<u8> = const { Cell::new(0) } }
     fn count() -> u8 {
         CALLS.set(CALLS.get() + 1);

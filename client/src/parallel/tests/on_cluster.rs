@@ -124,7 +124,7 @@ fn timeout_of_one_call_does_not_apply_to_others_in_the_same_run() {
 }
 
 #[test]
-fn separate_single_task_runs_share_one_batch() {
+fn parallel_calls_with_one_task_each_are_combined_into_shared_batches() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let started: Vec<_> =
@@ -153,7 +153,7 @@ fn separate_single_task_runs_share_one_batch() {
 }
 
 #[test]
-fn single_task_run_gets_its_own_batch_if_it_has_a_deadline_or_prefers_threads() {
+fn parallel_call_with_a_deadline_or_a_preference_for_threads_gets_its_own_batch() {
     let (cluster, told) = watched(Manner::default());
     let parallel = || Parallel::new().on(&cluster);
     let begun = Instant::now();
@@ -175,7 +175,7 @@ fn single_task_run_gets_its_own_batch_if_it_has_a_deadline_or_prefers_threads() 
 }
 
 #[test]
-fn large_arguments_of_separate_runs_are_never_merged_into_an_oversized_segment() {
+fn large_arguments_of_separate_runs_are_never_batched_beyond_the_size_limit() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
@@ -240,7 +240,7 @@ fn fixed_batch_size_does_not_stall_a_run_whose_tasks_have_different_options() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "nothing tells when the cluster has heard")]
-fn dropping_a_single_task_run_does_not_cancel_other_runs_in_the_same_batch() {
+fn dropped_parallel_run_cancels_only_its_own_task() {
     let (cluster, told) = watched(Manner { stuck: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let calls = [1, 2, 3].map(|n| parallel.start([delayed(square)(n)]).unwrap());
@@ -455,7 +455,7 @@ fn oversized_call_is_reported_with_its_size() {
 }
 
 #[test]
-fn local_cluster_shutdown_ends_pending_calls_at_once() {
+fn calls_fail_promptly_when_the_local_cluster_shuts_down() {
     let cluster = cluster(Manner { ends: true, ..Manner::default() });
     let parallel = Parallel::new().on(&cluster);
     let begun = Instant::now();

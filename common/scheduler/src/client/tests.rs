@@ -461,7 +461,7 @@ fn client_without_unfinished_batches_does_not_time_out_when_the_leader_is_lost()
 }
 
 #[test]
-fn wait_for_a_leader_times_out_even_if_the_batch_has_a_later_deadline() {
+fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline() {
     let mut bench = Bench::attached();
     let (batch, sequence) = bench.names.next_batch();
     let policy = Policy { deadline_ms: Some(40_000), ..Policy::default() };

@@ -170,7 +170,7 @@ fn cancelling_a_task_cancels_the_child_whose_handle_it_returned() {
 }
 
 #[test]
-fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
+fn cancellation_reaches_a_grandchild_after_the_child_has_returned_a_handle_to_it() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     let (top, between) = (task(0, 0), child(task(0, 0), 0));
@@ -183,7 +183,7 @@ fn cancelling_a_task_cancels_a_grandchild_whose_handle_its_child_returned() {
 }
 
 #[test]
-fn cancellation_does_not_spread_through_a_task_handle_passed_in_and_returned() {
+fn cancellation_of_a_task_spares_another_whose_handle_it_received_and_returned() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);

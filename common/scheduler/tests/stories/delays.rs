@@ -83,7 +83,7 @@ fn queue_timeout_starts_after_both_delay_and_dependencies() {
 }
 
 #[test]
-fn delayed_batch_ends_at_once_if_cancelled_right_after_submission() {
+fn batch_with_a_start_delay_ends_at_once_if_cancelled_right_after_submission() {
     let mut leader = Leader::with_workers(1, 1);
     leader.slow = true;
     leader.open(JobId(0), 0, Policy { delay_ms: Some(500), n_jobs: 2, ..Policy::default() });

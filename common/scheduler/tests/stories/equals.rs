@@ -131,7 +131,7 @@ fn cancelling_a_task_does_not_cancel_a_memoized_child_that_another_task_needs() 
 }
 
 #[test]
-fn deadline_of_a_memoized_call_also_fails_the_equal_calls_that_share_it() {
+fn identical_memoized_calls_all_fail_when_the_first_one_misses_its_deadline() {
     let mut leader = Leader::with_workers(0, 0);
     leader.keep(0, 1, true, &[], Policy { task_deadline_ms: Some(500), ..memo() });
     leader.keep(1, 1, true, &[], memo());

@@ -98,7 +98,7 @@ fn task_with_an_unknown_dependency_fails_after_a_grace_period() {
 }
 
 #[test]
-fn task_fails_at_once_if_it_depends_on_a_task_missing_from_a_closed_batch() {
+fn task_fails_at_once_if_its_dependency_is_missing_from_a_fully_submitted_batch() {
     let mut leader = Leader::with_workers(1, 4);
     leader.keep(0, 1, false, &[], Policy::default());
     leader.kept(1, 1, &[value(0, task(0, 5))]);
@@ -288,7 +288,7 @@ fn fewer_tasks_than_batch_size_are_dispatched_if_the_rest_wait_for_dependencies(
 }
 
 #[test]
-fn poll_for_an_outcome_is_answered_at_once() {
+fn leader_answers_a_poll_at_once_whether_or_not_the_task_has_finished() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let look = |leader: &mut Leader| {

@@ -137,7 +137,7 @@ fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed(
 }
 
 #[test]
-fn worker_retains_the_blobs_of_a_crashed_task_until_the_leader_confirms_its_calls() {
+fn worker_keeps_blobs_of_a_crashed_task_until_the_leader_has_its_child_calls() {
     let mut worker = working(Policy::default());
     worker.other.clear();
     hear(&mut worker, ExecutorEvent::Called(call(task(0, 0), attempt(0), 0)));
@@ -178,7 +178,7 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
 }
 
 #[test]
-fn worker_awaits_confirmation_of_a_child_call_separately_for_each_parent_attempt() {
+fn result_is_not_reported_until_the_child_calls_of_the_same_attempt_are_committed() {
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));

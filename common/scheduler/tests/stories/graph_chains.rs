@@ -121,7 +121,7 @@ fn result_computed_from_a_superseded_attempt_of_its_dependency_is_discarded() {
 }
 
 #[test]
-fn worker_may_report_part_of_a_sequence_of_dependent_tasks() {
+fn worker_may_report_the_results_of_a_chain_of_dependent_tasks_in_parts() {
     let (mut leader, first) = chained(Policy::default());
     for part in [range(0, 2), range(2, 3), range(3, 4)] {
         leader.end(1, first, 1, part, made(values(part), part));

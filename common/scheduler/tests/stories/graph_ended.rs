@@ -91,7 +91,7 @@ fn finished_child_calls_survive_a_snapshot_and_are_removed_when_the_session_clos
 }
 
 #[test]
-fn record_of_a_failed_child_call_is_not_compacted_so_that_its_error_stays_readable() {
+fn leader_keeps_the_full_record_of_a_failed_child_call() {
     let (mut leader, parent, _) = with_ended_calls();
     let failed = child(parent, 3);
     let given = given_out(&leader.call(1, vec![call(parent, attempt(0), 3)]));

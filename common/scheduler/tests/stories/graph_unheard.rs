@@ -10,7 +10,7 @@ use allhands_scheduler::{Action, Event};
 use crate::support::*;
 
 #[test]
-fn each_task_that_depends_on_a_task_not_yet_submitted_gets_its_own_grace_period() {
+fn each_task_has_its_own_timeout_for_a_dependency_that_is_not_yet_submitted() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
@@ -23,7 +23,7 @@ fn each_task_that_depends_on_a_task_not_yet_submitted_gets_its_own_grace_period(
 }
 
 #[test]
-fn client_awaiting_a_task_not_yet_submitted_gets_a_full_grace_period() {
+fn client_gets_its_own_full_timeout_when_it_awaits_a_task_not_yet_submitted() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4000);

@@ -114,7 +114,7 @@ fn new_leader_counts_threads_assigned_by_the_previous_leader_toward_n_jobs() {
 }
 
 #[test]
-fn call_at_its_thread_limit_does_not_block_other_calls() {
+fn batch_that_has_reached_its_thread_limit_does_not_block_other_batches() {
     let mut leader = Leader::with_workers(2, 2);
     leader.submit(0, 100_000, threaded(1));
     let given = runs(&leader.submit(1, 4, Policy { batch_size: Some(1), ..Policy::default() }));
@@ -132,7 +132,7 @@ fn every_assignment_but_the_last_has_exactly_batch_size_tasks() {
 }
 
 #[test]
-fn dispatch_waits_for_batch_size_tasks_or_the_end_of_the_input() {
+fn tasks_are_not_dispatched_until_batch_size_is_reached_or_the_input_ends() {
     let mut leader = Leader::with_workers(1, 8);
     leader.open(JobId(0), 0, Policy { batch_size: Some(4), ..Policy::default() });
     assert_eq!(runs(&leader.append(0, range(0, 3))), []);
@@ -142,7 +142,7 @@ fn dispatch_waits_for_batch_size_tasks_or_the_end_of_the_input() {
 }
 
 #[test]
-fn higher_priority_runs_first() {
+fn task_with_higher_priority_is_dispatched_first() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = |priority| Policy { priority, batch_size: Some(1), ..Policy::default() };
     leader.submit(0, 4, policy(0));
@@ -191,7 +191,7 @@ fn jobs_with_different_resource_needs_share_slots_evenly() {
 }
 
 #[test]
-fn task_runs_on_a_worker_with_its_resources() {
+fn task_that_needs_a_gpu_is_assigned_only_to_a_worker_that_has_one() {
     let mut leader = Leader::with_workers(1, 8);
     leader.register(2, Resources::cpus(2).with("gpu", 1), Vec::new());
     let resources = Resources::cpus(1).with("gpu", 1);
@@ -376,7 +376,7 @@ fn worker_that_refused_a_program_is_retried_later() {
 }
 
 #[test]
-fn n_jobs_caps_all_batches_of_a_call_together() {
+fn batches_of_one_parallel_run_share_its_n_jobs_limit() {
     let mut leader = Leader::with_workers(2, 4);
     let capped = || Policy { n_jobs: 3, batch_size: Some(1), ..Policy::default() };
     let job = JobId(0);
@@ -395,7 +395,7 @@ fn n_jobs_caps_all_batches_of_a_call_together() {
 }
 
 #[test]
-fn n_jobs_limits_threaded_tasks_even_when_it_equals_the_number_of_slots() {
+fn threaded_tasks_count_toward_n_jobs_even_when_n_jobs_equals_the_number_of_cores() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open_part(JobId(0), 0, 0, threaded(2));
     assert_eq!(threads(&leader.append(0, range(0, 2))), [(1, 2)].into());

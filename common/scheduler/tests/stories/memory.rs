@@ -35,7 +35,7 @@ fn task_that_runs_out_of_memory_fails_only_after_trying_the_largest_worker() {
 }
 
 #[test]
-fn task_that_must_not_run_twice_does_not_try_a_larger_worker() {
+fn non_idempotent_task_that_runs_out_of_memory_is_not_retried_on_a_larger_worker() {
     let mut leader = leader(1);
     leader.submit(0, 1, Policy { idempotent: false, ..singly() });
     leader.register(2, Resources::cpus(1).memory(200), Vec::new());

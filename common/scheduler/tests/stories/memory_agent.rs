@@ -138,7 +138,7 @@ fn worker_delays_a_task_if_the_memory_use_of_similar_tasks_shows_it_would_not_fi
 }
 
 #[test]
-fn memory_shortage_stops_idle_processes_before_the_youngest_task() {
+fn worker_low_on_memory_kills_idle_processes_first_and_then_the_newest_task() {
     let mut host = Host::new(Policy::default());
     (0..3).for_each(|index| _ = host.run(index));
     host.sample(&[(0, 10), (1, 10), (2, 10)], 0);
@@ -153,7 +153,7 @@ fn memory_shortage_stops_idle_processes_before_the_youngest_task() {
 }
 
 #[test]
-fn non_idempotent_task_is_never_evicted_and_its_oom_error_states_its_memory_use() {
+fn worker_does_not_preempt_a_non_idempotent_task_and_reports_its_memory_use_on_oom() {
     let mut host = Host::new(Policy { idempotent: false, ..Policy::default() });
     (0..2).for_each(|index| _ = host.run(index));
     assert_eq!(host.sample(&[(0, 1000), (1, 999)], 0), [0; 0]);

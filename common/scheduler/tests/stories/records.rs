@@ -285,7 +285,7 @@ fn timeline_outlives_its_job_and_is_bounded() {
 }
 
 #[test]
-fn timeline_lists_the_right_dependencies_for_an_assignment_reported_in_parts() {
+fn timeline_lists_the_right_dependencies_when_results_of_a_batch_arrive_in_parts() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     leader.done(1, attempt(0), task(0, 0));

@@ -64,13 +64,13 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
 }
 
 #[test]
-fn worker_buffers_results_of_a_large_assignment_until_a_heartbeat_or_a_failure() {
+fn results_of_a_large_group_of_tasks_are_buffered_until_a_heartbeat_or_a_failure() {
     let joined = [&[][..], &[], &[(0, 2)], &[], &[(2, 3), (3, 4)], &[], &[(4, 6)]];
     assert_eq!(reports(20, false), joined);
 }
 
 #[test]
-fn worker_reports_results_at_once_for_small_ranges_and_individually_submitted_tasks() {
+fn results_of_small_assignments_and_individually_submitted_tasks_are_sent_at_once() {
     for steps in [reports(5, false), reports(20, true)] {
         let each = [&[(0, 1)][..], &[(1, 2)], &[], &[(2, 3)], &[(3, 4)], &[(4, 5)], &[(5, 6)]];
         assert_eq!(steps, each);

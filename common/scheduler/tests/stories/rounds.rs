@@ -59,7 +59,7 @@ fn recurrent_task_reruns_after_its_delay_until_it_has_a_result() {
 }
 
 #[test]
-fn recurrent_task_without_a_result_yet_is_not_recorded_as_failed() {
+fn recurring_task_that_asks_to_run_again_is_not_recorded_as_failed() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap();
@@ -93,7 +93,7 @@ fn each_run_of_a_recurrent_task_gets_a_fresh_retry_count() {
 }
 
 #[test]
-fn run_of_a_recurrent_task_that_is_reported_twice_counts_once() {
+fn duplicate_report_of_a_recurrent_task_does_not_count_as_another_run() {
     let mut leader = in_its_first_round(recurrent());
     leader.slow = true;
     leader.tell(1, attempt(0), task(0, 0), again());

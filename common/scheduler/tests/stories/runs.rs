@@ -51,7 +51,7 @@ fn worker_is_assigned_enough_tasks_at_once_to_keep_all_its_threads_busy() {
 }
 
 #[test]
-fn submitting_one_task_takes_one_message_and_one_log_command() {
+fn submission_of_one_task_takes_one_message_and_one_raft_proposal() {
     let mut leader = Leader::with_workers(1, 1);
     let (id, spec) = (batch(0), spec(Policy::default()).into());
     leader.slow = true;
@@ -149,7 +149,7 @@ fn messages(actions: &[Action]) -> Vec<(u64, u32)> {
 }
 
 #[test]
-fn large_assignment_is_split_into_messages() {
+fn tasks_with_large_arguments_are_sent_to_a_worker_in_several_messages() {
     let mut leader = Leader::with_workers(0, 0);
     leader.open(JobId(0), 0, Policy::default());
     for first in (0..36).step_by(3) {

@@ -37,7 +37,7 @@ fn slots_are_lent_to_another_job_while_the_executors_of_the_first_job_are_starti
 }
 
 #[test]
-fn slot_is_no_longer_lent_to_other_jobs_once_its_executor_has_started() {
+fn slots_are_offered_to_other_jobs_only_while_their_process_is_still_starting() {
     let mut leader = filled();
     starting(&mut leader, 1, &[attempt(0), attempt(1)]);
     leader.heartbeat(1, 1, 0, Vec::new());

@@ -137,7 +137,7 @@ fn measured(did: &Did) -> Vec<Measurement> {
 }
 
 #[test]
-fn newly_started_executor_waits_for_the_task_that_borrowed_its_slot_to_finish() {
+fn executor_that_starts_slowly_waits_for_the_task_that_took_its_core_meanwhile() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(machine.run(1, 1, 1).spawned, []);
@@ -197,7 +197,7 @@ fn worker_refuses_tasks_after_their_process_twice_fails_to_start() {
 }
 
 #[test]
-fn worker_reports_starting_processes_only_to_leaders_that_support_the_report() {
+fn report_of_slow_process_startup_is_sent_only_to_leaders_that_support_it() {
     let mut machine = Machine::new(1);
     let slow = machine.run(0, 2, 1).spawned[0];
     assert_eq!(measured(&machine.wait(500)), []);
@@ -212,7 +212,7 @@ fn worker_reports_starting_processes_only_to_leaders_that_support_the_report() {
 }
 
 #[test]
-fn worker_waits_longer_before_lending_an_idle_slot_to_the_job_of_another_user() {
+fn slot_of_a_process_in_startup_is_lent_to_another_user_only_after_a_delay() {
     let mut machine = Machine::new(1);
     let of_ann = machine.run(0, 1, 1).spawned[0];
     machine.ready(of_ann);

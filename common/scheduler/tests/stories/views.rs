@@ -63,7 +63,7 @@ fn fits(answer: &Answer) {
 }
 
 #[test]
-fn job_details_list_a_limited_number_of_batches_but_the_totals_include_all() {
+fn view_of_a_job_lists_a_limited_number_of_batches_but_counts_all_in_its_totals() {
     let mut leader = Leader::new();
     let (session, begin) = job(0);
     leader.apply(begin.into());

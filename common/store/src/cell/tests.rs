@@ -37,7 +37,7 @@ fn executor_takes_tasks_in_order_and_no_more_than_the_worker_assigned() {
 }
 
 #[test]
-fn withdrawing_tasks_of_one_assignment_does_not_affect_another() {
+fn withdrawal_of_tasks_from_an_executor_affects_only_the_given_group_of_tasks() {
     let (worker, executor) = twice();
     worker.arm(1, 1);
     worker.arm(2, 2);
@@ -125,7 +125,7 @@ fn each_task_is_either_run_or_withdrawn_exactly_once_under_contention() {
 }
 
 #[test]
-fn unrelated_file_is_rejected_as_memory_shared_with_the_worker() {
+fn opening_shared_memory_fails_if_its_memfd_is_unsealed_or_too_short() {
     let plain = rustix::fs::memfd_create(c"other", MemfdFlags::CLOEXEC).unwrap();
     rustix::fs::ftruncate(&plain, CELL_BYTES as u64).unwrap();
     assert!(matches!(Cell::open(plain), Err(CellError::NotACell(_))));

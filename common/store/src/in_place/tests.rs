@@ -83,7 +83,7 @@ fn file_modified_without_a_size_change_is_not_served() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a clock is waited for")]
-fn file_replaced_by_rename_has_a_new_identity() {
+fn file_replaced_by_a_rename_counts_as_changed_even_with_the_same_content() {
     let (dir, path) = file(b"some bytes");
     let opened = FileInPlace::open(&path).unwrap();
     let other = dir.path().join("new");

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalidating_a_cache_key_affects_neither_later_calls_nor_other_keys() {
+    fn cache_invalidation_marks_only_earlier_calls_with_the_same_key_as_stale() {
         let key = |number: usize| {
             let mut key = CacheKey([0; 32]);
             key.0[..8].copy_from_slice(&number.to_le_bytes());

@@ -305,7 +305,7 @@ fn full_cache_evicts_the_least_recently_used() {
 }
 
 #[test]
-fn cached_results_can_be_removed_by_call_function_or_owner() {
+fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2, 3], 1, 0);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_dropped_log_lines_and_only_the_latest_progress_update_are_sent() {
+    fn executor_sends_log_lines_a_count_of_dropped_lines_and_the_latest_progress() {
         let mut state = State::default();
         let allowed = (0..=LINES_PER_SECOND_MAX).filter(|_| state.may_say()).count();
         assert!(allowed >= LINES_PER_SECOND_MAX as usize, "{allowed}");

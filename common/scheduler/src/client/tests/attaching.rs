@@ -158,7 +158,7 @@ fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() 
 }
 
 #[test]
-fn client_resends_unconfirmed_requests_to_retain_blobs_to_a_new_leader() {
+fn unconfirmed_blob_retention_requests_are_resent_to_a_new_leader() {
     let mut bench = bench(Purpose::Detached { retention_ms: 5 });
     bench.attach();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });

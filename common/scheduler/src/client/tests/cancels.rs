@@ -30,7 +30,7 @@ fn next_leader(bench: &mut Bench, term: u64, batches: Vec<(BatchId, u32)>) -> Ve
 }
 
 #[test]
-fn cancel_made_while_there_is_no_leader_reaches_the_next_leader() {
+fn cancellation_is_sent_to_the_next_leader_if_there_is_currently_none() {
     let mut bench = Bench::new();
     let ((one, says), (all, say_all)) = (tasks(7), group());
     assert_eq!(cancelled(&bench.step(one)), []);
@@ -54,7 +54,7 @@ fn client_resends_only_recent_cancels_to_a_new_leader() {
 }
 
 #[test]
-fn client_does_not_resend_the_cancellation_of_a_group_once_it_has_made_newer_calls() {
+fn client_does_not_resend_the_cancellation_of_a_task_group_after_making_newer_calls() {
     let mut bench = Bench::attached();
     bench.one_task();
     let (all, say_all) = group();

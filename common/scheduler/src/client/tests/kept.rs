@@ -175,7 +175,7 @@ fn client_requests_an_awaited_result_even_if_its_batch_has_already_ended() {
 }
 
 #[test]
-fn client_tells_a_new_leader_that_it_has_read_a_batch_even_after_a_long_outage() {
+fn client_resends_its_batch_acknowledgement_even_after_a_long_outage() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));

@@ -75,7 +75,7 @@ fn program_retains_its_blob_for_child_tasks_that_outlive_their_parent() {
 }
 
 #[test]
-fn new_leader_asks_to_retain_a_blob_only_while_unfinished_child_tasks_need_it() {
+fn blob_is_retained_after_a_leader_change_only_while_a_child_task_needs_it() {
     let (mut leader, parent) = with_parent(1, None);
     offer(&mut leader);
     leader.call(1, vec![given(parent, attempt(0), 0, false)]);
@@ -126,7 +126,7 @@ fn worker_that_reruns_a_parent_task_retains_the_blob_that_its_children_need() {
 }
 
 #[test]
-fn worker_that_recreates_a_lost_blob_retains_it_despite_a_pending_replication() {
+fn worker_that_recreates_a_blob_lost_during_replication_is_told_to_keep_it() {
     let (mut leader, parent) = with_parent(3, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.

@@ -75,7 +75,7 @@ fn idle_worker_stays_if_no_other_worker_has_room_for_its_blob() {
 }
 
 #[test]
-fn blob_of_a_draining_worker_is_copied_even_to_an_idle_worker_about_to_leave() {
+fn worker_that_asked_to_leave_is_still_told_to_copy_the_blob_of_a_draining_worker() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(leave(&mut leader, 2), []);
@@ -123,7 +123,7 @@ fn first_worker_to_report_a_complete_copy_of_a_needed_blob_is_told_to_retain_it(
 }
 
 #[test]
-fn failed_replica_is_assigned_to_another_worker() {
+fn leader_asks_another_worker_to_store_a_replica_if_the_first_cannot() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 2, Some(1)), [(1, true), (2, true)]);
     assert_eq!(

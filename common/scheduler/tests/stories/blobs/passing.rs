@@ -50,7 +50,7 @@ fn leader_relays_blobs_to_a_client_that_cannot_reach_workers() {
 
 /// When a program or a worker is lost, those who have just tried to reach it can reach the others.
 #[test]
-fn leader_does_not_keep_relaying_a_blob_if_a_peer_was_unreachable_because_it_left() {
+fn disconnected_blob_source_does_not_make_the_leader_relay_later_requests() {
     let mut leader = with_workers(3);
     have(&mut leader, 2, true);
     offer(&mut leader);

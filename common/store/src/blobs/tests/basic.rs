@@ -168,7 +168,7 @@ fn releasing_all_blob_pins_of_one_job_leaves_those_of_another() {
 }
 
 #[test]
-fn remove_deletes_only_unpinned_blobs() {
+fn only_unpinned_blobs_can_be_removed() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let content = content(1, CHUNK + 1);

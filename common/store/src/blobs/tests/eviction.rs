@@ -93,7 +93,7 @@ fn full_store_fails_rather_than_evict_pinned_or_open_blobs() {
 }
 
 #[test]
-fn blobs_pinned_only_by_the_cache_are_evicted_last() {
+fn blobs_used_only_by_the_cache_are_evicted_after_unused_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let store = small(dir.path(), 3);
     let of = |seed| id(&content(seed, SIZE));

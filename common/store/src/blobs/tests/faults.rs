@@ -457,7 +457,7 @@ fn freeing_space_does_not_block_the_store() {
 
 /// The bytes may be mapped from a file that somebody writes.
 #[test]
-fn bytes_that_change_while_they_are_stored_are_refused() {
+fn store_rejects_data_whose_source_changes_during_the_write() {
     #[derive(Debug)]
     struct Writer(std::fs::File);
     impl Spy for Writer {

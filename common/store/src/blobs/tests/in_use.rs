@@ -57,7 +57,7 @@ fn fetch(blob: &Blob, content: &[u8], chunks: Range<u32>) -> Map {
 }
 
 #[test]
-fn full_store_requests_that_blobs_be_unmapped_and_waits_until_they_are() {
+fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
@@ -219,7 +219,7 @@ proptest! {
 
     /// As long as all that is used at one time fits, there is room at once, and what is used stays.
     #[test]
-    fn store_makes_room_without_waiting_as_long_as_the_chunks_in_use_fit_its_quota(steps in prop::collection::vec(step(), 1..40)) {
+    fn store_never_waits_for_space_if_the_chunks_in_use_fit_its_quota(steps in prop::collection::vec(step(), 1..40)) {
         const ROOM: usize = 7;
         let dir = tempfile::tempdir().unwrap();
         let quota = ROOM as u64 * CHUNK_U64 + 2 * 4096;

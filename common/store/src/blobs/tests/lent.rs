@@ -151,7 +151,7 @@ fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store()
 
 /// Another disk, or none that gives files a second name.
 #[test]
-fn file_that_cannot_be_hard_linked_causes_no_eviction() {
+fn store_evicts_no_blob_to_make_room_for_a_file_that_it_cannot_hard_link() {
     let dir = tempfile::tempdir().unwrap();
     let content = content(1, SIZE);
     let store = Store::open(dir.path(), CLUSTER, taken(SIZE)).unwrap();

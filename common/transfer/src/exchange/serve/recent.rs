@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn chunk_requests_are_redirected_to_earlier_requesters_two_to_each() {
+    fn each_earlier_requester_of_a_chunk_receives_two_redirected_requests() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
             .map(|asker| recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true).unwrap().0)

@@ -55,7 +55,7 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
 }
 
 #[test]
-fn time_at_which_a_task_became_ready_is_kept_when_adjacent_tasks_start() {
+fn recorded_ready_time_is_removed_only_for_the_requested_range_of_tasks() {
     let mut records = Records::default();
     records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
     records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
