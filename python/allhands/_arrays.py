@@ -70,8 +70,8 @@ class Arrays:
     `folder`: where arrays may be written as plain files; None inside a task.
     `same_machine`: a writable `np.memmap` is sent by its path, so a task's writes reach the file.
 
-    If `folder` is given, two kinds of arrays need no new copy: read-only `np.memmap` arrays, and
-    arrays that an earlier call has stored.
+    Outside tasks, read-only `np.memmap` arrays and arrays that an earlier call has stored are
+    used without a new copy.
     """
 
     def __init__(

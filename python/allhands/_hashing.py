@@ -216,7 +216,7 @@ class _Scope:
         """Return the state of the function or class `owner` for hashing, as given by `read()`.
 
         A cached call may modify that state, for example by incrementing a counter. To avoid cache
-        misses, such changes are ignored if `owner` is the called function or is defined at the top
+        misses, the earlier state is returned if `owner` is the called function or is at the top
         level of the script.
         """
         is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)

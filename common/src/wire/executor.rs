@@ -374,10 +374,10 @@ pub enum FrameError {
         bulk: usize,
     },
     /// Its head is not a message.
-    #[error("malformed message header (a bug in allhands, or a task used the worker's socket)")]
+    #[error("malformed message header")]
     Head(#[from] DecodeError),
     /// Its bulk is not what its head announces.
-    #[error("wrong message length (a bug in allhands, or a task used the worker's socket)")]
+    #[error("wrong message length")]
     Bulk(#[from] BulkMismatch),
 }
 

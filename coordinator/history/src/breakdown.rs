@@ -240,7 +240,7 @@ impl Cause {
                 let most = neighbours.iter().max_by_key(|other| other.used());
                 let name = most.and_then(|other| other.name.as_deref());
                 return format!(
-                    "This job's tasks waited for slots. Most were used by {}.",
+                    "This job's tasks waited for slots. The largest share was used by {}.",
                     name.unwrap_or("a job of another user")
                 );
             }
@@ -306,7 +306,7 @@ impl Cause {
                 let (at, worker) = run.losses().next().unwrap_or_default();
                 let (worker, at) = (run.worker_name(worker), duration(at));
                 return format!(
-                    "{worker} was declared lost {at} into the job. Its tasks ran again, and the \
+                    "{worker} was declared lost {at} into the job. Its tasks were interrupted, and the \
                      job had fewer slots. Its log may say why."
                 );
             }

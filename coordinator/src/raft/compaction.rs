@@ -42,7 +42,7 @@ impl Compactor {
             tick.tick().await;
             let done = self.look(&mut asked, &mut purged).await;
             if let Err(error) = done {
-                tracing::info!(%error, "log compaction stopped");
+                tracing::info!(cause = %error, "Raft has stopped compacting its log");
                 return;
             }
             if rewriting && self.segments.wants_rewrite() {

@@ -154,7 +154,7 @@ pub enum Refusal {
     #[error("the request was dropped: {what}")]
     Overtaken { what: String },
     /// The node has stopped, or stops because of this.
-    #[error("the receiving coordinator has failed: {cause}")]
+    #[error("the receiving coordinator has stopped: {cause}")]
     Stopped { cause: String },
     /// The node's log is empty, and it does not take part yet.
     #[error(

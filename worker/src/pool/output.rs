@@ -142,7 +142,7 @@ pub fn to_log() -> io::Result<mpsc::Sender<Written>> {
             if let Some(dropped) = budget.renew() {
                 tracing::warn!(
                     dropped_bytes = dropped,
-                    "tasks print faster than the log is written; dropping output"
+                    "tasks print faster than the log's rate limit; dropping output"
                 );
             }
             if budget.takes(line.len()) {

@@ -115,7 +115,7 @@ impl EndedBatch {
         let end = match end {
             End::Complete { rest: None } => {
                 let cause = Cause::Cancelled {
-                    reason: "the cluster reported the call as finished, but sent no result; call \
+                    reason: "the cluster ended the call without a result; call \
                      the task again"
                         .into(),
                 };
