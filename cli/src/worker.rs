@@ -239,6 +239,6 @@ mod tests {
     fn user_name_resolves_to_uid_and_gid() {
         assert_eq!(uid_and_gid(&User::Name("root".into())).unwrap(), (0, 0));
         let error = uid_and_gid(&User::Name("no-such-user".into())).unwrap_err().to_string();
-        assert!(error.contains("no user no-such-user"), "{error}");
+        assert!(error.contains("no user `no-such-user`"), "{error}");
     }
 }

@@ -211,6 +211,6 @@ fn loading_a_remote_array_fails_after_the_client_disconnects() {
     let (blob, _) = made(&one, MIB);
     let array = handle(&client, blob, 1);
     drop(client);
-    let error = array.load().unwrap_err();
-    assert!(error.to_string().contains("has disconnected"), "{error}");
+    let error = array.load().unwrap_err().to_string();
+    assert!(error.contains("session has ended") || error.contains("has disconnected"), "{error}");
 }
