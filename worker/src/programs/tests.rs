@@ -122,7 +122,8 @@ async fn damaged_part_of_a_program_is_requested_once_more_before_the_download_fa
                 Step::Ready(_) => assert_eq!(times, 1),
                 Step::Failed(_, Cause::Program { message }) => {
                     assert_eq!(times, 2);
-                    assert!(message.contains("app") && message.contains("damaged"), "{message}");
+                    let cause = if damaged == Piece::Manifest { "damaged" } else { "checksum" };
+                    assert!(message.contains("app") && message.contains(cause), "{message}");
                     assert!(!program::path(directory.path(), program(b"abc").id).exists());
                 }
                 other => panic!("{other:?}"),
