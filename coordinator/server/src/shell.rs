@@ -588,6 +588,7 @@ impl Shell {
                     self.links.send_jobs(workers, self.state.jobs.keys());
                 }
                 Effect::SessionClosed { session } => {
+                    self.retry_programs();
                     self.recording.reports.forget_session(*session);
                 }
                 Effect::BatchOver { batch } => self.cache.end_spool(*batch),

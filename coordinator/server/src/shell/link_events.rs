@@ -180,6 +180,7 @@ impl Shell {
         self.links.sessions.insert(session, id);
         self.allow_client(id);
         self.events.push(Event::Client { session, owner, message });
+        self.retry_programs();
     }
 
     fn handle_worker(&mut self, id: LinkId, message: FromWorker) {

@@ -16,6 +16,7 @@ use allhands_common::id::WorkerId;
 use allhands_common::program::{Piece, Program, ProgramId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
+use allhands_scheduler::Job;
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -181,6 +182,29 @@ impl Shell {
         self.unknown_program(id);
     }
 
+    /// Requests a program from a client after another source has failed. Workers keep waiting while such a client may still
+    /// reconnect: they often reach a new leader before it does.
+    fn fall_back_on_client(&mut self, id: ProgramId) {
+        let uploaded = self.programs.uploads.remove(&id).map(|upload| upload.program);
+        let of_job = self.jobs_with_source(id).next().map(|job| job.program.clone());
+        let may_reconnect = of_job.is_some();
+        let offers = self.programs.subscribers.get(&id).into_iter().flatten();
+        let mut offers = offers.filter(|link| self.links.clients.contains_key(link));
+        let link = offers.next().copied().or_else(|| Some(self.source_of(id)?.0));
+        match link.zip(uploaded.or(of_job)) {
+            Some((link, program)) => self.want_program(link, program),
+            None if may_reconnect => {}
+            None => self.unknown_program(id),
+        }
+    }
+
+    /// Looks again for the programs that workers wait for, after a client has attached or its session has closed.
+    pub(super) fn retry_programs(&mut self) {
+        for (id, workers) in std::mem::take(&mut self.programs.waiting) {
+            workers.into_iter().for_each(|(worker, piece)| self.serve_program(worker, id, piece));
+        }
+    }
+
     /// Workers that wait for a program are told that nobody has it.
     fn unknown_program(&mut self, id: ProgramId) {
         for worker in self.programs.waiting.remove(&id).unwrap_or_default().into_keys() {
@@ -260,15 +284,7 @@ impl Shell {
         let Some(upload) = self.programs.uploads.get(&id) else { return };
         let (from, is_there) = (upload.from, self.links.clients.contains_key(&upload.from));
         if !is_there {
-            // Its client may have come back over another link meanwhile.
-            let program = self.programs.uploads.remove(&id).map(|upload| upload.program);
-            let offers = self.programs.subscribers.get(&id).into_iter().flatten();
-            let mut offers = offers.filter(|link| self.links.clients.contains_key(link));
-            let link = offers.next().copied().or_else(|| Some(self.source_of(id)?.0));
-            return match (link, program) {
-                (Some(link), Some(program)) => self.want_program(link, program),
-                _ => self.unknown_program(id),
-            };
+            return self.fall_back_on_client(id);
         }
         match result {
             Ok(assembly) => {
@@ -318,7 +334,7 @@ impl Shell {
     /// Gets a program from another coordinator, if one has it.
     fn fetch_program(&mut self, id: ProgramId) {
         let (Some(store), Some(others)) = (&self.programs.store, &self.programs.others) else {
-            return self.unknown_program(id);
+            return self.fall_back_on_client(id);
         };
         let (others, dir) = (Arc::clone(others), store.dir().to_owned());
         self.programs.busy.insert(id);
@@ -330,13 +346,15 @@ impl Shell {
 
     /// A connected client that has the program.
     fn source_of(&self, program: ProgramId) -> Option<(LinkId, Program)> {
-        let mut jobs = self.state.jobs.values().filter(|job| job.program.id == program);
-        jobs.find_map(|job| {
-            // A client that has attached to another's job does not have its program.
-            let opener = !job.was_attached();
-            let link = self.links.sessions.get(&job.session).filter(|_| opener)?;
-            Some((*link, job.program.clone()))
-        })
+        self.jobs_with_source(program)
+            .find_map(|job| Some((*self.links.sessions.get(&job.session)?, job.program.clone())))
+    }
+
+    /// The jobs whose client has the program, and whose session is open.
+    fn jobs_with_source(&self, program: ProgramId) -> impl Iterator<Item = &Job> {
+        let jobs = self.state.jobs.values().filter(move |job| job.program.id == program);
+        // A client that has attached to another's job does not have its program.
+        jobs.filter(|job| !job.was_attached() && self.state.is_attached(job))
     }
 
     /// Handles the result of background work.
@@ -366,7 +384,7 @@ impl Shell {
                         store.add(manifest);
                         self.evict_programs(id);
                     }
-                    Ok(None) => return self.unknown_program(id),
+                    Ok(None) => return self.fall_back_on_client(id),
                     Err(error) => {
                         tracing::error!(%error, program = %id, "cannot store a program's executable");
                         return self.unknown_program(id);

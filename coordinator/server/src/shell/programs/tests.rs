@@ -5,10 +5,12 @@ use std::path::Path;
 
 use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::frame::PROTOCOL_VERSION;
-use allhands_common::id::{CoordinatorId, SessionId};
+use allhands_common::id::{CoordinatorId, LogIndex, RequestId, SessionId};
 use allhands_common::program::Platform;
 use allhands_common::role::Role;
+use allhands_common::time::ClusterTime;
 use allhands_common::wire::data::{Holder, Node};
+use allhands_scheduler::{Command, Entry};
 use allhands_store::program::{encoded, id_of as name_of};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -157,6 +159,11 @@ impl Rig {
         }
     }
 
+    fn apply(&mut self, command: Command) {
+        let index = LogIndex(self.shell.state.applied.0 + 1);
+        self.shell.apply(index, Entry { at: ClusterTime(0), commands: vec![command] }).unwrap();
+    }
+
     fn files(&self) -> Vec<String> {
         let entries = fs::read_dir(programs(self.dir.path())).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
@@ -217,6 +224,43 @@ async fn program_upload_is_requested_again_when_the_client_reconnects() {
         assert_eq!(rig.asked(), Some(Piece::Manifest));
         assert_eq!(rig.shell.programs.uploads[&id_of(BYTES)].from, LinkId(9));
     }
+}
+
+/// A rig whose worker has asked for the program of a job, while the job's client is disconnected.
+fn with_absent_client() -> Rig {
+    let (mut rig, session, request) = (rig(), CLIENT, RequestId(0));
+    rig.apply(Command::OpenSession { session, owner: String::new() });
+    let (program, name) = (program(BYTES), String::new());
+    rig.apply(Command::OpenJob { session, request, low: request, program, name, detached: None });
+    rig.shell.links.sessions.remove(&session);
+    rig.shell.serve_program(WORKER, id_of(BYTES), Piece::Chunk(0));
+    assert!(rig.worker.is_empty(), "the client may reconnect");
+    rig
+}
+
+#[tokio::test]
+async fn worker_waits_for_a_program_until_its_client_reconnects() {
+    for is_fetching in [false, true] {
+        let (mut rig, id) = (with_absent_client(), id_of(BYTES));
+        rig.shell.programs.busy.extend(is_fetching.then_some(id));
+        rig.shell.offered_program(FIRST, program(BYTES));
+        if is_fetching {
+            rig.shell.program_done(WorkDone::Fetched { id, result: Ok(None) });
+        }
+        for piece in [Piece::Manifest, Piece::Chunk(0)] {
+            assert_eq!(rig.asked(), Some(piece));
+            rig.say(FIRST, BYTES, piece);
+            rig.work().await;
+        }
+        assert_eq!(rig.served().await.unwrap(), BYTES);
+    }
+}
+
+#[tokio::test]
+async fn worker_stops_waiting_for_a_program_when_the_client_session_closes() {
+    let mut rig = with_absent_client();
+    rig.apply(Command::CloseSession { session: CLIENT });
+    assert_eq!(rig.worker.try_recv(), Ok(ToWorker::ProgramUnknown { program: id_of(BYTES) }));
 }
 
 #[tokio::test]
