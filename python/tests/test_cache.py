@@ -78,7 +78,9 @@ def test_cached_results_can_be_cleared(memory, whose):
 
 
 @pytest.mark.parametrize("whose", ["result", "memory"])
-def test_cache_hit_is_not_recomputed_if_the_cache_is_cleared_right_afterwards(memory, tmp_path, whose):
+def test_cache_hit_is_not_recomputed_if_the_cache_is_cleared_right_afterwards(
+    memory, tmp_path, whose
+):
     run = memory.cache(lambda: (tmp_path / uuid4().hex).touch())
     for _ in range(20):
         shelved = run.call_and_shelve()

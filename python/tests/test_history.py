@@ -85,7 +85,9 @@ def test_task_count_of_a_job_includes_calls_not_yet_sent(start, job, text):
     assert job("over")["state"] == "interrupted"
 
 
-def test_job_listing_shows_no_total_for_a_generator_and_detects_a_killed_program(start, job, command):
+def test_job_listing_shows_no_total_for_a_generator_and_detects_a_killed_program(
+    start, job, command
+):
     program = start("Parallel()(delayed(time.sleep)(1000) for _ in range(500))")
     assert job("jobs", lambda one: one["running"] and one["total"] is None)["tasks"] < 500
     program.kill()
@@ -115,7 +117,9 @@ def test_local_job_is_recorded_as_done_if_the_program_handles_a_task_error(
     assert b"int('typo')" in subprocess.check_output([COMMAND, "job", str(ended["job"])])
 
 
-def test_reduction_is_restarted_if_its_job_expired_while_the_program_was_suspended(start, job, tmp_path):
+def test_reduction_is_restarted_if_its_job_expired_while_the_program_was_suspended(
+    start, job, tmp_path
+):
     program = start(
         "import os\n"
         "def gated(n):\n"

@@ -136,7 +136,9 @@ def test_crash_raises_broken_process_pool():
     assert isinstance(error, allhands.TaskCrashedError)
 
 
-def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitted(tmp_path, monkeypatch):
+def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitted(
+    tmp_path, monkeypatch
+):
     def look():
         return os.getenv("MODE"), os.getcwd()
 
