@@ -130,7 +130,7 @@ impl DataPlane {
     /// # Errors
     /// The bytes are lost, or unavailable for now.
     pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, CannotLoad> {
-        let ended = || CannotLoad::Now("this program has disconnected from the cluster".into());
+        let ended = || CannotLoad::Now("the program's cluster session has ended".into());
         self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
         let (tell, told) = blocking::sync_channel(1);
         if !self.session.order(FetchOrder::Load { result, range, tell }) {

@@ -294,7 +294,7 @@ impl Session {
 
     /// Reruns the task that produced the lost `blob`, and waits until the blob exists again.
     pub fn make_again(&self, blob: BlobId) -> Remade {
-        let ended = || Err("This program has disconnected from the cluster".to_owned());
+        let ended = || Err("The program's cluster session has ended".to_owned());
         let (tell, told) = sync_channel(1);
         let mut state = self.state();
         if state.ended.is_some() {

@@ -212,5 +212,5 @@ fn loading_a_remote_array_fails_after_the_client_disconnects() {
     let array = handle(&client, blob, 1);
     drop(client);
     let error = array.load().unwrap_err().to_string();
-    assert!(error.contains("session has ended") || error.contains("has disconnected"), "{error}");
+    assert!(error.contains("session has ended"), "{error}");
 }
