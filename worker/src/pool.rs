@@ -103,7 +103,7 @@ impl Pool {
     ) -> io::Result<(Self, mpsc::Receiver<(ExecutorId, ExecutorEvent)>)> {
         std::fs::create_dir_all(&config.directory)?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
-        let spawner = Spawner::start()?;
+        let spawner = Spawner::start(&config.launch)?;
         let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
         let (config, templates) = (Rc::new(config), Templates::default());
         let pool = Self { config, spawner, handles, jobs, templates, trees: None, events };

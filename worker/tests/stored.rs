@@ -21,7 +21,11 @@ use allhands_worker::pool::{Launch, Pool, PoolConfig, Stored};
 /// An unprivileged user, where the test is root.
 const NOBODY: (u32, u32) = (65534, 65534);
 
-/// User, name, what is left of the environment, and whether the scratch directory can be written.
+fn niceness() -> i32 {
+    rustix::process::getpriority_process(None).unwrap()
+}
+
+/// User, name, what is left of the environment, whether the scratch directory can be written, and limits.
 fn look(_: ()) -> String {
     let user = rustix::process::getuid().as_raw();
     let name = std::env::args().next().unwrap();
@@ -29,7 +33,7 @@ fn look(_: ()) -> String {
     let job = std::env::var("JOB").unwrap();
     let scratch = std::fs::write(std::env::temp_dir().join("x"), "x").is_ok();
     let core = rustix::process::getrlimit(rustix::process::Resource::Core).current;
-    format!("{user} {name} {home} {job} {scratch} {core:?}")
+    format!("{user} {name} {home} {job} {scratch} {core:?} {}", niceness())
 }
 
 fn main() {
@@ -126,7 +130,8 @@ async fn stored_programs_run_as_they_should() {
     let segment = Segment::parse(segment).unwrap();
     let (tag, bytes) = segment.value(0).unwrap();
     let user = user.map_or_else(|| rustix::process::getuid().as_raw(), |(user, _)| user);
-    let expected = format!("{user} my-program false mine true Some(0)");
+    let expected =
+        format!("{user} my-program false mine true Some(0) {}", (niceness() + 10).min(19));
     assert_eq!((tag, String::from_utf8_lossy(&bytes[8..])), (DONE, expected.into()));
 
     let unfinished = directory.path().join("x1");

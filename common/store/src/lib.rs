@@ -9,7 +9,7 @@
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
 //! * [`frames`] are the records of a history's files, and of a [`spool`] of results.
 //! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses.
-//!   [`elf`] and [`glibc`] read glibc versions.
+//!   [`priority`] lowers a thread's priority. [`elf`] and [`glibc`] read glibc versions.
 //!
 //! Only `cell.rs`, `children.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
 
@@ -30,6 +30,7 @@ mod mapped;
 pub mod open_files;
 pub mod passing;
 pub mod pieces;
+pub mod priority;
 pub mod program;
 pub mod room;
 pub mod scratch;

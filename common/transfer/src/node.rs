@@ -135,8 +135,9 @@ impl core::fmt::Debug for DynStore {
     }
 }
 
-/// Builds a runtime for a node in a process that has other work too. It has threads of its own, so that transfers delay
-/// nothing else, and a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks and hashing.
+/// Builds a runtime for a node in a process that has other work too. It has threads of its own at a lower priority, so that
+/// transfers delay no heartbeat, and a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks
+/// and hashing.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
@@ -145,6 +146,7 @@ pub fn runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(cores.div_ceil(2).min(BULK_SOCKETS_MAX))
         .thread_name("allhands-chunks")
+        .on_thread_start(allhands_store::priority::lower)
         .enable_all()
         .build()
 }

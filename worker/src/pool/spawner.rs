@@ -7,7 +7,10 @@ use std::io;
 use std::process::{Child, Command};
 use std::sync::mpsc;
 
+use allhands_store::priority;
 use tokio::sync::oneshot;
+
+use super::Launch;
 
 /// Hands commands to the thread, which ends when the last handle is dropped.
 #[derive(Debug, Clone)]
@@ -20,10 +23,15 @@ struct Request {
 }
 
 impl Spawner {
-    pub(super) fn start() -> io::Result<Self> {
+    /// A daemon's executors get a lower priority. Those of an embedded cluster keep their program's, as joblib's do.
+    pub(super) fn start(launch: &Launch) -> io::Result<Self> {
+        let is_daemon = matches!(launch, Launch::Stored(_));
         // Unbounded, but it holds at most one request per executor.
         let (requests, received) = mpsc::channel::<Request>();
         std::thread::Builder::new().name("allhands-spawner".into()).spawn(move || {
+            if is_daemon {
+                priority::lower();
+            }
             for Request { mut command, reply } in received {
                 if let Err(Ok(mut orphan)) = reply.send(command.spawn()) {
                     // The requester is gone.
