@@ -1,7 +1,7 @@
 //! The factorials of 0..10 000, on every core of the cluster.
 //!
 //! ```text
-//! cargo run --release --example quickstart
+//! cargo run --example quickstart
 //! ```
 //! Without further ado this starts a cluster in the process. With `ALLHANDS_CLUSTER` set it runs on
 //! that one, unchanged.
