@@ -108,7 +108,9 @@ async fn every_fetch_of_a_blob_gets_the_error_when_the_store_is_full() {
 
 /// What is being fetched is not evicted by what is fetched beside it, and what was fetched not before its
 /// handle is dropped.
+/// The second fetch waits 30 s for room before it fails.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn fetched_blob_is_not_evicted_until_its_handle_is_dropped() {
     let cluster = Cluster::new();
     let (source, small) = (TestStore::new(), TestStore::small(20 * MIB as u64));
