@@ -163,7 +163,10 @@ impl ExecutorHandle {
         debug_assert!(loads.len() < SLOTS, "too many loads for {}", self.executor);
         let slot = |sequence: u32| sequence as usize % SLOTS;
         let begun = self.begun.borrow();
-        let taken = |sequence: u32| begun.keys().any(|task| task.sequence == sequence);
+        let taken = |sequence: u32| {
+            let tasks = Begun { sequence, place: 0 }..=Begun { sequence, place: u32::MAX };
+            begun.range(tasks).next().is_some()
+        };
         let busy = |sequence: u32| {
             loads.iter().any(|load| slot(load.sequence) == slot(sequence)) || taken(sequence)
         };
