@@ -22,8 +22,8 @@ pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// Most tasks of a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 
-/// Shortest segment that bypasses the log over a direct link. A shorter one costs the leader less than the additional
-/// report, and is not worth a round trip.
+/// Shortest segment that bypasses the log over a direct link. A shorter one costs the leader less for its bytes than for its
+/// command, and is not worth a round trip.
 pub const DIRECT_BYTES_MIN: usize = 8 << 10;
 
 /// Shortest segment that waits for a direct link to be set up. So a job with a few short results never waits.
