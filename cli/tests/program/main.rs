@@ -40,6 +40,7 @@ mod renewal;
 mod results;
 mod running;
 mod scale;
+mod slow_disk;
 mod surroundings;
 mod tunnel;
 mod upgrade;
@@ -60,6 +61,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::job_survives_a_killed_leader,
         faults::leader_that_is_shut_down_hands_over_leadership,
         faults::paused_leader_is_replaced,
+        slow_disk::leader_is_replaced_if_disks_hang_but_not_if_they_stall_briefly,
         faults::job_survives_killing_all_coordinators,
         faults::job_survives_a_killed_worker,
         faults::drained_worker_returns_unstarted_tasks_and_exits,

@@ -62,7 +62,7 @@ impl Compactor {
             return Ok(());
         };
         let entries = applied.saturating_sub(snapshot.unwrap_or(0));
-        let bytes = self.log.bytes_between(snapshot, applied)?;
+        let bytes = self.log.bytes_between(snapshot, applied).await?;
         let due =
             bytes >= self.bounds.snapshot_log_bytes || entries >= self.bounds.snapshot_log_entries;
         if due && asked.is_none() && Some(applied) > snapshot {

@@ -8,6 +8,7 @@
 //! opening, because a node that forgets committed entries can lose them for the whole cluster. A failed write or sync stops the
 //! node and is never retried (the kernel may have dropped the pages).
 
+mod files;
 mod reader;
 mod record;
 mod sizes;
@@ -15,7 +16,7 @@ mod sizes;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::OptionalSend;
@@ -24,8 +25,9 @@ use raft_log::RaftLog;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 use tokio::sync::oneshot;
 
+use files::{Content, Files, RECORD_BYTES};
 pub use reader::LogReader;
-use record::{Body, FirstFailure, RecordId, RecordVote, Records, Synced, Waiting};
+use record::{Body, RecordId, RecordVote, Records, Synced, Waiting};
 use sizes::Sizes;
 
 use super::config::Durability;
@@ -73,20 +75,8 @@ pub enum OpenLogError {
 /// Handle to the log; clones share it.
 #[derive(Debug, Clone)]
 pub struct LogStore {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug)]
-struct Shared {
-    inner: RwLock<Inner>,
+    files: Arc<Files>,
     durability: Durability,
-    failure: FirstFailure,
-}
-
-#[derive(Debug)]
-struct Inner {
-    log: RaftLog<Records>,
-    sizes: Sizes,
 }
 
 impl LogStore {
@@ -125,60 +115,36 @@ impl LogStore {
             let (id, Body(payload)) = entry.map_err(failed)?;
             sizes.append(id.0.index, record::body_bytes(&payload));
         }
-        let (inner, failure) = (RwLock::new(Inner { log, sizes }), FirstFailure::default());
-        Ok(Self { shared: Arc::new(Shared { inner, durability, failure }) })
+        Ok(Self { files: Arc::new(Files::new(log, sizes).map_err(failed)?), durability })
     }
 
     /// Bytes of the entries after `from`, up to and including `to`.
-    pub fn bytes_between(&self, from: Option<u64>, to: u64) -> io::Result<u64> {
+    pub async fn bytes_between(&self, from: Option<u64>, to: u64) -> io::Result<u64> {
         let start = from.map_or(0, |index| index + 1);
-        Ok(self.shared.read()?.sizes.between(start, to.saturating_add(1)))
+        Ok(self.files.read().await?.sizes.between(start, to.saturating_add(1)))
     }
 
     /// Waits until everything written so far is as durable as this log promises.
     pub(crate) async fn flush(&self) -> io::Result<()> {
         let (done, flushed) = oneshot::channel();
-        self.shared.flush(&mut self.shared.write()?.log, Waiting::Waiter(done))?;
-        let stopped = |_| io::Error::other("the writer of the raft log has stopped");
-        flushed.await.map_err(|error| self.shared.cause_of(stopped(error)))?
-    }
-}
-
-impl Shared {
-    fn read(&self) -> io::Result<RwLockReadGuard<'_, Inner>> {
-        self.inner.read().map_err(poisoned)
+        self.start_flush(Waiting::Waiter(done))?;
+        flushed.await.map_err(io::Error::other)?
     }
 
-    fn write(&self) -> io::Result<RwLockWriteGuard<'_, Inner>> {
-        self.inner.write().map_err(poisoned)
+    /// `waiting` is notified when the flush is done, or an earlier write has failed.
+    fn start_flush(&self, waiting: Waiting) -> io::Result<()> {
+        let synced = Synced { waiting: Some(waiting), failure: self.files.failure().clone() };
+        let syncs = self.durability.syncs();
+        self.files.write(0, move |content| content.log.flush(syncs, Some(synced)))
     }
-
-    /// Starts a flush. `waiting` is notified when it is done.
-    fn flush(&self, log: &mut RaftLog<Records>, waiting: Waiting) -> io::Result<()> {
-        let synced = Synced { waiting, failure: Arc::clone(&self.failure) };
-        log.flush(self.durability.syncs(), Some(synced)).map_err(|error| self.cause_of(error))
-    }
-
-    /// Replaces `error` with the first write failure, if there was one: that failure ended the writer.
-    fn cause_of(&self, error: io::Error) -> io::Error {
-        match self.failure.get() {
-            Some((kind, cause)) => io::Error::new(*kind, cause.clone()),
-            None => error,
-        }
-    }
-}
-
-/// A writer that panicked may have left half a step behind: the node must stop, as after a failed write.
-fn poisoned<T>(_: PoisonError<T>) -> io::Error {
-    io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let inner = self.shared.read()?;
-        let state = inner.log.log_state();
+        let content = self.files.read().await?;
+        let state = content.log.log_state();
         Ok(LogState {
             last_purged_log_id: state.purged().map(|id| id.0),
             last_log_id: state.last().map(|id| id.0),
@@ -186,32 +152,29 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> LogReader {
-        LogReader::new(Arc::clone(&self.shared))
+        LogReader::new(Arc::clone(&self.files))
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let saved = self.shared.write()?.log.save_vote(RecordVote(*vote));
-        saved.map_err(|error| self.shared.cause_of(error))?;
+        let vote = RecordVote(*vote);
+        self.files.write(RECORD_BYTES, move |content| content.log.save_vote(vote).map(drop))?;
         self.flush().await
     }
 
     /// Goes to the writer with the next append, because waking it for this alone would delay the entry that is about
     /// to be applied. Losing it only makes the next start wait for the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let mut inner = self.shared.write()?;
-        let state = inner.log.log_state();
-        let stored = state.committed().map(|id| id.0);
-        let last = state.last().map(|id| id.0);
-        // After a snapshot was installed the mark may lie beyond the log; the snapshot then covers it.
-        let Some(committed) = committed.filter(|id| Some(*id) > stored && Some(*id) <= last) else {
-            return Ok(());
-        };
-        inner.log.commit(RecordId(committed))?;
-        Ok(())
+        self.files.write(RECORD_BYTES, move |Content { log, .. }| {
+            let stored = log.log_state().committed().map(|id| id.0);
+            let last = log.log_state().last().map(|id| id.0);
+            // After a snapshot was installed the mark may lie beyond the log; the snapshot then covers it.
+            let committed = committed.filter(|id| Some(*id) > stored && Some(*id) <= last);
+            committed.map_or(Ok(()), |id| log.commit(RecordId(id)).map(drop))
+        })
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.shared.read()?.log.log_state().committed().map(|id| id.0))
+        Ok(self.files.read().await?.log.log_state().committed().map(|id| id.0))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -219,36 +182,37 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut inner = self.shared.write()?;
-        let Inner { log, sizes } = &mut *inner;
-        for entry in entries {
-            let (index, bytes) = (entry.log_id.index, record::body_bytes(&entry.payload));
-            let record = (RecordId(entry.log_id), Body(entry.payload));
-            log.append([record]).map_err(|error| self.shared.cause_of(error))?;
-            sizes.append(index, bytes);
+        for Entry { log_id, payload } in entries {
+            let bytes = record::body_bytes(&payload);
+            self.files.write(RECORD_BYTES + bytes, move |Content { log, sizes, .. }| {
+                log.append([(RecordId(log_id), Body(payload))])?;
+                sizes.append(log_id.index, bytes);
+                Ok(())
+            })?;
         }
-        self.shared.flush(log, Waiting::Raft(callback))
+        self.start_flush(Waiting::Raft(callback))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        {
-            let mut inner = self.shared.write()?;
-            let first_gone = last.map_or(0, |id| id.index + 1);
-            // `raft-log` can only truncate at an entry that it has. Past the last one there is nothing to do.
-            if inner.log.log_state().last().is_none_or(|last| first_gone > last.0.index) {
-                return Ok(());
-            }
-            inner.log.truncate(first_gone)?;
-            inner.sizes.truncate(first_gone);
+        let first_gone = last.map_or(0, |id| id.index + 1);
+        // `raft-log` can only truncate at an entry that it has. Past the last one there is nothing to do.
+        if self.get_log_state().await?.last_log_id.is_none_or(|last| first_gone > last.index) {
+            return Ok(());
         }
+        self.files.write(RECORD_BYTES, move |Content { log, sizes, .. }| {
+            log.truncate(first_gone)?;
+            sizes.truncate(first_gone);
+            Ok(())
+        })?;
         self.flush().await
     }
 
     /// Chunk files are unlinked only after a sync, so a purge always syncs, whatever the durability.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        let mut inner = self.shared.write()?;
-        inner.log.purge(RecordId(upto))?;
-        inner.sizes.purge(upto.index);
-        inner.log.flush(true, None)
+        self.files.write(RECORD_BYTES, move |Content { log, sizes, .. }| {
+            log.purge(RecordId(upto))?;
+            sizes.purge(upto.index);
+            log.flush(true, None)
+        })
     }
 }

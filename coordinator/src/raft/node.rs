@@ -38,6 +38,7 @@ use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
 use super::network::{Numbers, Peers};
 use super::receive_append::Pipelines;
+use super::receive_heartbeat::Heartbeats;
 use super::receive_snapshot::Receiver;
 use super::serve::Server;
 use super::snapshot::Snapshots;
@@ -150,6 +151,7 @@ impl Node {
             cluster: config.cluster,
             node: config.node,
             pipelines: Pipelines::default(),
+            heartbeats: Heartbeats::default(),
             receiver: Receiver::new(segments, snapshots),
         };
         let guards = NodeGuards { _tasks: tasks, _claim: claim };

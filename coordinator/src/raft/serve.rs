@@ -6,6 +6,7 @@ use openraft::raft::AppendEntriesRequest;
 use super::machine::Machine;
 use super::message::{self, Append, PeerCall, PeerReply, PeerRequest, Refusal};
 use super::receive_append::Pipelines;
+use super::receive_heartbeat::Heartbeats;
 use super::receive_snapshot::Receiver;
 use super::types::{NodeId, TypeConfig};
 
@@ -20,6 +21,7 @@ pub(crate) struct Server {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) pipelines: Pipelines,
+    pub(crate) heartbeats: Heartbeats,
     pub(crate) receiver: Receiver,
 }
 
@@ -78,9 +80,16 @@ impl Server {
         let request =
             AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed };
         match turn {
-            Some(turn) => Ok(self.pipelines.append(&self.raft, from, turn, request).await),
+            Some(turn) => {
+                let reply = self.pipelines.append(&self.raft, from, turn, request).await;
+                if matches!(reply, PeerReply::Append(Ok(_))) {
+                    self.heartbeats.note_synced();
+                }
+                Ok(reply)
+            }
             None => {
-                let response = self.raft.append_entries(request).await.map_err(stopped)?;
+                let response =
+                    self.heartbeats.answer(&self.raft, request).await.map_err(stopped)?;
                 Ok(PeerReply::Append(response.into_stream_result(previous, last)))
             }
         }

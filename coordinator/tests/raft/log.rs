@@ -58,7 +58,7 @@ async fn everything_acknowledged_is_there_after_a_restart() {
     assert_eq!(log.read_committed().await.unwrap(), Some(entry(50, 0).log_id));
     let expected: Vec<_> = (10..=80).map(|index| entry(index, 1000)).collect();
     assert_eq!(entries(&mut log).await, expected);
-    assert_eq!(log.bytes_between(Some(9), 80).unwrap(), 71 * 1064);
+    assert_eq!(log.bytes_between(Some(9), 80).await.unwrap(), 71 * 1064);
 }
 
 #[tokio::test]

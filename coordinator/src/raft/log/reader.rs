@@ -6,11 +6,11 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use futures_util::{Stream, stream};
+use futures_util::{Stream, TryStreamExt as _, stream};
 use openraft::{OptionalSend, RaftLogReader};
 
+use super::files::{Content, Files};
 use super::record::Body;
-use super::{Inner, Shared};
 use crate::raft::types::{ENTRY_BYTES_MAX, Entry, TypeConfig, Vote};
 
 /// One append message, and one step of every longer read: an entry of the longest kind with its head still fits.
@@ -19,43 +19,29 @@ const READ_BYTES_MAX: u64 = ENTRY_BYTES_MAX as u64 + 4096;
 /// A reader of the log; clones share the log.
 #[derive(Debug, Clone)]
 pub struct LogReader {
-    shared: Arc<Shared>,
+    files: Arc<Files>,
 }
 
 impl LogReader {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+    pub(super) const fn new(files: Arc<Files>) -> Self {
+        Self { files }
     }
 
-    /// The entries `start..end`, as many as fit one read; at least one where there is one.
-    fn some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let inner = self.shared.read()?;
-        let Inner { log, sizes } = &*inner;
+    /// Those of the entries `start..end` that the log holds, as many as fit one read; at least one where there is one.
+    async fn some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let content = self.files.read().await?;
+        let Content { log, sizes, .. } = &*content;
+        let start = start.max(log.log_state().purged().map_or(0, |id| id.0.index + 1));
+        let end = end.min(log.log_state().last().map_or(0, |id| id.0.index + 1));
+        if start >= end {
+            return Ok(Vec::new());
+        }
         log.read(start, sizes.run(start, end, READ_BYTES_MAX))
             .map(|entry| {
                 let (id, Body(payload)) = entry?;
                 Ok(Entry { log_id: id.0, payload })
             })
             .collect()
-    }
-
-    /// The part of `range` that the log holds.
-    fn clamp(&self, range: &impl RangeBounds<u64>) -> io::Result<(u64, u64)> {
-        let inner = self.shared.read()?;
-        let state = inner.log.log_state();
-        let first = state.purged().map_or(0, |id| id.0.index + 1);
-        let next = state.last().map_or(0, |id| id.0.index + 1);
-        let start = match range.start_bound() {
-            Bound::Included(start) => *start,
-            Bound::Excluded(start) => start.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
-        let end = match range.end_bound() {
-            Bound::Included(end) => end.saturating_add(1),
-            Bound::Excluded(end) => *end,
-            Bound::Unbounded => u64::MAX,
-        };
-        Ok((start.max(first), end.min(next)))
     }
 }
 
@@ -64,20 +50,11 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (mut start, end) = self.clamp(&range)?;
-        let mut entries = Vec::new();
-        while start < end {
-            let some = self.some(start, end)?;
-            let Some(last) = some.last() else { break };
-            start = last.log_id.index + 1;
-            entries.extend(some);
-        }
-        Ok(entries)
+        self.entries_stream(range).await.try_collect().await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let (start, end) = self.clamp(&(start..end))?;
-        if start < end { self.some(start, end) } else { Ok(Vec::new()) }
+        self.some(start, end).await
     }
 
     async fn entries_stream<RB>(
@@ -87,41 +64,34 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let bounds = self.clamp(&range);
-        let reader = self.clone();
+        let ((first, end), reader) = (bounds(&range), &*self);
         // Applied in order, so a part is read only when the part before it has been taken.
-        stream::unfold((bounds, Vec::new().into_iter()), move |(bounds, mut read)| {
-            let next = reader.next(bounds, &mut read);
-            async move { next.map(|(entry, bounds)| (entry, (bounds, read))) }
-        })
+        let parts = stream::try_unfold(first, move |start| async move {
+            let part = if start < end { reader.some(start, end).await? } else { Vec::new() };
+            // A purge between two reads must not leave a gap.
+            let has_gap = start > first && part.first().is_some_and(|one| one.log_id.index > start);
+            let next = part.last().filter(|_| !has_gap).map(|last| last.log_id.index + 1);
+            io::Result::Ok(next.map(|next| (stream::iter(part.into_iter().map(Ok)), next)))
+        });
+        parts.try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.shared.read()?.log.log_state().vote().map(|vote| vote.0))
+        Ok(self.files.read().await?.log.log_state().vote().map(|vote| vote.0))
     }
 }
 
-type Bounds = io::Result<(u64, u64)>;
-
-impl LogReader {
-    /// The next entry of a stream: from what is read already, else from the log; an error ends it.
-    fn next(
-        &self,
-        bounds: Bounds,
-        read: &mut std::vec::IntoIter<Entry>,
-    ) -> Option<(io::Result<Entry>, Bounds)> {
-        let (start, end) = match bounds {
-            Ok(bounds) => bounds,
-            Err(error) => return Some((Err(error), Ok((0, 0)))),
-        };
-        if read.len() == 0 && start < end {
-            match self.some(start, end) {
-                Ok(some) => *read = some.into_iter(),
-                Err(error) => return Some((Err(error), Ok((0, 0)))),
-            }
-        }
-        let entry = read.next()?;
-        let after = entry.log_id.index + 1;
-        Some((Ok(entry), Ok((after, end))))
-    }
+/// The first index of `range`, and the one after its last.
+fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(start) => start.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(end) => end.saturating_add(1),
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    };
+    (start, end)
 }

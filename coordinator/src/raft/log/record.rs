@@ -51,23 +51,53 @@ pub(crate) enum Waiting {
 }
 
 /// The first failed write. It ends the writer, so later writes would only report that the writer is gone.
-pub(crate) type FirstFailure = Arc<OnceLock<(io::ErrorKind, String)>>;
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FirstFailure(Arc<OnceLock<(io::ErrorKind, String)>>);
 
-/// The callback of a flush.
+impl FirstFailure {
+    pub(crate) fn note(&self, error: &io::Error) {
+        self.0.get_or_init(|| (error.kind(), error.to_string()));
+    }
+
+    pub(crate) fn check(&self) -> io::Result<()> {
+        self.0.get().map_or(Ok(()), |(kind, cause)| Err(io::Error::new(*kind, cause.clone())))
+    }
+
+    /// The first failure, or `error` if there was none.
+    pub(crate) fn or(&self, error: io::Error) -> io::Error {
+        self.check().err().unwrap_or(error)
+    }
+}
+
+/// The callback of a flush. If it is dropped without a call, it reports a failure.
 pub(crate) struct Synced {
-    pub(crate) waiting: Waiting,
+    pub(crate) waiting: Option<Waiting>,
     pub(crate) failure: FirstFailure,
 }
 
 impl raft_log::Callback for Synced {
-    fn send(self, result: io::Result<()>) {
-        if let Err(error) = &result {
-            self.failure.get_or_init(|| (error.kind(), error.to_string()));
+    fn send(mut self, result: io::Result<()>) {
+        if let Some(waiting) = self.waiting.take() {
+            waiting.notify(result.inspect_err(|error| self.failure.note(error)));
         }
-        match self.waiting {
-            Waiting::Raft(flushed) => flushed.io_completed(result),
+    }
+}
+
+impl Drop for Synced {
+    fn drop(&mut self) {
+        if let Some(waiting) = self.waiting.take() {
+            let stopped = io::Error::other("the writer of the raft log has stopped");
+            waiting.notify(Err(self.failure.or(stopped)));
+        }
+    }
+}
+
+impl Waiting {
+    fn notify(self, result: io::Result<()>) {
+        match self {
+            Self::Raft(flushed) => flushed.io_completed(result),
             // The waiter may have been cancelled; the write itself stands.
-            Waiting::Waiter(waiter) => drop(waiter.send(result)),
+            Self::Waiter(waiter) => drop(waiter.send(result)),
         }
     }
 }

@@ -1,0 +1,11 @@
+// A library for LD_PRELOAD: each sync waits for as long as the file STALL exists.
+#include <sys/syscall.h>
+#include <unistd.h>
+
+static int stalled(long call, int file) {
+    while (access(STALL, F_OK) == 0) usleep(10000);
+    return syscall(call, file);
+}
+
+int fsync(int file) { return stalled(SYS_fsync, file); }
+int fdatasync(int file) { return stalled(SYS_fdatasync, file); }

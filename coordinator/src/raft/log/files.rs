@@ -1,0 +1,177 @@
+//! Decides which thread writes to the log's files.
+//!
+//! `raft-log` leaves the disk to its writer thread, except when a chunk is full: then its caller creates the next file and syncs the
+//! directory. That would stop heartbeats for as long as the disk is busy. So a write that may fill the chunk is *deferred* to another
+//! thread, and so are the writes that come before it is done. Reads wait for them without blocking.
+
+use std::io;
+use std::sync::{Arc, RwLock, RwLockReadGuard, mpsc};
+use std::thread::{self, JoinHandle};
+
+use raft_log::RaftLog;
+use tokio::sync::watch;
+
+use super::record::{FirstFailure, Records};
+use super::sizes::Sizes;
+
+/// More than a record takes beside an entry's body.
+pub(super) const RECORD_BYTES: u64 = 128;
+
+#[derive(Debug)]
+pub(super) struct Content {
+    pub(super) log: RaftLog<Records>,
+    pub(super) sizes: Sizes,
+    /// At least so much fits into the open chunk. The exact figure comes with those of all other chunks.
+    room_bytes: u64,
+}
+
+type Write = Box<dyn FnOnce(&mut Content) -> io::Result<()> + Send>;
+
+/// The open log. Dropping it completes the deferred writes.
+#[derive(Debug)]
+pub(super) struct Files {
+    shared: Arc<Shared>,
+    /// `None` only during the drop.
+    thread: Option<(mpsc::Sender<Write>, JoinHandle<()>)>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    content: RwLock<Content>,
+    /// The number of deferred writes that are not done.
+    deferred: watch::Sender<usize>,
+    failure: FirstFailure,
+}
+
+impl Files {
+    pub(super) fn new(log: RaftLog<Records>, sizes: Sizes) -> io::Result<Self> {
+        let content = RwLock::new(Content { log, sizes, room_bytes: 0 });
+        let (deferred, failure) = Default::default();
+        let shared = Arc::new(Shared { content, deferred, failure });
+        let ((queue, writes), theirs) = (mpsc::channel(), Arc::clone(&shared));
+        let work = move || writes.into_iter().for_each(|write| theirs.write_deferred(write));
+        let thread = thread::Builder::new().name("allhands-log".into()).spawn(work)?;
+        Ok(Self { shared, thread: Some((queue, thread)) })
+    }
+
+    pub(super) fn failure(&self) -> &FirstFailure {
+        &self.shared.failure
+    }
+
+    /// The log with all writes so far.
+    pub(super) async fn read(&self) -> io::Result<RwLockReadGuard<'_, Content>> {
+        if self.is_deferring() {
+            // This cannot fail: `self` holds the sender.
+            _ = self.shared.deferred.subscribe().wait_for(|writes| *writes == 0).await;
+        }
+        self.failure().check()?;
+        self.shared.content.read().map_err(panicked)
+    }
+
+    /// Carries out a write of at most `bytes`, after all earlier ones. If a deferred write fails, so does all that follows.
+    pub(super) fn write(
+        &self,
+        bytes: u64,
+        write: impl FnOnce(&mut Content) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let is_deferring = self.is_deferring();
+        self.failure().check()?;
+        if !is_deferring {
+            let mut content = self.shared.content.write().map_err(panicked)?;
+            if content.reserve(bytes) {
+                return write(&mut content).map_err(|error| self.failure().or(error));
+            }
+        }
+        self.shared.deferred.send_modify(|writes| *writes += 1);
+        let queued = self.thread.as_ref().and_then(|(queue, _)| queue.send(Box::new(write)).ok());
+        queued.ok_or_else(|| panicked(()))
+    }
+
+    fn is_deferring(&self) -> bool {
+        *self.shared.deferred.borrow() > 0
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        if let Some((queue, thread)) = self.thread.take() {
+            drop(queue);
+            _ = thread.join();
+        }
+    }
+}
+
+impl Shared {
+    fn write_deferred(&self, write: Write) {
+        let content = self.failure.check().and_then(|()| self.content.write().map_err(panicked));
+        if let Err(error) = content.and_then(|mut content| write(&mut content)) {
+            self.failure.note(&error);
+        }
+        self.deferred.send_modify(|writes| *writes -= 1);
+    }
+}
+
+impl Content {
+    /// Counts `bytes` against the open chunk. Returns whether it has room left afterwards.
+    fn reserve(&mut self, bytes: u64) -> bool {
+        if self.room_bytes <= bytes {
+            let chunk_bytes = self.log.config().wal.chunk_max_size() as u64;
+            self.room_bytes = chunk_bytes.saturating_sub(self.log.stat().open_chunk.size);
+        }
+        self.room_bytes = self.room_bytes.saturating_sub(bytes);
+        self.room_bytes > 0
+    }
+}
+
+/// A write that panicked may have left half a step behind: the node must stop, as after a failed write.
+fn panicked<E>(_: E) -> io::Error {
+    io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn open(dir: &tempfile::TempDir) -> Files {
+        let config = raft_log::Config::new(dir.path().to_str().unwrap());
+        Files::new(RaftLog::open(Arc::new(config)).unwrap(), Sizes::default()).unwrap()
+    }
+
+    /// Starts a write that fills the chunk, and ends with the result that it is sent.
+    fn stall(files: &Files) -> mpsc::Sender<io::Result<()>> {
+        let (end, ended) = mpsc::channel();
+        files.write(u64::MAX, move |_| ended.recv().unwrap()).unwrap();
+        end
+    }
+
+    #[tokio::test]
+    async fn stalled_write_delays_later_reads_and_writes_without_blocking_their_thread() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, (sender, written)) = (open(&dir), mpsc::channel());
+        let write = |number| {
+            let sender = sender.clone();
+            files.write(1, move |_| sender.send(number).map_err(io::Error::other)).unwrap();
+        };
+        let end = stall(&files);
+        (1..=3).for_each(write);
+        assert!(files.read().now_or_never().is_none() && written.try_recv().is_err());
+        end.send(Ok(())).unwrap();
+        drop(files.read().await.unwrap());
+        write(4);
+        assert_eq!(written.try_iter().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    }
+
+    #[tokio::test]
+    async fn failed_deferred_write_fails_all_later_reads_and_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, (sender, written)) = (open(&dir), mpsc::channel());
+        let end = stall(&files);
+        files.write(1, move |_| sender.send(()).map_err(io::Error::other)).unwrap();
+        end.send(Err(io::ErrorKind::StorageFull.into())).unwrap();
+        assert_eq!(files.read().await.unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(files.write(1, |_| Ok(())).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert!(written.try_recv().is_err());
+    }
+}
