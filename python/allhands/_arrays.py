@@ -252,6 +252,19 @@ class Attached(Arrays):
         return pickle.PickleBuffer(content())
 
 
+def plain_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | None:
+    """Return the type, shape, dtype and order of a contiguous array of numbers, or else None."""
+    kind = type(value)
+    if kind.__name__ != "ndarray" or kind.__module__ != "numpy":
+        return None
+    dtype, flags, base = value.dtype, value.flags, value.base
+    # The pickler decides about views of files and of read-only data.
+    is_own = flags.writeable and (base is None or (type(base) is kind and base.base is None))
+    if is_own and flags.forc and value.size and dtype.kind in "biufc" and dtype.isbuiltin == 1:
+        return kind, value.shape, dtype.str, "C" if flags.c_contiguous else "F"
+    return None
+
+
 def _address(array: NDArray[Any]) -> int:
     return int(array.__array_interface__["data"][0])
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any, TypeAlias
@@ -30,12 +30,12 @@ from allhands import (
     _settings,
     _template,
 )
-from allhands._arrays import Arrays, Attached
+from allhands._arrays import Arrays, Attached, plain_layout
 from allhands._calls import SECONDS, name_of, unpack_call
 from allhands._context import Adopter
 from allhands._errors import ClusterError, InitializerError
 from allhands._globals import Lifetime, Sender
-from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
+from allhands._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
 from allhands._prelude import Loaded
 from allhands._text import error_text
 
@@ -318,12 +318,21 @@ def _returned(value: object, captured: _output.Said, seconds: float) -> Parcel:
     return data + SECONDS.pack(seconds), arrays, executions
 
 
-def _row_returned(value: object, captured: _output.Said) -> EndedRow:
+def _row_returned(value: Any, captured: _output.Said) -> EndedRow:
+    if captured.is_empty() and (layout := plain_layout(value)):
+        return (_array_result(*layout), [], []), [pickle.PickleBuffer(value).raw()], None
     arrays = Attached()
     try:
         return pack((value, captured.take()), arrays, math.inf), arrays.buffers, None
     except Exception as error:
         raise unpicklable("the result of the task", error)  # noqa: B904
+
+
+@lru_cache(maxsize=64)
+def _array_result(kind: type, shape: tuple[int, ...], dtype: str, order: str) -> bytes:
+    """The pickle of a result that is one array, without its buffer. Most calls return the same."""
+    array = Reduced(kind, shape, dtype, pickle.PickleBuffer(bytearray()), 0, None, order)
+    return pickle.dumps((array, None), 5, buffer_callback=lambda _: False)
 
 
 def _row_raised(

@@ -11,10 +11,16 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyBufferError;
 use pyo3::ffi;
 use pyo3::prelude::*;
+use pyo3::types::PyByteArray;
+use rustix::mm::{Advice, madvise};
+use rustix::param::page_size;
 
 use crate::error::of_cluster;
 use crate::fork::Local;
 use crate::wait::apart;
+
+/// For fewer pages the system call of [`byte_array`] does not pay.
+const POPULATED_BYTES_MIN: usize = 16 << 10;
 
 #[pyclass(frozen, weakref, module = "allhands._native")]
 pub(crate) struct Array(pub(crate) Local<Shared<[u8]>>);
@@ -108,6 +114,22 @@ pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
     // mapped file: the store compares its copy with what it has hashed, and fails then. A plain copy has some of both.
     Ok(unsafe { bytes.as_ref() })
+}
+
+/// Like [`PyByteArray::new`]. One system call brings in the pages of a long array, in half the time of a fault for each.
+pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+    if bytes.len() < POPULATED_BYTES_MIN {
+        return Ok(PyByteArray::new(py, bytes).into_any());
+    }
+    let array = PyByteArray::new(py, &[]);
+    array.resize(bytes.len())?;
+    let (start, before) = (array.data(), array.data().addr() % page_size());
+    let pages = start.wrapping_sub(before).cast();
+    // SAFETY: the pages are mapped, and this advice changes none of their bytes. Kernels before 5.14 refuse it.
+    _ = unsafe { madvise(pages, before + bytes.len(), Advice::LinuxPopulateWrite) };
+    // SAFETY: the array has this length, and nobody else has it yet.
+    unsafe { start.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
+    Ok(array.into_any())
 }
 
 /// Mapped bytes: those of everybody, or a copy on write.

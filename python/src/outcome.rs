@@ -13,9 +13,9 @@
 use allhands::interpreter::{self, CallStatus, MapValue};
 use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes};
+use pyo3::types::PyBytes;
 
-use crate::array::{Map, bytes_of};
+use crate::array::{Map, byte_array, bytes_of};
 use crate::error::lost;
 use crate::execution::{Given, Handles, Outcome, Parcel, Raised};
 use crate::plain;
@@ -112,7 +112,7 @@ fn read_pickled<'py>(
             maps.map(|map| Ok(Bound::new(py, map)?.into_any())).collect::<PyResult<_>>()?
         }
         None => {
-            buffers.iter().map(|at| PyByteArray::new(py, &bytes[at.clone()]).into_any()).collect()
+            buffers.iter().map(|at| byte_array(py, &bytes[at.clone()])).collect::<PyResult<_>>()?
         }
     };
     let parcel = (PyBytes::new(py, &bytes[pickle.clone()]), arrays, executions);

@@ -3,6 +3,7 @@
 import array
 import os
 import pickle
+from itertools import islice
 from pathlib import Path
 
 import joblib
@@ -189,3 +190,24 @@ def test_arrow_table_passed_to_concurrent_calls_is_stored_once():
     # The table has no copy of the numbers.
     numbers[1] = -1
     assert unpack(pack(table, Arrays()))["n"][1].as_py() == -1
+
+
+def arrays_of_all_layouts(rows):
+    table = np.arange(rows * 6).reshape(rows, 6)
+    dtypes = ["?", "i1", "u2", ">i4", "f2", "g", "c16", "M8[s]", "U3", "i4,f8", "O"]
+    yield from (table.astype(dtype) for dtype in dtypes)
+    yield table.astype(np.dtype("f8", metadata={"unit": "m"}))
+    yield from (table, table.T, table[1:], table[::-2], table[:, :1], table[:0], np.array(1.5))
+    yield np.ma.masked_equal(table, 3)
+
+
+@pytest.mark.parametrize("rows", [3, 3_000, 30_000])
+def test_returned_arrays_keep_their_layout_and_are_writable(rows):
+    expected = list(arrays_of_all_layouts(rows))
+    pick = delayed(lambda place: next(islice(arrays_of_all_layouts(rows), place, None)))
+    for got, want in zip(Parallel()(map(pick, range(len(expected)))), expected, strict=True):
+        np.testing.assert_array_equal(got, want, strict=True)
+        assert (type(got), got.dtype.metadata) == (type(want), want.dtype.metadata)
+        assert got.flags.fnc == want.flags.fnc
+        assert got.flags.writeable
+        assert got.flags.aligned

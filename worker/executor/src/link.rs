@@ -16,12 +16,16 @@ use allhands_store::cell::{Cell, LANES_MAX};
 use allhands_store::passing;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
+use rustix::net::sockopt::set_socket_send_buffer_size;
 
 /// Size of one read, in bytes. Most frames fit.
 const READ_BYTES: usize = 16 << 10;
 
 /// Reads up to this size are copied. Otherwise each outcome that a task keeps would pin a whole buffer.
 const SHORT_BYTES: usize = 1 << 10;
+
+/// Room for a few flushes of long outcomes. The default is less than one, so each would stop the tasks until the worker reads it.
+const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// A connection to the worker, after the handshake.
 pub(super) struct Link {
@@ -37,6 +41,8 @@ pub(super) struct Link {
 /// Connects to `socket` and performs the handshake.
 pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let stream = UnixStream::connect(socket)?;
+    // A refusal costs only speed.
+    _ = set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES);
     let mut writer = Writer { stream: stream.try_clone()?, head: Vec::new(), bulk: Vec::new() };
     let release = env!("CARGO_PKG_VERSION").to_owned();
     writer.write(&mut FromExecutor::Hello { version: VERSION, release })?;
