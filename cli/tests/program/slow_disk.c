@@ -1,9 +1,10 @@
-// A library for LD_PRELOAD: each sync waits for as long as the file STALL exists.
+// A library for LD_PRELOAD: each sync waits for as long as the file $STALL exists.
+#include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
 static int stalled(long call, int file) {
-    while (access(STALL, F_OK) == 0) usleep(10000);
+    while (access(getenv("STALL"), F_OK) == 0) usleep(10000);
     return syscall(call, file);
 }
 

@@ -11,7 +11,9 @@ use tokio::time::sleep;
 use openraft::{Instant as _, ServerState};
 
 use super::config::{ELECTION_MS, HEARTBEAT_MS};
+use super::log::LogStore;
 use super::machine::Machine;
+use super::network::APPEND_DEADLINE;
 use super::types::{TypeConfig, leader_of};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
@@ -58,9 +60,23 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
     leadership.send_replace(Leadership::NONE);
 }
 
-/// Sends heartbeats whenever this node leads, until openraft stops.
-pub(crate) async fn beat(raft: Raft) {
-    while raft.trigger().heartbeat().await.is_ok() {
-        sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+/// Sends heartbeats whenever this node leads, until openraft stops. While its disk hangs it can replicate nothing, so it falls
+/// silent and the others elect a new leader.
+pub(crate) async fn beat(raft: Raft, log: LogStore) {
+    loop {
+        let beats = async {
+            while raft.trigger().heartbeat().await.is_ok() {
+                sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+            }
+        };
+        tokio::select! {
+            () = beats => return,
+            () = log.stalled_for(APPEND_DEADLINE) => {}
+        }
+        tracing::warn!(
+            "a write to the raft log has taken more than {} s: check this coordinator's disk",
+            APPEND_DEADLINE.as_secs()
+        );
+        log.settled().await;
     }
 }

@@ -143,7 +143,10 @@ impl Node {
         };
         let tasks = [
             AbortOnDropHandle::new(tokio::spawn(leadership::follow(raft.clone(), seen))),
-            AbortOnDropHandle::new(tokio::spawn(leadership::beat(raft.clone()))),
+            AbortOnDropHandle::new(tokio::spawn(leadership::beat(
+                raft.clone(),
+                compactor.log.clone(),
+            ))),
             AbortOnDropHandle::new(tokio::spawn(compactor.run())),
         ];
         let server = Server {
