@@ -414,7 +414,7 @@ pub(crate) struct QueryJob {
     /// Print the job's tasks and their dependencies for Graphviz: `allhands job 3 --graph | dot -Tsvg`
     #[arg(long, conflicts_with = "timeline")]
     pub(crate) graph: bool,
-    /// Print the latest log lines of the job's tasks, also for a finished job
+    /// Print the latest log lines of the job's tasks, also for a finished job. Times count from the first line
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
     /// Print all recorded errors of the job's tasks, grouped by cause, also for a finished job

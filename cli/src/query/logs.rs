@@ -68,10 +68,12 @@ impl Display for LogsView {
             let lines_are = if self.forgotten == 1 { "line is" } else { "lines are" };
             writeln!(f, "{} log {lines_are} not shown", self.forgotten)?;
         }
+        // The cluster's time means nothing to a reader.
+        let first_us = self.lines.iter().map(|line| line.at_us).min().unwrap_or(0);
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
-            let seconds = *at_us as f64 / 1e6;
+            let seconds = (at_us - first_us) as f64 / 1e6;
             let origin = fields.get(PRINTED).map_or(*level, String::as_str);
-            write!(f, "{seconds:>12.3} s  {origin:<6}  {task}  {}", printable(text))?;
+            write!(f, "{seconds:>+12.3} s  {origin:<6}  {task}  {}", printable(text))?;
             fields.iter().filter(|(name, _)| *name != PRINTED).try_for_each(|(name, value)| {
                 write!(f, " {}={}", printable(name), printable(value))
             })?;
@@ -97,7 +99,7 @@ mod tests {
         let notes = NotesView { lines, forgotten: 4, ..NotesView::default() };
         let view = LogsView::new(JobId(1), notes);
         let expected = format!(
-            "4 log lines are not shown\n      12.346 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"
+            "4 log lines are not shown\n      +0.000 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"
         );
         assert_eq!(view.to_string(), expected);
         assert_eq!(serde_json::to_value(&view).unwrap()["lines"][0]["fields"]["rows"], "7");

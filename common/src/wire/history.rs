@@ -23,6 +23,14 @@ pub fn kept(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].into()
 }
 
+/// A text of at most `bytes`, which ends in an ellipsis if it was cut.
+pub(super) fn abridged(text: &str, bytes: usize) -> String {
+    if text.len() <= bytes {
+        return text.into();
+    }
+    [&text[..text.floor_char_boundary(bytes.saturating_sub("…".len()))], "…"].concat()
+}
+
 /// A job in numbers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summary {
@@ -77,7 +85,7 @@ impl Summary {
     /// A short form for lists: no functions, and a truncated error.
     #[must_use]
     pub fn brief(&self) -> Self {
-        let short = |text: &str| text[..text.floor_char_boundary(160)].into();
+        let short = |text: &str| abridged(text, 160);
         let first_error = self.first_error.as_ref().map(|Error { task, call, cause }| Error {
             task: *task,
             call: short(call),

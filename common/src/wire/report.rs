@@ -41,7 +41,7 @@ impl Exit {
     #[must_use]
     pub fn cut(&self, bytes: usize) -> Self {
         match self {
-            Self::Failed(text) => Self::Failed(text[..text.floor_char_boundary(bytes)].into()),
+            Self::Failed(text) => Self::Failed(super::history::abridged(text, bytes)),
             Self::Succeeded | Self::Interrupted | Self::Lost => self.clone(),
         }
     }

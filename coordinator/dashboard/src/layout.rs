@@ -119,6 +119,10 @@ pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
     }
 }
 
+pub(crate) fn tasks_unit(total: Option<u64>) -> &'static str {
+    if total == Some(1) { "task" } else { "tasks" }
+}
+
 /// A [`table`] whose rows wrap on a phone. It has no headings there, so a cell says what it counts in `data-unit`.
 pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
     html! { div.wrapping { (table(headings, rows)) } }

@@ -14,8 +14,8 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{
-    Page, Refresh, badge, counted, is_found, is_settled, progress, search, time, took, with,
-    wrapping_table,
+    Page, Refresh, badge, counted, is_found, is_settled, progress, search, tasks_unit, time, took,
+    with, wrapping_table,
 };
 use crate::site::{Site, Viewer};
 
@@ -107,7 +107,7 @@ fn row(job: &Summary) -> Markup {
             }
             td { (badge(job.state())) }
             td { (progress(&job.counts, job.total())) }
-            td.number data-unit="tasks" {
+            td.number data-unit=(tasks_unit(job.total())) {
                 @match job.total() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }
             }
             (counted(job.counts.failed, "failed"))

@@ -18,7 +18,9 @@ use super::job::frame;
 use super::running;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, track_rows};
-use crate::layout::{Page, Problem, counted, percent, progress, task_link, wrapping_table};
+use crate::layout::{
+    Page, Problem, counted, percent, progress, task_link, tasks_unit, wrapping_table,
+};
 use crate::neighbours::Neighbours;
 use crate::site::{Site, Viewer};
 
@@ -76,7 +78,7 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
                 tr {
                     td.wraps title=(name) { i.swatch.(Colour::of(run, name).class()) {} (short(name)) }
                     td { (progress(counts, total_of(counts.tasks))) }
-                    td.number data-unit="tasks" {
+                    td.number data-unit=(tasks_unit(total_of(counts.tasks))) {
                         @match total_of(counts.tasks) { Some(total) => (count(total)), None => { (count(counts.tasks)) @if job.ended_ms.is_none() { "+" } } }
                     }
                     (counted(counts.failed, "failed"))
