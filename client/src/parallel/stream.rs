@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::inbox::Arrived;
-use allhands_common::failure::Cause;
+use allhands_common::failure::{Cause, Failed};
 use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_scheduler::client::End;
 
 use super::run::Run;
 use crate::error::{Reason, RunError, TaskError, TaskErrorKind};
@@ -263,9 +264,23 @@ impl Run {
     /// The error for a task that was never sent, because the call had ended.
     pub(super) fn never_given(&self, index: usize) -> TaskError {
         self.lost(index).unwrap_or_else(|| {
-            let reason = "the others were cancelled before it was submitted".to_owned();
-            let kind = TaskErrorKind::Ended(Cause::Cancelled { reason });
-            TaskError::new(index, "the call".into(), String::new(), kind)
+            let is_late = |end: &End| {
+                matches!(
+                    end,
+                    End::Complete {
+                        rest: Some(Failed { cause: Cause::DeadlinePassed { .. }, .. })
+                    }
+                )
+            };
+            let cause = match self.deadline_ms() {
+                Some(limit_ms) if self.inbox.mail().ends.iter().any(|(_, end)| is_late(end)) => {
+                    Cause::DeadlinePassed { limit_ms }
+                }
+                Some(_) | None => Cause::Cancelled {
+                    reason: "the others were cancelled before it was submitted".to_owned(),
+                },
+            };
+            TaskError::new(index, "the call".into(), String::new(), TaskErrorKind::Ended(cause))
         })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The iterators and streams of `Parallel` stand on this, and so does an interpreter. Nothing here has a type of the user.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -32,6 +33,8 @@ pub struct UntypedRun {
     /// The defaults that its options give.
     base: Arc<PartDefaults>,
     is_sealed: bool,
+    /// The unread ones of the calls that came after the run had stopped, counted from the first such call.
+    refused: Range<usize>,
 }
 
 /// A function with what all its calls share. The calls of one part form one batch.
@@ -67,7 +70,13 @@ impl UntypedRun {
         let window = Window::new(ahead, &plan.options.policy);
         let run = Run::open(Plan { stop_after: None, ..plan }, false)?;
         let base = Arc::clone(run.defaults());
-        Ok(Self { outcomes: Outcomes::new(run, ordered), window, base, is_sealed: false })
+        Ok(Self {
+            outcomes: Outcomes::new(run, ordered),
+            window,
+            base,
+            is_sealed: false,
+            refused: 0..0,
+        })
     }
 
     /// A part whose tasks run `entry`, are shown as `label`, and have `context` and the further variables `env`.
@@ -128,23 +137,25 @@ impl UntypedRun {
 
     /// How many calls were appended.
     pub const fn appended(&self) -> usize {
-        self.outcomes.run.given
+        self.outcomes.run.given + self.refused.end
     }
 
     /// How many of those have not been read.
     pub const fn unread(&self) -> usize {
-        self.outcomes.run.given - self.outcomes.taken
+        self.appended() - self.outcomes.taken - self.refused.start
     }
 
-    /// Sends a call.
+    /// Sends a call. If the run has stopped, the call's outcome says why.
     ///
     /// # Errors
-    /// The call cannot be sent, or the run has ended.
+    /// The call cannot be sent.
     #[inline]
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
         self.outcomes.run.set_defaults(&call.part.defaults);
-        let added = self.give(&mut call.call, false).map_err(fail)?;
-        self.unless_stopped(added)
+        if self.is_sealed || self.give(&mut call.call, false).map_err(fail)? == Added::Stopped {
+            self.refused.end += 1;
+        }
+        Ok(())
     }
 
     /// Sends a call of `part` whose function gets `string`. Faster than [`Part::call`] and [`Self::append`].
@@ -152,20 +163,13 @@ impl UntypedRun {
     /// # Errors
     /// As [`Self::append`].
     pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
-        self.outcomes.run.set_defaults(&part.defaults);
-        let Some(added) = self.outcomes.run.give_string(part.entry, string) else {
-            return self.append(part.call(&[string]));
-        };
-        self.note(added);
-        self.unless_stopped(added)
-    }
-
-    #[inline]
-    fn unless_stopped(&self, added: Added) -> Result<(), RunError> {
-        match added {
-            Added::Yes => Ok(()),
-            Added::Stopped => Err(self.refusal().into()),
+        let run = &mut self.outcomes.run;
+        run.set_defaults(&part.defaults);
+        if !self.is_sealed && run.give_string(part.entry, string) == Some(Added::Yes) {
+            self.note(Added::Yes);
+            return Ok(());
         }
+        self.append(part.call(&[string]))
     }
 
     /// The error of a call that comes after the run has ended.
@@ -207,18 +211,26 @@ impl UntypedRun {
         &mut self,
         mut take: impl FnMut(&[u8], MapValue<'_>),
     ) -> Option<(usize, Result<(), TaskError>)> {
-        self.outcomes.next_with(&mut |run: &Run, arrived: &Arrived, row, index| {
+        let sent = self.outcomes.next_with(&mut |run: &Run, arrived: &Arrived, row, index| {
             run.read(arrived, row, index, &mut |_, bytes| {
                 let shape = || vec![bytes.len()];
                 take(bytes, &|| Some(SharedMut::of(run.map_stored(arrived, row)?, shape())));
                 Ok(())
             })
-        })
+        });
+        sent.or_else(|| self.read_refused())
+    }
+
+    #[cold]
+    fn read_refused(&mut self) -> Option<(usize, Result<(), TaskError>)> {
+        let run = &self.outcomes.run;
+        let index = run.given + self.outcomes.is_done().then(|| self.refused.next())??;
+        Some((index, Err(run.never_given(index))))
     }
 
     /// Whether the run has ended, and all outcomes were read.
     pub fn is_done(&self) -> bool {
-        self.outcomes.is_done()
+        self.outcomes.is_done() && self.refused.is_empty()
     }
 
     /// Waits until there is something to read, or `patience` has passed. May return early. Returns whether there is.
