@@ -32,6 +32,10 @@ SECONDS = struct.Struct("<d")
 #: Of the results of one call: as many as the workers that the cluster lets it lose.
 LOSSES_MAX = 3
 
+#: The policies that a `@task` with options of its own gets from the `Parallel` or `Executor` that
+#: calls it. The others act on the call that waits for it.
+HANDED_DOWN = ("idempotent", "priority", "queue_timeout", "record", "resources", "timeout")
+
 NO_INITIALIZER: Parcel = b"", [], []
 
 named = functools.cache(_native.Function)
@@ -112,8 +116,10 @@ class Caller:
         self.look_at_files()
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
         self.group: str | None = options.get("group")
+        self.deadline: float | None = options.get("deadline")
         self.is_idempotent: bool = options.get("idempotent", True)
         self._given, self._may_share, self.retry_when = options, may_share, retry_when
+        self._handed_down = {name: options[name] for name in HANDED_DOWN if name in options}
         self._initializer = self._inherited[1:] if self._inherited else []
         self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
         self._setup: Setup | None = None
@@ -141,6 +147,9 @@ class Caller:
         # Calls with another initializer get other processes.
         self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
         self._initializer, self._setup = [parcel], None
+
+    def ancestry(self) -> _nesting.Ancestry | None:
+        return _nesting.ancestry(self._handed_down)
 
     def look_at_files(self) -> None:
         if self._session:
@@ -171,7 +180,7 @@ class Caller:
         retry_when: object = None,
         is_initializer: bool = False,
     ) -> "Packed":
-        setup, ancestry = self.look_around(), _nesting.ancestry()
+        setup, ancestry = self.look_around(), self.ancestry()
         try:
             function, args, kwargs = call
             if (

@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from allhands import _coroutines
-from allhands._calls import Call, checked, unwrapped
+from allhands import _coroutines, _native
+from allhands._calls import Call, checked, name_of, unwrapped
 from allhands._prelude import has_state
 from allhands._task_context import one_by_one
+from allhands._text import arguments_text
+from allhands._wrapper import as_scheduled
 
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 
@@ -29,8 +31,20 @@ class Chunk:
         return unwrapped(self._first)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> list[Any]:
-        calls = [(self._first, args, kwargs), *self._others]
-        return [_coroutines.result(f(*a, **k)) for f, a, k in one_by_one(calls)]
+        return run_all([(self._first, args, kwargs), *self._others])
+
+
+def run_all(calls: list[Call]) -> list[Any]:
+    """Run the calls of one task. If one raises an exception, the job history names that call."""
+    results = []
+    for function, args, kwargs in one_by_one(calls):
+        try:
+            results.append(_coroutines.result(as_scheduled(function)(*args, **kwargs)))
+        except BaseException:
+            if len(calls) > 1:
+                _native.note_failed_call(name_of(function) + arguments_text(args, kwargs))
+            raise
+    return results
 
 
 def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:

@@ -10,11 +10,10 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBack
 from allhands import _policy, _session
 from allhands._arrays import Folder
 from allhands._calls import Caller, name_of
-from allhands._coroutines import result
+from allhands._chunking import run_all
 from allhands._errors import TaskTimeoutError
 from allhands._globals import Lifetime
 from allhands._pool import Future, Pool, cap
-from allhands._task_context import one_by_one
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -124,9 +123,10 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return _nested((self.nesting_level or 0) + 1), None
 
 
-def _run(batch: Any) -> list[Any]:
-    batch.items = one_by_one(batch.items)
-    return list(map(result, one_by_one(batch())))
+def _run(batch: Any) -> Any:
+    # Calling the batch sets joblib's backend for nested calls.
+    batch.items = [(run_all, (batch.items,), {})]
+    return batch()[0]
 
 
 def _nested(level: int | None) -> AllhandsBackend:

@@ -291,6 +291,9 @@ def stay_ready(function: Callable[..., Any]) -> None:
     This fast path applies only to tasks whose arguments need no unpickling, such as numbers.
     """
 
+def note_failed_call(text: str) -> None:
+    """Tell the job history which of the running task's calls has failed."""
+
 def note_output() -> None:
     """Record that the running task has emitted a log record or a warning."""
 

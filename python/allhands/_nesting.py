@@ -9,7 +9,7 @@ never share globals.
 import os
 import threading
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from allhands import _native
 from allhands._errors import ClusterError
@@ -41,11 +41,14 @@ class Ancestry(NamedTuple):
     depth: int = 0
     #: The cached calls that they compute. To wait for one of those would never end.
     computing: tuple[str, ...] = ()
+    #: What the call hands down if its function is a `@task`.
+    policy: dict[str, Any] | None = None
 
 
 class _Thread(threading.local):
     #: Of the calls that this thread makes.
     depth = 0
+    policy: dict[str, Any] | None = None
     #: The last call that has continued the chain of this thread's task.
     link: _native.Execution | None = None
 
@@ -54,13 +57,13 @@ thread = _Thread()
 computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
 
 
-def ancestry() -> Ancestry | None:
+def ancestry(policy: dict[str, Any]) -> Ancestry | None:
     """Return this thread's task nesting depth, and the keys of the cached calls it is inside.
 
-    Returns None outside any task or cached call.
+    Returns None outside any task or cached call, unless there is a `policy` to hand down.
     """
     keys = computing.get()
-    return Ancestry(thread.depth, keys) if keys or thread.depth else None
+    return Ancestry(thread.depth, keys, policy or None) if keys or thread.depth or policy else None
 
 
 def is_deep() -> bool:

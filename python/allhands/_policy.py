@@ -95,6 +95,8 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
         for name, amount in needs.items():
             if name != "memory" and not isinstance(amount, Integral):
                 raise TypeError(f"resources[{name!r}] must be an integer, not {amount!r}")
+            if name != "memory" and not 0 <= amount < 2**32:
+                raise ValueError(f"resources[{name!r}] must be from 0 to {2**32 - 1}, not {amount}")
         settings["resources"] = needs.pop("cpus", 1), size_in_bytes(needs.pop("memory", 0)), needs
     return settings
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from allhands import _installer, _nesting, _script
 from allhands._arrays import INLINE_BYTES_MAX
 from allhands._pickling import Parcel
+from allhands._wrapper import as_scheduled
 
 #: A bundle's number in its run, and a call's place in it.
 PLACE = struct.Struct("<QI")
@@ -77,7 +78,7 @@ class Loaded:
         return self._call if self._has_state else self._unchanged()
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
-        return self._unchanged()(*args, **kwargs)
+        return as_scheduled(self._unchanged())(*args, **kwargs)
 
     def _unchanged(self) -> Callable[..., Any]:
         if self._has_state and self._is_used and self._is_due():

@@ -1,13 +1,15 @@
 """`Parallel.reduce`: a tree of tasks combines neighbouring results on the workers."""
 
 import functools
+import math
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
 from allhands import _native
 from allhands._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
-from allhands._errors import LeaseExpiredError, ResultLostError
+from allhands._errors import LeaseExpiredError, ResultLostError, TaskTimeoutError
 from allhands._execution import Execution
 
 #: The results that one task combines.
@@ -63,6 +65,7 @@ class _Tree:
         self._watch = _native.Watch()
         #: Whether all calls may run again, and take no execution, which would end with its job.
         self._may_repeat = caller.is_idempotent
+        self._deadline = time.monotonic() + (caller.deadline or math.inf)
 
     def leaf(self, call: Call) -> _Node:
         name = name_of(call[0])
@@ -93,13 +96,22 @@ class _Tree:
 
     def _wait(self, timeout: float | None, overdue: Callable[[], Exception]) -> None:
         while self._running:
-            ended = self._watch.wait(timeout)
+            limits = [one for one in (self._check_deadline(), timeout) if one is not None]
+            ended = self._watch.wait(min(limits, default=None))
             if not ended:
+                self._check_deadline()
                 raise overdue()
             for number in sorted(ended):
                 node = self._running.pop(number, None)
                 if node is not None and self._executions[number].failed():
                     self._recover(node)
+
+    def _check_deadline(self) -> float | None:
+        """Return the seconds left for all tasks. The cluster counts from each one's submission."""
+        if (left := self._deadline - time.monotonic()) <= 0:
+            limit = self._caller.deadline
+            raise TaskTimeoutError(f"the reduction did not finish within its deadline of {limit} s")
+        return left if left < math.inf else None
 
     def _submit_all(self, node: _Node) -> None:
         for child in node.children:
@@ -138,6 +150,7 @@ class _Tree:
         return Execution(self._executions[node.number])
 
     def _submit(self, node: _Node) -> _Node:
+        self._check_deadline()
         if node.number >= 0:
             self._running.pop(node.number, None)
             self._executions[node.number].cancel()

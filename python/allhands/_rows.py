@@ -24,7 +24,7 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
-from allhands import _native, _nesting, _prelude, _script
+from allhands import _native, _prelude, _script
 from allhands._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
 from allhands._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
 from allhands._context import REPEATED_BYTES_MAX
@@ -221,10 +221,11 @@ class Rows:
     def _pack(
         self, label: str, function: Any, definitions: list[object]
     ) -> tuple[Parcel, dict[int, object], Setup]:
+        caller = self._caller
         prelude = _prelude.Prelude(
-            function, definitions, self._caller.retry_when, _nesting.ancestry(), self._together == 1
+            function, definitions, caller.retry_when, caller.ancestry(), self._together == 1
         )
-        return self._caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
+        return caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
 
     def _open(self, label: str, function: Any, definitions: list[object]) -> _Part:
         function = None if label == OTHERS or self._is_whole else function

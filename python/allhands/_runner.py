@@ -38,6 +38,7 @@ from allhands._globals import Lifetime, Sender
 from allhands._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
 from allhands._prelude import Loaded
 from allhands._text import error_text
+from allhands._wrapper import as_scheduled
 
 #: The types of which the extension encodes small values.
 MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
@@ -139,7 +140,7 @@ class _Runner:
             (function, args, kwargs), retry_when, ancestry = _load(parcels[0], unpack_call)
             self._begin(ancestry)
             is_loaded, begun = True, time.perf_counter()
-            value = _coroutines.result(function(*args, **kwargs))
+            value = _coroutines.result(as_scheduled(function)(*args, **kwargs))
             return _returned(value, captured, time.perf_counter() - begun), None
         except BaseException as error:
             return _raised(error, captured, retry_when, not is_loaded)
@@ -163,6 +164,7 @@ class _Runner:
                 else:
                     function, args, kwargs = loaded.call_of(parcel, place)
                 self._begin(loaded.prelude.ancestry)
+                function = as_scheduled(function)
         except BaseException as error:
             _leave()
             return _row_raised(error, captured, None, True)
@@ -235,7 +237,7 @@ class _Runner:
     def _begin(self, ancestry: _nesting.Ancestry | None) -> None:
         if self._settings:
             self._adopt_settings()
-        depth, computing = ancestry or (0, ())
+        depth, computing, _nesting.thread.policy = ancestry or (0, (), None)
         _nesting.thread.depth = depth + 1
         if computing != _nesting.computing.get():
             _nesting.computing.set(computing)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
-from allhands import _coroutines, _native, _policy, _session
+from allhands import _coroutines, _native, _nesting, _policy, _session
 from allhands._cache import Caching
 from allhands._calls import Caller, Packed, Sent, name_of, named
 from allhands._entry import Entry
@@ -174,7 +174,7 @@ class Task(Wrapper, Generic[P, T]):
         """
         value: T
         if self._is_being_imported():
-            value = _coroutines.result(self.func(*self._with_object(args, kwargs), **kwargs))
+            value = self._run_here(*args, **kwargs)
         else:
             value = self._send(args, kwargs).result()
         return value
@@ -214,6 +214,24 @@ class Task(Wrapper, Generic[P, T]):
             )
         return Execution(self._send(args, kwargs).execution)
 
+    def _run_here(self, /, *args: Any, **kwargs: Any) -> Any:
+        return _coroutines.result(self.func(*self._with_object(args, kwargs), **kwargs))
+
+    def _as_scheduled(self) -> Callable[..., Any]:
+        if not self._options.keys() - {"name"}:
+            return self._run_here
+        return functools.partial(self._run_nested, _nesting.thread.policy or {})
+
+    def _run_nested(self, defaults: dict[str, Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run with this task's own options, and otherwise with those of the calling task."""
+        # The calling task keeps these while it waits.
+        if "resources" in defaults and (custom := defaults["resources"][2]):
+            raise ValueError(
+                f"cannot pass the resources {custom} on to {self._name}, which has options of its "
+                "own: declare them only in its @task"
+            )
+        return self._send(args, kwargs, defaults=defaults).result()
+
     def _with_object(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Prepend a method's `self` to `args`, unless the caller has passed it explicitly.
 
@@ -244,11 +262,15 @@ class Task(Wrapper, Generic[P, T]):
         return None
 
     def _send(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], job: _native.Detached | None = None
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        job: _native.Detached | None = None,
+        defaults: dict[str, Any] | None = None,
     ) -> Sent:
         if newer := self._autoreloaded():
-            return newer._send(args, kwargs, job)
-        args, policy = self._with_object(args, kwargs), self._policy
+            return newer._send(args, kwargs, job, defaults)
+        args, policy = self._with_object(args, kwargs), (defaults or {}) | self._policy
         if start := self._options.get("start_at"):
             policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
         caller = Caller(**policy)

@@ -34,6 +34,19 @@ class Wrapper:
             return name
         return super().__reduce_ex__(protocol)
 
+    def _as_scheduled(self) -> Callable[..., Any]:
+        return self
+
+
+def as_scheduled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return what an executor calls when `function` is that of a task which has got its slot.
+
+    Calling a `@task` itself would submit another task, which lacks the policy of this one.
+    """
+    if type(function) is functools.partial and isinstance(function.func, Wrapper):
+        return functools.partial(as_scheduled(function.func), *function.args, **function.keywords)
+    return function._as_scheduled() if isinstance(function, Wrapper) else function
+
 
 def invoke(wrapper: Wrapper, /, *args: Any, **kwargs: Any) -> Any:
     return wrapper.func(*args, **kwargs)

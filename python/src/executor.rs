@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use allhands::interpreter::{self, CallStatus, Codec, Hooks};
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict};
+use pyo3::types::{PyBytes, PyDict, PyString};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
 use crate::execution::{Given, Handles, Outcome, Parcel, Raised, Taken};
@@ -50,6 +50,11 @@ pub(crate) fn stack_requests() -> Option<(i32, [i32; 2])> {
 #[pyfunction]
 pub(crate) fn retire() {
     interpreter::retire();
+}
+
+#[pyfunction]
+pub(crate) fn note_failed_call(text: &Bound<'_, PyString>) {
+    interpreter::note_failed_call(&text.to_string_lossy());
 }
 
 #[pyfunction]

@@ -35,7 +35,9 @@ mod _native {
     #[pymodule_export]
     use crate::execution::{Execution, Watch};
     #[pymodule_export]
-    use crate::executor::{enter, note_output, retire, shared_parcels, stack_requests, stay_ready};
+    use crate::executor::{
+        enter, note_failed_call, note_output, retire, shared_parcels, stack_requests, stay_ready,
+    };
     #[pymodule_export]
     use crate::exit::{shutdown_at_exit, shutdown_interrupted};
     #[pymodule_export]

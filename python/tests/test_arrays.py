@@ -193,7 +193,7 @@ def test_arrow_table_passed_to_concurrent_calls_is_stored_once():
 
 
 def arrays_of_all_layouts(rows):
-    table = np.arange(rows * 6).reshape(rows, 6)
+    table = np.arange(rows * 6).reshape(rows, 6) % 1009
     dtypes = ["?", "i1", "u2", ">i4", "f2", "g", "c16", "M8[s]", "U3", "i4,f8", "O"]
     yield from (table.astype(dtype) for dtype in dtypes)
     yield table.astype(np.dtype("f8", metadata={"unit": "m"}))

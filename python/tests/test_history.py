@@ -106,6 +106,12 @@ def test_job_error_list_shows_the_arguments_of_each_failed_call(start, job, comm
     assert "ValueError" in command("explain", ended["first_error"]["task"])
 
 
+def test_job_names_the_failed_call_of_a_joblib_batch(start, job):
+    text = "import joblib\nrun = joblib.Parallel(2, backend='allhands', batch_size=10)\n"
+    start(text + "run(delayed(divmod)(1, n) for n in range(-15, 15))").wait()
+    assert job("over")["first_error"]["call"] == "divmod(1, 0)"
+
+
 def test_local_job_is_recorded_as_done_if_the_program_handles_a_task_error(
     monkeypatch, program, tmp_path
 ):

@@ -5,6 +5,8 @@ import os
 import time
 from concurrent import futures
 from datetime import datetime, timedelta
+from functools import partial
+from itertools import islice
 
 import joblib
 import pytest
@@ -140,7 +142,50 @@ def test_timeout_applies_per_call_when_errors_are_collected():
 def test_calls_unfinished_at_the_deadline_fail_with_a_deadline_error():
     results = parallel(time.sleep, [1000] * 30, on_error="collect", deadline=0.2)
     assert len(results) == 30
-    assert all(isinstance(one, allhands.TaskError) for one in results)
+    assert all(isinstance(one, allhands.TaskTimeoutError) for one in results)
+
+
+def test_deadline_covers_the_time_that_a_generator_takes():
+    def slow():
+        while True:
+            time.sleep(0.05)
+            yield 1
+
+    with pytest.raises(allhands.TaskTimeoutError):
+        parallel(abs, slow(), deadline=0.5)
+    with pytest.raises(allhands.TaskTimeoutError):
+        allhands.Parallel(deadline=0.5).reduce(map(delayed(abs), slow()), operator.add)
+    results = parallel(abs, islice(slow(), 15), deadline=0.3, on_error="collect")
+    assert len(results) == 15
+    assert all(one == 1 or isinstance(one, allhands.TaskTimeoutError) for one in results)
+
+
+@pytest.mark.parametrize("run", [parallel, mapped, submitted, backend])
+@pytest.mark.parametrize("own", [{}, {"priority": 1}])
+def test_policy_applies_to_a_decorated_task(run, own, tmp_path):
+    @allhands.task(**own)
+    def crash(path, code):
+        with path.open("a") as file:
+            file.write("x")
+        os._exit(code)
+
+    with pytest.raises(allhands.TaskCrashedError):
+        run(partial(crash, code=3), [tmp_path / "runs"], idempotent=False)
+    assert (tmp_path / "runs").read_text() == "x"
+    limit = {"timeout": 0.2, "retries": allhands.Retries(0)}
+    with pytest.raises(allhands.TaskTimeoutError):
+        run(allhands.task(time.sleep, **own), [1000], **limit)
+
+
+def test_decorated_task_runs_in_the_process_of_its_executor():
+    with allhands.Executor(1) as executor:
+        plain, decorated = executor.submit(os.getpid), executor.submit(allhands.task(os.getpid))
+        assert plain.result() == decorated.result()
+
+
+def test_negative_resource_is_refused():
+    with pytest.raises(ValueError, match=r"resources\['cpus'\] must be from 0"):
+        allhands.Parallel(resources={"cpus": -1})
 
 
 def test_env_option_applies_even_with_n_jobs_1():

@@ -10,6 +10,8 @@ thread_local! {
     static ERROR: RefCell<String> = const { RefCell::new(String::new()) };
     /// Whether the task has given that text itself.
     static IS_FINAL: Cell<bool> = const { Cell::new(false) };
+    /// The call that has failed, if the task consists of several.
+    static CALL: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 /// Sets whether errors of this thread's next tasks are formatted.
@@ -28,6 +30,16 @@ pub fn note(text: impl FnOnce() -> String) {
 pub fn note_verbatim(text: String) {
     ERROR.set(text);
     IS_FINAL.set(true);
+}
+
+/// Names the call that the running task is about to fail in, in place of the task's own function and arguments.
+pub fn note_failed_call(text: &str) {
+    // A description's first line is its call.
+    CALL.set(Some(text.replace('\n', " ")));
+}
+
+pub(super) fn take_failed_call() -> Option<String> {
+    CALL.take()
 }
 
 /// The error that was noted last.

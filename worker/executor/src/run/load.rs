@@ -220,8 +220,9 @@ impl Load {
             _ => return String::new(),
         };
         let segment = self.segments.iter().find(|(tasks, _)| tasks.contains(place));
+        let noted = last_error::take_failed_call();
         let call = segment.filter(|_| self.says_errors()).and_then(|(tasks, segment)| {
-            self.batch.functions.text(segment, place - tasks.start, usize::MAX)
+            noted.or_else(|| self.batch.functions.text(segment, place - tasks.start, usize::MAX))
         });
         self.errors.fetch_add(1, Ordering::Relaxed);
         last_error::want(self.says_errors());
