@@ -95,7 +95,7 @@ fn next(
     let mut configs = membership.get_joint_config().iter();
     let voters = configs.next_back().cloned().unwrap_or_default();
     let is_concerned = |id: &NodeId| [newcomer, remove].contains(&Some(*id));
-    if let Some(other) = membership.learner_ids().find(|id| !is_concerned(id)) {
+    if let Some(other) = membership.non_write_voter_ids().find(|id| !is_concerned(id)) {
         return Err(Refusal::OneAtATime(other));
     }
     // A joint configuration: a leader was lost between the two halves of a change.

@@ -38,9 +38,9 @@ pub enum PeerCall {
     /// Entries of the leader, or its heartbeat.
     Append(Append),
     /// A candidate asks for a vote.
-    Vote(VoteRequest<TypeConfig>),
+    Vote(Candidacy),
     /// A node asks whether it would get one.
-    PreVote(VoteRequest<TypeConfig>),
+    PreVote(Candidacy),
     /// The leader asks its successor to stand for election.
     TransferLeader(TransferLeaderRequest<TypeConfig>),
     /// Announces a snapshot's state file. Ends any earlier transfer to this node.
@@ -70,6 +70,23 @@ pub enum PeerCall {
         /// The leader's vote.
         vote: Vote,
     },
+}
+
+/// A request for a vote. openraft's own type has another encoding than the released one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidacy {
+    pub vote: Vote,
+    /// The candidate's last entry.
+    pub last_log_id: Option<LogId>,
+    /// Whether the leader has asked it to stand, so that the leader's lease is no obstacle.
+    pub is_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for Candidacy {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        Self { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() }
+    }
 }
 
 /// Entries to append after `previous`.
@@ -227,6 +244,27 @@ pub(crate) fn malformed(what: impl Into<String>) -> Refusal {
 mod tests {
     use super::*;
     use crate::raft::types::LeaderId;
+
+    #[test]
+    fn messages_with_types_of_openraft_keep_their_released_encoding() {
+        fn bytes(value: impl Serialize) -> Vec<u8> {
+            let mut bytes = Vec::new();
+            allhands_common::codec::encode(&value, &mut bytes).unwrap();
+            bytes
+        }
+        let leader_id = LeaderId { term: 7, node_id: 2 };
+        let (vote, id) = (Vote { leader_id, committed: true }, LogId { leader_id, index: 9 });
+        let (plain_vote, plain_id) = ((7_u64, 2_u64, true), (7_u64, 2_u64, 9_u64));
+        let candidacy = Candidacy { vote, last_log_id: Some(id), is_transfer: true };
+        assert_eq!(bytes(candidacy), bytes((plain_vote, Some(plain_id), true)));
+        let response = VoteResponse::<TypeConfig>::new(vote, Some(id), false);
+        assert_eq!(bytes(response), bytes((plain_vote, false, Some(plain_id))));
+        let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, 3, Some(id));
+        assert_eq!(bytes(transfer), bytes((plain_vote, 3_u64, Some(plain_id))));
+        assert_eq!(bytes(StreamAppendError::<TypeConfig>::Conflict(id)), bytes((0_u32, plain_id)));
+        let membership = Membership::new_with_defaults(vec![[1].into()], []);
+        assert_eq!(bytes(membership), bytes((vec![vec![1_u64]], vec![(1_u64, "", vec![(); 0])])));
+    }
 
     #[test]
     fn entries_round_trip_and_malformed_ones_are_rejected() {

@@ -19,8 +19,8 @@ use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::{Instant, sleep_until};
 
@@ -143,15 +143,14 @@ impl<T: PeerTransport> Peer<T> {
         turn: Option<Turn>,
         request: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
-    ) -> impl Future<Output = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> + Send + use<T>
-    {
+    ) -> impl Future<Output = Answer> + Send + use<T> {
         let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit } = request;
         let (entries, bulk) = message::pack(entries);
         let append = Append { turn, vote, previous, committed: leader_commit, entries };
         let answer = self.call(self.class, PeerCall::Append(append), bulk, ttl);
         async move {
             match answer.await.map_err(rpc_error)? {
-                PeerReply::Append(result) => Ok(result),
+                PeerReply::Append(result) => Ok(result.map_err(Into::into)),
                 other => Err(unexpected(&other)),
             }
         }
@@ -174,7 +173,7 @@ impl<T: PeerTransport> Peer<T> {
     }
 }
 
-type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Answer = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 type InFlight = FuturesOrdered<BoxFuture<'static, Answer>>;
 
 impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
@@ -184,8 +183,8 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.append(None, request, option.soft_ttl()).await?.into())
+    ) -> Answer {
+        self.append(None, request, option.soft_ttl()).await
     }
 
     fn stream_append<'s, S>(
@@ -222,7 +221,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(PeerCall::Vote(request), option.soft_ttl()).await
+        self.vote_call(PeerCall::Vote(request.into()), option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -230,7 +229,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(PeerCall::PreVote(request), option.soft_ttl()).await
+        self.vote_call(PeerCall::PreVote(request.into()), option.soft_ttl()).await
     }
 
     async fn transfer_leader(
@@ -345,7 +344,7 @@ where
             }
             // After an accepted request, a conflict can only be an answer out of turn. openraft would take it for a follower
             // that lost its log.
-            Ok(Err(StreamAppendError::Conflict(at))) if self.agreed => {
+            Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.agreed => {
                 let cause = format!(
                     "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",
                     at.index

@@ -130,7 +130,9 @@ impl Node {
         let machine = Machine::new(core, segments.clone(), snapshots.clone());
         let members = machine.members();
         let built = Raft::build(config.node, Arc::new(settings), peers, log.clone(), machine).await;
-        let raft = built.map_err(|fatal| StartError::Raft { cause: describe(&fatal) })?;
+        let raft = built.map_err(|error| StartError::Raft {
+            cause: error.fatal().map_or_else(|| error.to_string(), describe),
+        })?;
         raft.runtime_config().elect(config.may_stand);
         raft.run();
         let (seen, leadership) = watch::channel(Leadership::NONE);
@@ -290,7 +292,7 @@ impl Node {
     ) -> Result<(), MembershipError> {
         match self.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
+            Err(RaftError::APIError(error)) => {
                 Err(MembershipError::Refused { cause: error.to_string() })
             }
             Err(RaftError::Fatal(fatal)) => {

@@ -101,7 +101,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
             answer = answers.next(), if !asked.is_empty() => {
                 let Some(asker) = asked.pop_front() else { return };
                 let (reply, ends) = match answer {
-                    Some(Ok(result)) => (PeerReply::Append(result.clone()), result.is_err()),
+                    Some(Ok(result)) => (PeerReply::Append(result.clone().map_err(Into::into)), result.is_err()),
                     Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe(&fatal) }), true),
                     None => (overtaken("the stream of log entries from the leader was closed"), true),
                 };

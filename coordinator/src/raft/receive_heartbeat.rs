@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::time::{Instant, sleep};
 
 use super::machine::Machine;
@@ -36,7 +36,7 @@ impl Heartbeats {
         &self,
         raft: &Raft,
         heartbeat: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
         let (vote, previous) = (heartbeat.vote, heartbeat.prev_log_id);
         let may_skip_disk = heartbeat.entries.is_empty()
             && self.synced_at().is_some_and(|at| at.elapsed() < APPEND_DEADLINE);
@@ -52,12 +52,12 @@ impl Heartbeats {
         tokio::select! {
             biased;
             answer = raft.append_entries(heartbeat) => {
-                if matches!(answer, Ok(AppendEntriesResponse::Success)) {
+                if matches!(answer, Ok(Ok(_))) {
                     self.note_synced();
                 }
                 answer
             }
-            Ok(true) = is_accepted, if may_skip_disk => Ok(AppendEntriesResponse::Success),
+            Ok(true) = is_accepted, if may_skip_disk => Ok(Ok(previous)),
         }
     }
 

@@ -1,10 +1,10 @@
 //! Answers the raft calls of other coordinators. The link has authenticated the caller, and this module validates the request.
 
 use bytes::Bytes;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::machine::Machine;
-use super::message::{self, Append, PeerCall, PeerReply, PeerRequest, Refusal};
+use super::message::{self, Append, Candidacy, PeerCall, PeerReply, PeerRequest, Refusal};
 use super::receive_append::Pipelines;
 use super::receive_heartbeat::Heartbeats;
 use super::receive_snapshot::Receiver;
@@ -42,10 +42,12 @@ impl Server {
     ) -> Result<PeerReply, Refusal> {
         match call {
             PeerCall::Append(append) => self.append(from, append, bulk).await,
-            PeerCall::Vote(request) => {
+            PeerCall::Vote(candidacy) => {
+                let request = self.vote_request(candidacy).await?;
                 self.raft.vote(request).await.map(PeerReply::Vote).map_err(stopped)
             }
-            PeerCall::PreVote(request) => {
+            PeerCall::PreVote(candidacy) => {
+                let request = self.vote_request(candidacy).await?;
                 self.raft.pre_vote(request).await.map(PeerReply::Vote).map_err(stopped)
             }
             PeerCall::TransferLeader(request) => {
@@ -68,6 +70,16 @@ impl Server {
         }
     }
 
+    /// openraft wants to know which leader has handed over. The message does not say, so it is taken for this node's.
+    async fn vote_request(&self, candidacy: Candidacy) -> Result<VoteRequest<TypeConfig>, Refusal> {
+        let mut request = VoteRequest::new(candidacy.vote, candidacy.last_log_id);
+        if candidacy.is_transfer {
+            let leader = self.raft.with_raft_state(|state| *state.vote_ref()).await;
+            request.leadership_transfer_from = Some(leader.map_err(stopped)?);
+        }
+        Ok(request)
+    }
+
     async fn append(
         &self,
         from: NodeId,
@@ -76,7 +88,6 @@ impl Server {
     ) -> Result<PeerReply, Refusal> {
         let Append { turn, vote, previous, committed, entries } = append;
         let entries = message::unpack(entries, bulk)?;
-        let last = entries.last().map(|entry| entry.log_id).or(previous);
         let request =
             AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed };
         match turn {
@@ -90,7 +101,7 @@ impl Server {
             None => {
                 let response =
                     self.heartbeats.answer(&self.raft, request).await.map_err(stopped)?;
-                Ok(PeerReply::Append(response.into_stream_result(previous, last)))
+                Ok(PeerReply::Append(response.map_err(Into::into)))
             }
         }
     }

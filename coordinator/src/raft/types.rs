@@ -49,7 +49,7 @@ pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub type Membership = openraft::Membership<NodeId, Member>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
-pub(crate) type Payload = openraft::EntryPayload<Proposal, NodeId, Member>;
+pub(crate) type Payload = openraft::EntryPayload<Proposal, Membership>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
 /// One encoded entry of the replicated log. Cloning shares the bytes.
