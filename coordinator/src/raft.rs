@@ -19,7 +19,6 @@ pub mod network;
 pub mod node;
 pub(crate) mod nonce;
 mod receive_append;
-mod receive_heartbeat;
 mod receive_snapshot;
 mod replicated_log;
 mod send_snapshot;

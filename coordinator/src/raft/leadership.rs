@@ -6,20 +6,21 @@ use std::time::Duration;
 use allhands_server::log::{Leader, Leadership};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use openraft::{Instant as _, ServerState};
 
 use super::config::{ELECTION_MS, HEARTBEAT_MS};
-use super::log::LogStore;
 use super::machine::Machine;
-use super::network::APPEND_DEADLINE;
 use super::types::{TypeConfig, leader_of};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// How long a quorum's answer lets the leader accept proposals.
 const LEASE: Duration = Duration::from_millis(ELECTION_MS.1);
+
+/// How long a leader may fail to commit. A busy disk takes seconds to sync, and an election would not help then.
+const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Longest pause between two checks whether openraft still runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
@@ -60,23 +61,31 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
     leadership.send_replace(Leadership::NONE);
 }
 
-/// Sends heartbeats whenever this node leads, until openraft stops. While its disk hangs it can replicate nothing, so it falls
-/// silent and the others elect a new leader.
-pub(crate) async fn beat(raft: Raft, log: LogStore) {
-    loop {
-        let beats = async {
-            while raft.trigger().heartbeat().await.is_ok() {
-                sleep(Duration::from_millis(HEARTBEAT_MS)).await;
-            }
-        };
-        tokio::select! {
-            () = beats => return,
-            () = log.stalled_for(APPEND_DEADLINE) => {}
+/// Sends heartbeats whenever this node leads, until openraft stops. They wait for no disk, so they would keep a leader whose disk
+/// hangs in office. A leader that cannot commit therefore falls silent, and loses its lease.
+pub(crate) async fn beat(raft: Raft) {
+    let (mut awaited, mut since, mut is_silent) = (None, Instant::now(), false);
+    while is_silent || raft.trigger().heartbeat().await.is_ok() {
+        sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+        let next = awaited_commit(&raft);
+        if next.is_none() || next != awaited {
+            (awaited, since, is_silent) = (next, Instant::now(), false);
+        } else if !is_silent && since.elapsed() > STALL_MAX {
+            is_silent = true;
+            tracing::warn!(
+                "nothing was committed to the raft log in {} s: check that a majority of \
+                 coordinators runs, and that their disks work",
+                STALL_MAX.as_secs()
+            );
         }
-        tracing::warn!(
-            "a write to the raft log has taken more than {} s: check this coordinator's disk",
-            APPEND_DEADLINE.as_secs()
-        );
-        log.settled().await;
     }
+}
+
+/// If this node leads and has uncommitted entries: its term, and the index of the first.
+fn awaited_commit(raft: &Raft) -> Option<(u64, u64)> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let next = metrics.cluster_committed.map_or(0, |id| id.index + 1);
+    let waits = metrics.state == ServerState::Leader && metrics.last_log_index >= Some(next);
+    waits.then_some((metrics.current_term, next))
 }

@@ -124,21 +124,6 @@ impl LogStore {
         Ok(self.files.read().await?.sizes.between(start, to.saturating_add(1)))
     }
 
-    /// Waits until the disk has held up all reads for `time`.
-    pub(crate) async fn stalled_for(&self, time: Duration) {
-        loop {
-            self.files.deferring(true).await;
-            if tokio::time::timeout(time, self.settled()).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Waits until the disk holds up no read.
-    pub(crate) async fn settled(&self) {
-        self.files.deferring(false).await;
-    }
-
     /// Waits until everything written so far is as durable as this log promises.
     pub(crate) async fn flush(&self) -> io::Result<()> {
         let (done, flushed) = oneshot::channel();

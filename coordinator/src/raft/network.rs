@@ -37,7 +37,7 @@ use allhands_common::id::ClusterId;
 pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
 /// Timeout of an append. After a timeout the leader sends the same entries again, so a peer that always needs longer never
 /// catches up. A dead peer is noticed much earlier, because its connection ends.
-pub(super) const APPEND_DEADLINE: Duration = Duration::from_secs(10);
+const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a commit notice may wait for an append to carry it. It only affects what the follower has applied, which matters
 /// when it becomes the leader. openraft would send each notice at once: half of all messages between coordinators, just when
 /// the leader has to act on the entry.

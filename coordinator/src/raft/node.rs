@@ -38,7 +38,6 @@ use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
 use super::network::{Numbers, Peers};
 use super::receive_append::Pipelines;
-use super::receive_heartbeat::Heartbeats;
 use super::receive_snapshot::Receiver;
 use super::serve::Server;
 use super::snapshot::Snapshots;
@@ -145,10 +144,7 @@ impl Node {
         };
         let tasks = [
             AbortOnDropHandle::new(tokio::spawn(leadership::follow(raft.clone(), seen))),
-            AbortOnDropHandle::new(tokio::spawn(leadership::beat(
-                raft.clone(),
-                compactor.log.clone(),
-            ))),
+            AbortOnDropHandle::new(tokio::spawn(leadership::beat(raft.clone()))),
             AbortOnDropHandle::new(tokio::spawn(compactor.run())),
         ];
         let server = Server {
@@ -156,7 +152,6 @@ impl Node {
             cluster: config.cluster,
             node: config.node,
             pipelines: Pipelines::default(),
-            heartbeats: Heartbeats::default(),
             receiver: Receiver::new(segments, snapshots),
         };
         let guards = NodeGuards { _tasks: tasks, _claim: claim };

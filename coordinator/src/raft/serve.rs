@@ -6,7 +6,6 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use super::machine::Machine;
 use super::message::{self, Append, Candidacy, PeerCall, PeerReply, PeerRequest, Refusal};
 use super::receive_append::Pipelines;
-use super::receive_heartbeat::Heartbeats;
 use super::receive_snapshot::Receiver;
 use super::types::{NodeId, TypeConfig};
 
@@ -21,7 +20,6 @@ pub(crate) struct Server {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) pipelines: Pipelines,
-    pub(crate) heartbeats: Heartbeats,
     pub(crate) receiver: Receiver,
 }
 
@@ -91,16 +89,9 @@ impl Server {
         let request =
             AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed };
         match turn {
-            Some(turn) => {
-                let reply = self.pipelines.append(&self.raft, from, turn, request).await;
-                if matches!(reply, PeerReply::Append(Ok(_))) {
-                    self.heartbeats.note_synced();
-                }
-                Ok(reply)
-            }
+            Some(turn) => Ok(self.pipelines.append(&self.raft, from, turn, request).await),
             None => {
-                let response =
-                    self.heartbeats.answer(&self.raft, request).await.map_err(stopped)?;
+                let response = self.raft.append_entries(request).await.map_err(stopped)?;
                 Ok(PeerReply::Append(response.map_err(Into::into)))
             }
         }

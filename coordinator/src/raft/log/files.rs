@@ -61,7 +61,8 @@ impl Files {
     /// The log with all writes so far.
     pub(super) async fn read(&self) -> io::Result<RwLockReadGuard<'_, Content>> {
         if self.is_deferring() {
-            self.deferring(false).await;
+            // This cannot fail: `self` holds the sender.
+            _ = self.shared.deferred.subscribe().wait_for(|writes| *writes == 0).await;
         }
         self.failure().check()?;
         self.shared.content.read().map_err(panicked)
@@ -84,12 +85,6 @@ impl Files {
         self.shared.deferred.send_modify(|writes| *writes += 1);
         let queued = self.thread.as_ref().and_then(|(queue, _)| queue.send(Box::new(write)).ok());
         queued.ok_or_else(|| panicked(()))
-    }
-
-    /// Waits until some writes are deferred, or until none is.
-    pub(super) async fn deferring(&self, some: bool) {
-        // This cannot fail: `self` holds the sender.
-        _ = self.shared.deferred.subscribe().wait_for(|writes| (*writes > 0) == some).await;
     }
 
     fn is_deferring(&self) -> bool {
