@@ -116,7 +116,7 @@ pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     Ok(unsafe { bytes.as_ref() })
 }
 
-/// Like [`PyByteArray::new`]. One system call brings in the pages of a long array, in half the time of a fault for each.
+/// Like [`PyByteArray::new`]. One system call brings in the pages of a long array, instead of a fault for each.
 pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     if bytes.len() < POPULATED_BYTES_MIN {
         return Ok(PyByteArray::new(py, bytes).into_any());

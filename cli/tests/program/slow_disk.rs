@@ -78,6 +78,7 @@ pub(crate) fn leader_outlasts_a_brief_stall_of_all_disks() {
     // An overloaded processor may unseat a leader too, but not each time.
     eventually("a stall that the leader outlasts", || {
         let before = disks.logged("no longer the leader");
+        // The sleep is the length of the fault, and waits for no event.
         disks.stall(&ALL, || std::thread::sleep(Duration::from_secs(2)));
         (disks.logged("no longer the leader") == before).then_some(())
     });

@@ -48,6 +48,7 @@ impl Files {
         let content = RwLock::new(Content { log, sizes, room_bytes: 0 });
         let (deferred, failure) = Default::default();
         let shared = Arc::new(Shared { content, deferred, failure });
+        // Unbounded, because Raft's thread must not block. Only a few appends are in flight until one is synced.
         let ((queue, writes), theirs) = (mpsc::channel(), Arc::clone(&shared));
         let work = move || writes.into_iter().for_each(|write| theirs.write_deferred(write));
         let thread = thread::Builder::new().name("allhands-log".into()).spawn(work)?;
