@@ -59,6 +59,8 @@ impl Fetcher {
         from.iter().for_each(|peer| _ = blob.redials.remove(peer));
         let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
         waiters.for_each(|waiter| waiter.left -= 1);
+        let unreserved = blob.waiters.values_mut().filter(|waiter| !waiter.reserved);
+        unreserved.for_each(|waiter| waiter.arrived.insert(one(chunk)));
         if blob.bytes.is_some() {
             self.finish_met(id, out);
         }

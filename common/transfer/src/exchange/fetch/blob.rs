@@ -17,6 +17,8 @@ pub(super) struct Waiter {
     pub(super) deadline: Instant,
     /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
+    /// The chunks that were stored while the store made room. Its answer may not list them.
+    pub(super) arrived: ChunkSet,
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
     /// How many of `chunks` are missing.
@@ -184,22 +186,33 @@ impl Blob {
         retries.into_iter().for_each(|chunk| self.open.remove(one(chunk)));
     }
 
-    fn chunks_for(&self, want: Want) -> Option<ChunkRange> {
-        let (bytes, waiter) = (self.bytes?, self.waiters.get(&want)?);
-        let range = waiter.bytes.clone().unwrap_or(0..bytes);
+    fn chunks_for(&self, range: Option<Range<u64>>) -> Option<ChunkRange> {
+        let bytes = self.bytes?;
+        let range = range.unwrap_or(0..bytes);
         let chunks = chunks_of(range.start.min(bytes)..range.end.min(bytes));
         Some(ChunkRange::new(chunks.start, chunks.end))
+    }
+
+    /// Whether `present` lacks a chunk of these bytes that counts as stored.
+    pub(super) fn contradicts(&self, bytes: Option<Range<u64>>, present: &ChunkSet) -> bool {
+        let chunks = self.chunks_for(bytes).unwrap_or_default();
+        self.here.intersection(chunks).any(|run| present.gaps(run).next().is_some())
     }
 
     /// Records that room is reserved for `want`, and that the store has `present`. Chunks that were here before may have been
     /// evicted or damaged since.
     pub(super) fn reserved(&mut self, want: Want, present: &ChunkSet) {
-        let Some(chunks) = self.chunks_for(want) else { return };
+        let bytes = self.waiters.get(&want).map(|waiter| waiter.bytes.clone());
+        let Some(chunks) = bytes.and_then(|bytes| self.chunks_for(bytes)) else { return };
+        let before = self.here.clone();
         self.here.remove(chunks);
         present.intersection(chunks).for_each(|run| self.here.insert(run));
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
+            // Only another want keeps a chunk from eviction.
+            let held = waiter.arrived.iter().flat_map(|run| self.wanted.intersection(run));
+            held.flat_map(|run| before.intersection(run)).for_each(|run| self.here.insert(run));
         }
         for waiter in self.waiters.values_mut() {
             waiter.left = self.here.gaps(waiter.chunks).map(ChunkRange::len).sum();

@@ -148,6 +148,21 @@ fn small_fetch_does_not_wait_behind_a_large_one() {
     assert!(node.last().1 < 998, "and then the rest");
 }
 
+/// The store lists its chunks on another thread, while further ones are stored.
+#[test]
+fn second_fetch_of_a_blob_requests_only_chunks_that_the_store_has_lost() {
+    let mut node = Asks { exchange: Exchange::new(Config::default()), open: VecDeque::new() };
+    node.want(0, BLOB, 4, 4);
+    let order: Vec<u32> = node.open.iter().map(|(_, _, chunk)| *chunk).collect();
+    let [listed, lost, _unlisted, last] = order[..] else { panic!("{order:?}") };
+    (0..2).for_each(|_| node.come());
+    node.want(1, BLOB, 4, 4);
+    node.come();
+    let present = [ChunkRange::new(listed, listed + 1)].into_iter().collect();
+    node.hear(Event::Reserved { want: Want(1), present });
+    assert_eq!(node.open.iter().map(|(_, _, chunk)| *chunk).collect::<Vec<_>>(), [last, lost]);
+}
+
 #[test]
 fn manifest_requests_count_toward_the_request_limit() {
     let mut wants = Wants(Exchange::new(Config::default()));

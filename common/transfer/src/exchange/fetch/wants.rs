@@ -23,17 +23,19 @@ impl Fetcher {
             self.order.insert(turn, id);
             Blob { trails: wanted.trails, ..Blob::new(id, turn) }
         });
-        let chunks = Default::default();
+        let (chunks, arrived) = Default::default();
         let Wanted { bytes, deadline, repair, .. } = wanted;
-        let reserved = wanted.local.is_some();
-        let waiter = Waiter { bytes, deadline, reserved, chunks, left: 0, repair };
+        // A listing may be older than the last chunks that were stored. Then the store is asked again.
+        let local = wanted.local.filter(|local| !blob.contradicts(bytes.clone(), &local.present));
+        let reserved = local.is_some();
+        let waiter = Waiter { bytes, deadline, reserved, arrived, chunks, left: 0, repair };
         blob.waiters.insert(want, waiter);
         blob.starved = None;
         for (peer, whole) in wanted.holders {
             blob.add_holder(config, peer, whole);
         }
         let length = blob.bytes;
-        match wanted.local {
+        match local {
             Some(local) => {
                 if length.is_none() {
                     self.learn(config, id, local.bytes, out);
