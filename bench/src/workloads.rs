@@ -19,8 +19,11 @@ pub(crate) mod startup;
 mod transfer;
 mod wide;
 
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::hint::black_box;
-use std::time::Instant;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use allhands::prelude::*;
 use rayon::prelude::*;
@@ -62,8 +65,21 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
 }
 
+/// A random number that identifies this process. The pause leaves the other calls to other processes.
+fn executor() -> u64 {
+    static ID: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
+    std::thread::sleep(Duration::from_millis(20));
+    *ID
+}
+
 /// Starts the executors. Only `startup` includes their start in its measurement.
 fn warm(measured: &Measured, workers: u32) -> anyhow::Result<()> {
+    // A run does not wait for a worker that still fetches the program.
+    let (mut executors, slots) = (BTreeSet::new(), measured.cluster.slots());
+    while executors.len() < slots as usize {
+        let calls = (0..slots).map(|_| delayed(executor)());
+        executors.extend(Parallel::new().on(&measured.cluster).batch_size(1).run(calls)?);
+    }
     for _ in 0..2 {
         Parallel::new()
             .on(&measured.cluster)

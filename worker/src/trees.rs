@@ -54,7 +54,7 @@ pub(crate) struct Trees {
     users: Users,
     worker: String,
     glibc: Option<Version>,
-    answers: broadcast::Sender<FromProgram>,
+    answers: broadcast::Sender<(JobId, FromProgram)>,
     /// Executors wait here for the one that provides their tree.
     leases: RefCell<BTreeMap<Key, Weak<Mutex<Option<Place>>>>>,
     unfit: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
@@ -124,7 +124,7 @@ impl Trees {
     pub(crate) fn hear(&self, job: JobId, message: FromProgram) {
         let FromProgram::Probe { stamp } = message else {
             // Nobody may be waiting any more.
-            _ = self.answers.send(message);
+            _ = self.answers.send((job, message));
             return;
         };
         let (fetcher, user) = (self.fetcher.clone(), self.users.any());

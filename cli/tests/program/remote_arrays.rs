@@ -142,7 +142,8 @@ pub(crate) fn drained_worker_hands_over_its_arrays() {
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
     let arrays = parallel.run((0..4).map(delayed(made))).unwrap();
-    kill_process(dev.pid("worker-1"), Signal::TERM).unwrap();
+    let holder = eventually("a holder is known", || holders(&dev).pop()?.pop());
+    kill_process(dev.pid(&holder), Signal::TERM).unwrap();
     eventually("it is gone", || (dev.workers_ready() == 1).then_some(()));
     for (seed, array) in (0..).zip(&arrays) {
         assert!(**array == numbers(seed)[..], "{seed}");

@@ -7,7 +7,8 @@
 use rustix::process::{getpid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
 
-/// The default of `nice`: a ninth of the weight.
+/// The default of `nice`: a ninth of the weight. At 5, sleeping tasks wake sooner on a saturated machine, but 128 workers
+/// that fetch a program beside the coordinators unseat the leader.
 const NICENESS: i32 = 10;
 
 /// Puts the calling thread below its process's main thread. Threads and processes that it starts inherit that.

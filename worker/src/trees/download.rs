@@ -35,7 +35,7 @@ pub(super) struct Download<'a> {
     owner: &'a str,
     job: JobId,
     tree: TreeId,
-    answers: broadcast::Receiver<FromProgram>,
+    answers: broadcast::Receiver<(JobId, FromProgram)>,
     /// The blobs of the packs, as far as they are known.
     blobs: BTreeMap<PackId, BlobRef>,
     ask_at: Instant,
@@ -133,13 +133,16 @@ impl<'a> Download<'a> {
             }
         };
         match answer {
-            Some(FromProgram::Packs { tree, blobs }) if tree == self.tree => {
+            Some((_, FromProgram::Packs { tree, blobs })) if tree == self.tree => {
                 self.blobs.extend(blobs)
             }
-            Some(FromProgram::Failed { tree, cause }) if tree == self.tree => {
+            Some((_, FromProgram::Failed { tree, cause })) if tree == self.tree => {
                 return Err(TreeError::Unsent(cause));
             }
-            Some(FromProgram::Unreachable { tree, cause }) if tree == self.tree => {
+            // Another job with equal files has the same tree, and may have ended.
+            Some((job, FromProgram::Unreachable { tree, cause }))
+                if (job, tree) == (self.job, self.tree) =>
+            {
                 return Err(TreeError::Unfit(cause));
             }
             Some(_) | None => {}

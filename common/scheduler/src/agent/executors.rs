@@ -67,6 +67,8 @@ pub(super) struct Executor {
     pub(super) no_steal_until: Instant,
     /// Whether it was told to stop.
     pub(super) ending: bool,
+    /// The job whose program sends the files for its start.
+    first_job: JobId,
     /// Whether the only job that it serves has ended.
     has_lost_job: bool,
 }
@@ -123,7 +125,13 @@ pub(super) struct ExecutorKind {
 }
 
 impl Executor {
-    pub(super) fn new(kind: ExecutorKind, gpus: Vec<u32>, phase: Phase, now: Instant) -> Self {
+    pub(super) fn new(
+        kind: ExecutorKind,
+        first_job: JobId,
+        gpus: Vec<u32>,
+        phase: Phase,
+        now: Instant,
+    ) -> Self {
         Self {
             phase,
             is_notified: kind.threads > 1,
@@ -142,6 +150,7 @@ impl Executor {
             since: now,
             no_steal_until: now,
             ending: false,
+            first_job,
             has_lost_job: false,
         }
     }
@@ -403,7 +412,10 @@ impl Agent {
     ) {
         let Some(executor) = self.executors.remove(&id) else { return };
         self.free.add(&executor.taken);
-        if !executor.phase.has_started() && !executor.ending {
+        // Without tasks here, that job may have ended before it had sent its files. The failure then says nothing about others.
+        let mut batches = executor.loads.iter().filter_map(|one| self.batch_of(one.piece.attempt));
+        let has_first_job = batches.any(|batch| batch.shared.job == executor.first_job);
+        if !executor.phase.has_started() && !executor.ending && has_first_job {
             // The files of these calls are missing. Other calls of the program may have others.
             if matches!(cause, Cause::Unlent { .. }) {
                 for Loaded { piece, .. } in &executor.loads {

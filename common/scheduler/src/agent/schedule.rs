@@ -262,7 +262,7 @@ impl Agent {
             job: kind.job,
         }));
         let phase = self.first_phase(now, &kind);
-        self.executors.insert(id, Executor::new(kind, gpus, phase, now));
+        self.executors.insert(id, Executor::new(kind, first_job, gpus, phase, now));
         Some(id)
     }
 

@@ -35,6 +35,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
 use super::Dispatcher;
+use super::attempts::Attempt;
 use super::blobs::needs::MappedChunks;
 use super::handlers::Placer;
 use super::workers::Worker;
@@ -267,25 +268,26 @@ impl Placer<'_> {
         (other.unwrap_or(worker), TaskRange::new(index, index + 1))
     }
 
+    /// How much longer `other` would fetch the data of an attempt's last task than the attempt's own worker.
+    fn extra_travel(&self, attempt: &Attempt, other: WorkerId) -> Duration {
+        let last = attempt.open.iter().next_back().filter(|_| self.blobs.needs.has(attempt.batch));
+        let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
+        let piece = last.and_then(|last| self.blobs.needs.pieces(attempt.batch, last).next());
+        travel_time(piece.map_or(0, |(_, parts)| {
+            self.lacks(other, parts).saturating_sub(self.lacks(attempt.worker, parts))
+        }))
+    }
+
     /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
     /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
     fn worth_moving(&self, id: AttemptId, idle: WorkerId) -> Retractable {
-        let Some(attempt) = self.attempts.get(&id).filter(|one| self.blobs.needs.has(one.batch))
-        else {
-            return Retractable::Any;
-        };
-        let Some(last) = attempt.open.iter().next_back() else { return Retractable::Any };
-        let one = TaskRange::new(last.end - 1, last.end);
-        let Some((_, parts)) = self.blobs.needs.pieces(attempt.batch, one).next() else {
-            return Retractable::Any;
-        };
-        let there = self.lacks(attempt.worker, parts);
-        let travel = travel_time(self.lacks(idle, parts).saturating_sub(there));
-        let Some(busy) = self.busy_for(attempt.worker) else { return Retractable::Any };
+        let Some(attempt) = self.attempts.get(&id) else { return Retractable::Any };
+        let travel = self.extra_travel(attempt, idle);
         if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= self.now)
         {
             return Retractable::Any;
         }
+        let Some(busy) = self.busy_for(attempt.worker) else { return Retractable::Any };
         let open = attempt.open.len().max(1);
         let gain = busy.saturating_sub(travel).as_nanos() * u128::from(open) / 2;
         match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {

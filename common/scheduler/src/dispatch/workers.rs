@@ -33,6 +33,9 @@ use crate::{Action, Asker, Command, State};
 use classes::Classes;
 use losses::LostWorker;
 
+/// Load of a worker of which every slot is taken.
+pub(super) const ALL_SLOTS: u32 = 1000;
+
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
 pub(super) const PREFILL: u32 = 2;
 
@@ -63,6 +66,8 @@ pub(super) struct Workers {
     idle_slots: u32,
     /// Workers on which ranges wait for a start.
     lenders: SortedSet<WorkerId>,
+    /// Per job, the workers that have run one of its tasks.
+    warm: SortedMap<JobId, BTreeSet<WorkerId>>,
     /// Whether a worker became usable or unusable in this step.
     slots_changed: bool,
     /// Workers that may have orders to be sent at the end of this step.
@@ -93,6 +98,8 @@ pub(super) struct Worker {
     pub(super) held: Resources,
     /// For each job, the slots among `held` whose ranges wait for a start, as of the last heartbeat.
     lent: SortedMap<JobId, u32>,
+    /// The attempts of those ranges.
+    starting: SortedSet<AttemptId>,
     /// Number of its attempts that occupy slots and are not short.
     long: u32,
     /// Whether it is connected and not given up.
@@ -148,7 +155,7 @@ impl Worker {
 
     /// The load at which a worker takes no more short, or no more long ranges.
     pub(super) const fn full_load(short: bool) -> u32 {
-        1000 * if short { SHORT_PREFILL } else { PREFILL }
+        ALL_SLOTS * if short { SHORT_PREFILL } else { PREFILL }
     }
 
     /// Slots in which it could start a task at once.
@@ -329,6 +336,7 @@ impl Workers {
                 total: new.resources.clone(),
                 held,
                 lent: SortedMap::new(),
+                starting: SortedSet::new(),
                 long,
                 present: false,
                 given_up: false,

@@ -1,4 +1,4 @@
-//! The leader gives the slots of ranges that wait for a start to other jobs.
+//! The leader gives the slots of ranges that wait for a start to other jobs, and moves such ranges to warm workers.
 
 use allhands_common::id::{AttemptId, JobId};
 use allhands_common::policy::Policy;
@@ -63,4 +63,39 @@ fn worker_steals_tasks_of_another_job_while_it_waits_for_an_executor_to_start() 
     assert_eq!(orders(&leader.wait(5)), [(2, retract)]);
     let returned = leader.end(2, attempt(3), 1, range(1, 2), RangeEnd::Returned);
     assert_eq!(runs(&returned), [(1, attempt(4), range(1, 2))]);
+}
+
+/// Three workers of one slot. The first two have a task each, and the first waits for its program.
+fn with_a_slow_download() -> Leader {
+    let mut leader = Leader::with_workers(3, 1);
+    let given = runs(&leader.submit(0, 2, singly()));
+    assert_eq!(given, [(1, attempt(0), range(0, 1)), (2, attempt(1), range(1, 2))]);
+    starting(&mut leader, 1, &[attempt(0)]);
+    leader
+}
+
+fn retractions(leader: &mut Leader) -> Vec<(u64, Order)> {
+    let mut all = orders(&leader.wait(10));
+    all.retain(|(_, order)| matches!(order, Order::Retract { .. }));
+    all
+}
+
+#[test]
+fn task_moves_from_a_worker_that_lacks_its_program_to_an_idle_one_that_has_run_it() {
+    let mut leader = with_a_slow_download();
+    assert_eq!(retractions(&mut leader), [], "the idle worker lacks the program too");
+    leader.finish(2, attempt(1), 0, range(1, 2));
+    assert_eq!(retractions(&mut leader), [(1, Order::Retract { attempt: attempt(0), tasks: 1 })]);
+    let returned = leader.end(1, attempt(0), 0, range(0, 1), RangeEnd::Returned);
+    assert_eq!(runs(&returned), [(2, attempt(2), range(0, 1))]);
+}
+
+#[test]
+fn task_that_is_slow_to_start_stays_on_a_worker_that_has_run_its_job() {
+    let mut leader = with_a_slow_download();
+    leader.finish(1, attempt(0), 0, range(0, 1));
+    leader.finish(2, attempt(1), 0, range(1, 2));
+    assert_eq!(runs(&leader.submit(1, 1, singly())), [(1, attempt(2), range(0, 1))]);
+    starting(&mut leader, 1, &[attempt(2)]);
+    assert_eq!(retractions(&mut leader), []);
 }

@@ -222,3 +222,18 @@ fn slot_of_a_process_in_startup_is_lent_to_another_user_only_after_a_delay() {
     assert!(machine.wait(2000).loaded.is_empty());
     assert_eq!(machine.wait(2000).loaded, [2]);
 }
+
+/// The tasks of job 0 have moved to other workers, and its program has ended before its files were here.
+#[test]
+fn failed_starts_for_a_job_that_has_left_do_not_refuse_the_next_job() {
+    let mut machine = Machine::new(2);
+    let orphans = machine.run(0, 2, 1).spawned;
+    machine.order([0, 1].map(|n| Order::Retract { attempt: attempt(n), tasks: 1 }).into());
+    machine.run(1, 9, 1);
+    assert_eq!(orphans.len(), 2);
+    for orphan in orphans {
+        let cause = Cause::Program { message: "the program has disconnected".into() };
+        let died = ExecutorEvent::Died { running: Vec::new(), culprit: None, cause };
+        assert_eq!(machine.step(AgentEvent::Executor(orphan, died)).sent, []);
+    }
+}

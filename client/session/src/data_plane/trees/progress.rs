@@ -38,7 +38,7 @@ impl Progress {
 fn begin(name: &str, bytes: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         notice(format_args!(
-            "sending {name} to the workers (needed only once): {}",
+            "sending {name} to the workers (once for each): {}",
             HumanBytes(bytes)
         ));
     }

@@ -119,6 +119,7 @@ impl AttemptHandler<'_> {
                 let bytes = Stub::real_bytes(&segment.bytes);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
                 self.blobs.needs_there(worker, batch, range);
+                self.workers.note_warm(worker, batch_state.job);
                 let info = RunInfo::new(&dependencies, run_us, range);
                 self.outcomes(batch_state, origin, range, segment.bytes, info, out);
             }

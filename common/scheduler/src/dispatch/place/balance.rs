@@ -12,8 +12,8 @@ use super::affinity::affinity;
 use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;
-use crate::dispatch::workers::Workers;
 use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::{ALL_SLOTS, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::sorted::SortedMap;
 
@@ -22,9 +22,6 @@ const BALANCE_AFTER: Duration = Duration::from_millis(5);
 
 /// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
 const LOOKED_AT_MAX: usize = 256;
-
-/// Load of a worker of which every slot is taken.
-const ALL_SLOTS: u32 = 1000;
 
 /// The result of a balancing pass.
 struct Moves {
@@ -113,7 +110,7 @@ impl Placer<'_> {
             .classes()
             .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))
             .collect();
-        let mut idle_lenders = SortedMap::new();
+        let (mut idle_lenders, mut idle_and_warm) = (SortedMap::new(), SortedMap::new());
         let asked_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
         let mut asked: Vec<(AttemptId, u32)> = Vec::new();
         let (mut move_deferred, mut next) = (Vec::new(), None);
@@ -127,7 +124,17 @@ impl Placer<'_> {
                 break;
             }
             let (class, job) = (attempt.class, attempt.job);
-            let idle = idle_workers.get(&class).copied().or_else(|| {
+            if affinity(self.state, attempt.batch).is_some() {
+                continue;
+            }
+            let mut warm = None;
+            if attempt.occupies() && self.workers.starts_cold(*id, attempt) {
+                // Each warm worker takes one range. A task whose data is only at the cold one would be placed there again.
+                let all = || self.workers.idle_and_warm(class, job).peekable();
+                let has_data = |warm: &WorkerId| self.extra_travel(attempt, *warm).is_zero();
+                warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
+            }
+            let idle = warm.or_else(|| idle_workers.get(&class).copied()).or_else(|| {
                 let lender = || self.workers.idle_lender(class, job);
                 *idle_lenders.entry((class, job)).or_insert_with(lender)
             });
@@ -139,14 +146,11 @@ impl Placer<'_> {
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
-            // A worker with more ranges than slots has queued ones, so ask for all tasks. Otherwise ask for half.
-            let waits = worker.slots_held(Some(job)) > worker.total.cpus;
+            // Ask for all tasks if the range waits for a start, or may be queued. Otherwise ask for half.
+            let waits = warm.is_some() || worker.slots_held(Some(job)) > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
             if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
-                continue;
-            }
-            if affinity(self.state, attempt.batch).is_some() {
                 continue;
             }
             if !self.has_memory(idle, attempt.batch, self.memory_need(class, attempt.batch)) {

@@ -17,7 +17,8 @@ use crate::{Action, State};
 const LOOKED_AT_MAX: usize = 8;
 
 impl Workers {
-    /// The least loaded worker with room for a range of `job`: to run it at once or, with `may_queue`, next.
+    /// The least loaded worker with room for a range of `job`: to run it at once or, with `may_queue`, next. While the job
+    /// is slow to start somewhere, idle warm workers come first.
     fn roomy_worker(
         &self,
         id: ClassId,
@@ -25,6 +26,11 @@ impl Workers {
         short: bool,
         may_queue: bool,
     ) -> Option<WorkerId> {
+        if self.is_starting(job)
+            && let Some(warm) = self.idle_and_warm(id, job).next()
+        {
+            return Some(warm);
+        }
         let class = self.class(id)?;
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
         let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };

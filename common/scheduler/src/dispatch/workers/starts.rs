@@ -1,10 +1,14 @@
 //! Ranges that wait for their program to start. They count against their own job on that worker, and against no other.
+//!
+//! A worker is *warm* for a job once it has run one of its tasks. Ranges that wait on a cold worker move to idle warm ones, so
+//! that a job does not wait for its slowest download or installation. They never leave a warm worker for that reason: a task
+//! that is slow to start everywhere would visit every worker.
 
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 
 use super::classes::ClassId;
-use super::{Worker, Workers};
-use crate::dispatch::attempts::Attempts;
+use super::{ALL_SLOTS, Worker, Workers};
+use crate::dispatch::attempts::{Attempt, Attempts};
 use crate::sorted::SortedMap;
 
 impl Worker {
@@ -27,6 +31,7 @@ impl Workers {
             }
         }
         worker.lent = lent;
+        worker.starting = all.iter().copied().collect();
         self.lenders.insert(id);
     }
 
@@ -35,7 +40,35 @@ impl Workers {
             && let Some(worker) = self.by_id.get_mut(&id)
         {
             worker.lent.clear();
+            worker.starting.clear();
         }
+    }
+
+    pub(in crate::dispatch) fn note_warm(&mut self, id: WorkerId, job: JobId) {
+        self.warm.entry(job).or_default().insert(id);
+    }
+
+    pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
+        self.warm.remove(&job);
+    }
+
+    /// Whether an attempt waits for a start on a cold worker, while others are warm.
+    pub(in crate::dispatch) fn starts_cold(&self, id: AttemptId, attempt: &Attempt) -> bool {
+        self.get(&attempt.worker).is_some_and(|worker| worker.starting.contains(&id))
+            && self.warm.get(&attempt.job).is_some_and(|warm| !warm.contains(&attempt.worker))
+    }
+
+    /// The warm workers that could start a task of `job` at once, least loaded first.
+    pub(in crate::dispatch) fn idle_and_warm(
+        &self,
+        class: ClassId,
+        job: JobId,
+    ) -> impl Iterator<Item = WorkerId> {
+        self.class(class).zip(self.warm.get(&job)).into_iter().flat_map(move |(class, warm)| {
+            let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
+            let warm = class.below(ALL_SLOTS).filter(|id| warm.contains(id));
+            warm.filter(move |id| self.get(id).is_some_and(is_idle))
+        })
     }
 
     /// The workers on which some job lends slots.
