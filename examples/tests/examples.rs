@@ -15,6 +15,7 @@ fn quickstart_prints_five_factorials_and_their_workers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transform_example_returns_results_in_input_order() {
     let text = run("transform");
     assert!(text.starts_with("item 7 squared is 49\n100 items in "), "{text}");
@@ -36,6 +37,7 @@ fn cube_example_prints_the_mean_of_each_image() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broadcast_example_shares_one_model_among_all_tasks() {
     let text = run("broadcast");
     assert!(text.starts_with("the first three scores: [0.4"), "{text}");

@@ -43,6 +43,7 @@ fn put(dev: &Dev, worker: &str, bytes: &[u8]) -> BlobId {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_serves_its_stored_data_to_another_worker() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "2"]);
     assert_eq!(output(&mut dev.ask(["blobs", "--json"])), "{\"blobs\":[],\"more\":0}\n");

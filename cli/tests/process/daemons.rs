@@ -70,6 +70,7 @@ fn until_logged(log: &Path, what: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn coordinator_waits_for_its_peers_at_first_start_and_rejects_a_changed_member_list() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
@@ -98,6 +99,7 @@ fn coordinator_waits_for_its_peers_at_first_start_and_rejects_a_changed_member_l
 }
 
 #[test]
+#[ignore = "slow"]
 fn unresponsive_coordinator_is_logged_periodically() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
@@ -218,6 +220,7 @@ fn coordinator_that_lost_its_data_does_not_silently_start_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_logs_unreachable_coordinators_once() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("x");

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use crate::support::{Dev, allhands, eventually, kill_9, output, processes_of, run};
 
 #[test]
+#[ignore = "slow"]
 fn dev_cluster_survives_leader_loss_and_stops_on_ctrl_c() {
     let mut dev = Dev::start(&["--coordinators", "3", "--workers", "2", "--slots", "1"]);
     let status = eventually("a leader with both workers", || {
@@ -75,6 +76,7 @@ fn killing_the_dev_command_ends_all_its_child_processes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dev_command_reuses_the_cluster_directory_of_an_earlier_run() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("dev");

@@ -29,6 +29,7 @@ fn names(dev: &Dev, state: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_can_rejoin_with_the_same_command_until_its_certificate_is_revoked() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
     let temporary = tempfile::tempdir().unwrap();

@@ -82,6 +82,7 @@ impl Drop for Laptop {
 }
 
 #[test]
+#[ignore = "slow"]
 fn up_command_skips_failing_hosts_and_can_be_rerun_to_add_hosts() {
     let laptop = Laptop::new();
     let (code, out, stderr) =

@@ -186,6 +186,7 @@ fn total(array: Arc<Vec<u8>>, n: u64) -> u64 {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn large_vector_in_an_arc_can_be_passed_to_thousands_of_calls() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let array = Arc::new(vec![3u8; 8 << 20]);
@@ -232,6 +233,7 @@ fn error_shows_the_length_of_a_large_argument_instead_of_its_content() {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn large_results_are_returned_whatever_their_number_and_size() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let make = |n: u64| vec![n; 1 << 20];

@@ -178,7 +178,7 @@ fn results_of_many_megabytes_are_returned() {
     let lengths = Parallel::new().map([1usize, 3 << 20, 1, 3 << 20], |n| vec![7u8; n]).unwrap();
     assert_eq!(lengths.iter().map(Vec::len).collect::<Vec<_>>(), [1, 3 << 20, 1, 3 << 20]);
     let sum: usize = Parallel::new()
-        .run_iter((0..64).map(delayed(|_: u32| vec![1u8; 1 << 20])))
+        .run_iter((0..64).map(delayed(|_: u32| "x".repeat(1 << 20))))
         .map(|result| result.unwrap().len())
         .sum();
     assert_eq!(sum, 64 << 20);

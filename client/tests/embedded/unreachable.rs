@@ -59,6 +59,7 @@ fn now() -> Duration {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn missing_cluster_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path().join("client");

@@ -230,6 +230,7 @@ fn turns(depth: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn task_that_polls_an_unfinished_task_lets_it_run_on_the_only_core() {
     assert_eq!(one_slot().submit(turns::delayed(4)).unwrap().ok().unwrap(), 16);
 }

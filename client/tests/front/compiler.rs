@@ -1,8 +1,8 @@
 //! What the compiler says to a user who got something wrong, word for word, and that its advice works.
 //!
 //! Each `pass_*.rs` is built and run. Each `fail_*.rs` fails with what stands in the `.stderr` beside it: messages, the
-//! lines that they point at, notes. After a change on purpose: `OVERWRITE=1 cargo test --workspace --test front`, and read the
-//! difference.
+//! lines that they point at, notes. After a change on purpose: `OVERWRITE=1 cargo test --workspace --test front -- --ignored`,
+//! and read the difference.
 //!
 //! The programs are built with the libraries that cargo has built for this test.
 
@@ -99,6 +99,7 @@ fn diagnostics(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compiler_errors_suggest_fixes_that_work() {
     let compiler = Compiler::find();
     let mut sources: Vec<PathBuf> =

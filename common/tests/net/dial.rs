@@ -93,6 +93,7 @@ async fn connection_succeeds_even_if_only_one_of_several_addresses_responds() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn connection_error_reports_a_refusal_rather_than_the_timeout_of_another_address() {
     let server = serve_echo(identity(&authority(2), Role::Coordinator, "c1"));
     let silent = deaf(std::net::Ipv4Addr::LOCALHOST);

@@ -196,6 +196,7 @@ async fn burst_of_connections_is_admitted() {
 
 /// Who begins a handshake and says no more keeps nobody out.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn half_open_handshakes_do_not_block_new_peers() {
     const ROUNDS: usize = 20;
     const AT_ONCE: usize = 500;

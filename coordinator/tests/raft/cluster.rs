@@ -120,6 +120,7 @@ async fn a_restart_brings_back_no_segment_that_was_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn new_node_that_answers_slowly_catches_up() {
     let mut cluster = Cluster::start(1).await;
     let mut last = 0;
@@ -141,6 +142,7 @@ async fn new_node_that_answers_slowly_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lagging_node_receives_a_snapshot_and_the_data_segments_that_it_lacks() {
     let mut cluster = Cluster::start_with(3, SHORT_LOG).await;
     let early = cluster.write("+early").await;

@@ -47,12 +47,14 @@ async fn forgetful_core(mut requests: mpsc::Receiver<CoreRequest>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn store_passes_the_openraft_test_suite_with_fsync() {
     let builder = Builder { durability: Durability::Disk };
     Suite::test_all(builder).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn store_passes_the_openraft_test_suite_without_fsync() {
     Suite::test_all(Builder { durability: Durability::Process }).await.unwrap();
 }

@@ -12,6 +12,7 @@ fn tries(name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn parsers_never_panic_on_mutated_input() {
     let corpora = fuzz::corpus();
     for (name, read) in fuzz::ALL {

@@ -206,8 +206,8 @@ fn run_reads_enough_input_to_fill_its_batch_size_even_beyond_the_read_ahead_limi
     let results = parallel.run_iter((0..10_500).map(delayed(square)));
     assert!(results.enumerate().all(|(n, result)| result.unwrap() == square(n as u64)));
     // Twice as many bytes as the window holds.
-    let length = |bytes: Vec<u8>| bytes.len();
-    let large = (0..100).map(|_| delayed(length)(vec![0; 350 << 10]));
+    let length = |text: String| text.len();
+    let large = (0..100).map(|_| delayed(length)("x".repeat(350 << 10)));
     let parallel = Parallel::new().on(&cluster).batch_size(100);
     assert_eq!(parallel.run(large).unwrap(), [350 << 10; 100]);
     let error = parallel.pre_dispatch(99).run([delayed(square)(1)]).unwrap_err();

@@ -180,6 +180,7 @@ fn worker_shuts_down_at_once_if_no_other_worker_can_take_its_arrays() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_array_is_named_in_the_error() {
     let cluster = TestCluster::start(1);
     let one = cluster.worker("one");

@@ -6,7 +6,7 @@ const CHUNK: usize = CHUNK_BYTES as usize;
 
 /// As many chunks as asked for, all different, and some bytes.
 fn build(chunks: u8) -> Vec<u8> {
-    let mut bytes: Vec<u8> = (0..chunks).flat_map(|chunk| vec![chunk + 1; CHUNK]).collect();
+    let mut bytes = (0..chunks).map(|chunk| vec![chunk + 1; CHUNK]).collect::<Vec<_>>().concat();
     bytes.extend_from_slice(b"the end");
     bytes
 }

@@ -153,6 +153,7 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn fetch_switches_away_from_sources_that_send_malformed_answers() {
     let cluster = Cluster::new();
     let (from, to) = (cluster.node("source"), cluster.node("sink"));

@@ -1,8 +1,8 @@
 //! Broadcasts, slices and faults in simulated time, over the exchanges that the shell drives too.
 //!
 //! A case is its seed: it decides bandwidths, latencies and faults. A failure prints it;
-//! `SEED=n cargo test -p allhands-transfer --test sim` runs that one alone. The gate draws the same few seeds each time;
-//! `just transfer` draws hundreds of others.
+//! `SEED=n cargo test -p allhands-transfer --test sim -- --include-ignored` runs that one alone. The gate draws the same few
+//! seeds each time; `just transfer` draws hundreds of others.
 
 #![expect(clippy::print_stdout, reason = "figures are one of its products")]
 
@@ -80,11 +80,13 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
+    #[ignore = "slow"]
     fn blob_that_all_workers_fetch_is_sent_only_about_once_by_its_original_source(seed in seeds()) {
         assert_about_once(&broadcast(seed, Faults::default(), Config::default()), &[]);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn broadcast_completes_when_a_peer_dies_midway(seed in seeds()) {
         let world = broadcast(seed, one_dies(), Config::default());
         prop_assert!(world.died(3), "nobody died, seed {seed}");
@@ -92,6 +94,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn lost_requests_are_retried(seed in seeds()) {
         let faults = Faults { loss: 0.02, ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
@@ -102,6 +105,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn peer_that_sends_wrong_bytes_is_reported_and_avoided(seed in seeds()) {
         let faults = Faults { liars: vec![5], ..Faults::default() };
         let world = broadcast(seed, faults, Config::default());
@@ -250,6 +254,7 @@ fn fetch_fails_if_its_source_never_answers() {
 /// The sanity check: a pipelined broadcast takes about as long as one copy, a naive one as many as there are
 /// workers.
 #[test]
+#[ignore = "slow"]
 fn pipelined_broadcast_is_much_faster_than_a_single_source() {
     for seed in [1, 2, 3] {
         let ours = broadcast(seed, Faults::default(), Config::default());

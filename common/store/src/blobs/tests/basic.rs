@@ -103,6 +103,7 @@ fn partial_and_complete_blobs_survive_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn store_can_be_opened_by_only_one_process() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

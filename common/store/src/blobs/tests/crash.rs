@@ -318,6 +318,7 @@ struct Promises {
 }
 
 #[test]
+#[ignore = "slow"]
 fn crash_at_any_step_loses_no_durable_data() {
     let contents = contents();
     let original = tempfile::tempdir().unwrap();

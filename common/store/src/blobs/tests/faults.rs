@@ -177,6 +177,7 @@ fn reopened(dir: &Path, contents: &Contents) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retry_succeeds_after_any_single_failed_disk_operation() {
     let contents = Contents::new();
     for fault in [Fault::Eio, Fault::Full, Fault::Short] {

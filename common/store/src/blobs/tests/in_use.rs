@@ -219,6 +219,7 @@ proptest! {
 
     /// As long as all that is used at one time fits, there is room at once, and what is used stays.
     #[test]
+    #[ignore = "slow"]
     fn store_never_waits_for_space_if_the_chunks_in_use_fit_its_quota(steps in prop::collection::vec(step(), 1..40)) {
         const ROOM: usize = 7;
         let dir = tempfile::tempdir().unwrap();

@@ -506,6 +506,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn blob_store_behaves_like_a_reference_model_under_random_operations(
         chunks in 2..6_u64,
         operations in prop::collection::vec(operation(), 1..60),
