@@ -119,6 +119,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         programs::the_second_worker_gets_a_program_from_the_first,
         programs::workers_that_cannot_reach_each_other_get_a_program_from_the_relay,
         programs::workers_that_reach_only_the_leader_download_the_executable_from_it,
+        programs::job_does_not_wait_for_a_worker_whose_download_hangs,
         places::tasks_run_on_the_worker_that_holds_their_data,
         direct::large_task_data_bypasses_the_replicated_log,
         direct::coordinator_relays_task_data_for_an_unreachable_worker,

@@ -1,10 +1,12 @@
 //! A program reaches workers from other workers, and from the leader where nothing else can be reached.
 
+use std::process::Command;
+
 use allhands::prelude::*;
 
 use crate::batch::connect;
 use crate::firewall::{block_relay, restart, silent};
-use crate::support::{Dev, eventually};
+use crate::support::{BOUND, Dev, eventually, kill_9, output};
 
 fn cluster() -> Dev {
     Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"])
@@ -44,4 +46,18 @@ pub(crate) fn workers_that_reach_only_the_leader_download_the_executable_from_it
     let (dev, (_socket, address)) = (cluster(), silent());
     let _coordinator = block_relay(&dev, &address);
     assert_eq!(sources(&dev, ["--data-address", &address]), ["the leader"; 2]);
+}
+
+pub(crate) fn job_does_not_wait_for_a_worker_whose_download_hangs() {
+    let dev = cluster();
+    // A download first opens earlier programs, and opening a pipe blocks like a hanging disk.
+    let earlier = dev.dir().join("data/worker-1/programs").join("0".repeat(64));
+    output(Command::new("mkfifo").arg(earlier));
+    let cluster = connect(&dev);
+    let parallel = Parallel::new().on(&cluster).deadline(BOUND);
+    for parallel in [parallel.clone(), parallel.idempotent(false)] {
+        let executors = parallel.run([0, 1].map(delayed(|_: u8| std::process::id()))).unwrap();
+        assert_eq!(executors[0], executors[1]);
+    }
+    kill_9(dev.pid("worker-1"));
 }
