@@ -20,9 +20,7 @@ mod transfer;
 mod wide;
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher as _, RandomState};
 use std::hint::black_box;
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use allhands::prelude::*;
@@ -65,11 +63,10 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
 }
 
-/// A random number that identifies this process. The pause leaves the other calls to other processes.
-fn executor() -> u64 {
-    static ID: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
+#[expect(clippy::disallowed_methods, reason = "the pause leaves other calls to other executors")]
+fn executor() -> u32 {
     std::thread::sleep(Duration::from_millis(20));
-    *ID
+    std::process::id()
 }
 
 /// Starts the executors. Only `startup` includes their start in its measurement.
