@@ -82,8 +82,9 @@ fn identical_memoized_calls_run_once() {
 #[allhands::test]
 fn identical_memoized_calls_from_different_tasks_run_once() {
     let (_directory, file) = file();
-    let calls: Vec<_> = (0..8).map(|who| asks::submit(&*file, who).unwrap()).collect();
+    // This comes first: without a handle, the memo would end with the first task that asks.
     let own = once::submit(&*file, 3).unwrap();
+    let calls: Vec<_> = (0..8).map(|who| asks::submit(&*file, who).unwrap()).collect();
     assert!(calls.iter().all(|call| call.result().unwrap() == 301));
     assert_eq!((own.result().unwrap(), counted(&file)), (301, 1));
 }
