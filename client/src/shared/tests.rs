@@ -14,6 +14,7 @@ fn file_of<T: Pod>(elements: &[T]) -> tempfile::NamedTempFile {
     file
 }
 
+/// Equal arrays share a name in the whole process, so a test that checks what a handle resolves to needs a `count` of its own.
 fn numbers(count: u64) -> (tempfile::NamedTempFile, Shared<[u64]>) {
     let file = file_of(&(0..count).collect::<Vec<u64>>());
     let shared = Shared::open(file.path()).unwrap();
@@ -83,7 +84,7 @@ fn error_says_why_a_file_cannot_be_opened_as_an_array() {
 
 #[test]
 fn serialized_array_handle_is_small_and_resolves_to_the_same_memory_map() {
-    let (_file, all) = numbers(4096);
+    let (_file, all) = numbers(4000);
     let part = all.slice(1024..2048).reshape(&[32, 32]).unwrap();
     for codec in [Codec::Bincode, Codec::Cbor] {
         let mut bytes = Vec::new();
@@ -97,7 +98,7 @@ fn serialized_array_handle_is_small_and_resolves_to_the_same_memory_map() {
 
 #[test]
 fn handle_of_a_removed_array_returns_an_error() {
-    let (_file, all) = numbers(16);
+    let (_file, all) = numbers(17);
     let bytes = encoded(&all);
     drop(all);
     let error = decode::<Shared<[u64]>>(Codec::Bincode, &bytes).unwrap_err().to_string();
