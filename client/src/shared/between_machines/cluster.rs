@@ -64,8 +64,13 @@ pub(super) struct TestWorker {
 
 /// Bytes that differ from chunk to chunk, and with the length.
 pub(super) fn content(bytes: usize) -> Vec<u8> {
-    let mut content = vec![0; bytes];
-    blake3::Hasher::new().update(&bytes.to_le_bytes()).finalize_xof().fill(&mut content);
+    let mut state = bytes as u64;
+    let words = std::iter::repeat_with(|| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) as u32
+    });
+    let mut content: Vec<u8> = words.take(bytes.div_ceil(4)).flat_map(u32::to_le_bytes).collect();
+    content.truncate(bytes);
     content
 }
 
