@@ -185,9 +185,8 @@ fn workers_that_need_the_same_data_download_parts_from_each_other() {
     for worker in &workers {
         assert!(worker.bytes(offered.blob()) == content);
         let traffic = worker.fetcher.traffic();
-        // A fetch that begins just as the other ends may repeat the last chunks.
-        assert!(traffic.received_bytes < 48 * MIB as u64 || !undisturbed, "{traffic:?}");
+        assert!(traffic.received_bytes < 25 * MIB as u64 || !undisturbed, "{traffic:?}");
         given += traffic.sent_bytes;
     }
-    assert!(given > 0 || !undisturbed, "the workers have passed nothing on");
+    assert!(given > 0, "the workers have passed nothing on");
 }

@@ -43,7 +43,7 @@ fn mapped_file_is_never_copied_and_an_arc_argument_is_written_to_disk_once() {
     let array = Arc::new(vec![u64::MAX; 4 << 20]);
     let at = |array: Arc<Vec<u64>>, at: usize| array[at];
     let before = written();
-    let calls = (0..20_000).map(|n| delayed(at)(Arc::clone(&array), n));
+    let calls = (0..100_000).map(|n| delayed(at)(Arc::clone(&array), n));
     assert!(parallel.run(calls).unwrap().iter().all(|word| *word == u64::MAX));
     let for_array = written() - before;
     let once = 32 * MIB..2 * 32 * MIB;
