@@ -10,7 +10,8 @@ use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// How long a blob may have no holder. Holders announce themselves at once, and again to a new leader.
+/// For how long one leader may answer that a blob has no holder. Holders announce themselves at once, and again to a new leader.
+/// Silence does not count: the leader is dead then, or waits for a program that may have the blob.
 pub const PATIENCE: Duration = Duration::from_millis(BLOB_PATIENCE_MS);
 
 /// How long a leader may take to answer: longer than any failover.
@@ -31,6 +32,8 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 struct LeaderAnswer {
     /// The latest question has no answer yet.
     unanswered: bool,
+    /// The number of leaders that were asked before this one.
+    leader: u64,
     holders: Vec<(Holder, bool)>,
 }
 
@@ -44,8 +47,10 @@ pub struct Answers {
     latest: watch::Receiver<LeaderAnswer>,
     /// The last answer did not help, so only a newer one counts.
     stale: bool,
-    /// Whether the question is unanswered (otherwise the blob has no holder), and since when.
-    since: (bool, Instant),
+    /// The leader whose last answer named no holder, and for how long it has answered so.
+    in_vain: Option<(u64, Duration)>,
+    /// When the last answer came, or the wait began.
+    heard_at: Instant,
     ask_at: Instant,
 }
 
@@ -72,7 +77,7 @@ pub enum NoHolder {
 impl Default for Inquiry {
     /// An inquiry without an answer yet.
     fn default() -> Self {
-        Self(watch::Sender::new(LeaderAnswer { unanswered: true, holders: Vec::new() }))
+        Self(watch::Sender::new(LeaderAnswer { unanswered: true, leader: 0, holders: Vec::new() }))
     }
 }
 
@@ -83,19 +88,20 @@ impl Inquiry {
         Answers {
             latest: self.0.subscribe(),
             stale: false,
-            since: (true, now),
+            in_vain: None,
+            heard_at: now,
             ask_at: now + ASK_AGAIN,
         }
     }
 
     /// Publishes the leader's answer.
     pub fn answered(&self, holders: Vec<(Holder, bool)>) {
-        self.0.send_replace(LeaderAnswer { unanswered: false, holders });
+        self.0.send_modify(|latest| (latest.unanswered, latest.holders) = (false, holders));
     }
 
     /// Marks the question as unanswered, because it goes to a new leader.
     pub fn asked_anew(&self) {
-        self.0.send_modify(|latest| latest.unanswered = true);
+        self.0.send_modify(|latest| (latest.unanswered, latest.leader) = (true, latest.leader + 1));
     }
 }
 
@@ -104,7 +110,8 @@ impl Answers {
     pub fn anew(&mut self) {
         let now = Instant::now();
         self.latest.borrow_and_update();
-        (self.stale, self.since, self.ask_at) = (true, (true, now), now + ASK_AGAIN);
+        (self.stale, self.ask_at) = (true, now + ASK_AGAIN);
+        (self.in_vain, self.heard_at) = (None, now);
     }
 
     /// Waits until a holder is named, or it is time to ask again.
@@ -113,33 +120,45 @@ impl Answers {
     /// The wait timed out, or the inquiry was dropped.
     pub async fn next(&mut self) -> Result<NextStep, NoHolder> {
         loop {
-            self.stale &= !self.latest.has_changed().unwrap_or(false);
-            let LeaderAnswer { unanswered, holders } = self.latest.borrow_and_update().clone();
-            let unanswered = unanswered || self.stale;
-            if !unanswered && !holders.is_empty() {
-                return Ok(NextStep::Holders(holders));
+            if let Some(step) = self.read_answer() {
+                return step;
             }
-            if self.since.0 != unanswered {
-                self.since = (unanswered, Instant::now());
-            }
-            let waited = if unanswered { LEADERLESS_MAX } else { PATIENCE };
             // After a stall all branches may be ready: read the answer and ask again before giving up.
             tokio::select! {
                 biased;
                 changed = self.latest.changed() => {
                     changed.map_err(|_| NoHolder::Stopped)?;
-                    self.stale = false;
+                    self.latest.mark_changed();
                 }
                 () = sleep_until(self.ask_at) => {
                     self.ask_at = Instant::now() + ASK_AGAIN;
                     return Ok(NextStep::AskAgain);
                 }
-                () = sleep_until(self.since.1 + waited) => return Err(match unanswered {
-                    true => NoHolder::Leaderless(waited),
-                    false => NoHolder::NobodyHasIt(waited),
-                }),
+                () = sleep_until(self.heard_at + LEADERLESS_MAX) => {
+                    return Err(NoHolder::Leaderless(LEADERLESS_MAX));
+                }
             }
         }
+    }
+
+    /// What follows from the latest answer, if it ends the wait.
+    fn read_answer(&mut self) -> Option<Result<NextStep, NoHolder>> {
+        let latest = self.latest.borrow_and_update();
+        self.stale &= !latest.has_changed();
+        if latest.unanswered || self.stale {
+            return None;
+        }
+        if !latest.holders.is_empty() {
+            return Some(Ok(NextStep::Holders(latest.holders.clone())));
+        }
+        if !latest.has_changed() {
+            return None;
+        }
+        let gap = std::mem::replace(&mut self.heard_at, Instant::now()).elapsed();
+        let before = self.in_vain.filter(|(leader, _)| *leader == latest.leader);
+        let waited = before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * ASK_AGAIN));
+        self.in_vain = Some((latest.leader, waited));
+        (waited >= PATIENCE).then_some(Err(NoHolder::NobodyHasIt(PATIENCE)))
     }
 
     /// Waits for a further answer that names holders, while a fetch is running.
@@ -149,7 +168,7 @@ impl Answers {
                 // The inquiry's owner ends the fetch as well.
                 std::future::pending().await
             }
-            let LeaderAnswer { unanswered, holders } = self.latest.borrow_and_update().clone();
+            let LeaderAnswer { unanswered, holders, .. } = self.latest.borrow_and_update().clone();
             if !unanswered && !holders.is_empty() {
                 return holders;
             }
@@ -169,7 +188,40 @@ mod tests {
         vec![(Holder { node, addresses: Vec::new() }, true)]
     }
 
-    #[tokio::test]
+    /// Waits on a leader that first names no holder, then reacts to each repeated question. Returns the end, and its second.
+    async fn wait_on(leader: impl Fn(&Inquiry, u64)) -> (Result<NextStep, NoHolder>, u64) {
+        let (inquiry, began) = (Inquiry::default(), Instant::now());
+        let mut answers = inquiry.answers();
+        inquiry.answered(Vec::new());
+        loop {
+            match (answers.next().await, began.elapsed().as_secs()) {
+                (Ok(NextStep::AskAgain), second) => leader(&inquiry, second),
+                end => return end,
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn blob_is_lost_only_if_one_leader_keeps_saying_so() {
+        let lost = Err(NoHolder::NobodyHasIt(PATIENCE));
+        assert_eq!(wait_on(|inquiry, _| inquiry.answered(Vec::new())).await, (lost.clone(), 5));
+        assert_eq!(wait_on(|_, _| {}).await, (Err(NoHolder::Leaderless(LEADERLESS_MAX)), 30));
+        let late = |inquiry: &Inquiry, second| {
+            if second >= 10 {
+                inquiry.answered(Vec::new());
+            }
+        };
+        assert_eq!(wait_on(late).await, (lost.clone(), 13));
+        let replaced = |inquiry: &Inquiry, second| {
+            if second == 4 {
+                inquiry.asked_anew();
+            }
+            inquiry.answered(Vec::new());
+        };
+        assert_eq!(wait_on(replaced).await, (lost, 9));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn blob_location_request_repeats_until_a_source_is_named() {
         let inquiry = Inquiry::default();
         let mut answers = inquiry.answers();
@@ -188,7 +240,7 @@ mod tests {
         assert_eq!(answers.next().await, Err(NoHolder::Stopped));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn blob_location_is_requested_again_after_all_sources_fail() {
         let inquiry = Inquiry::default();
         inquiry.answered(holders());
@@ -209,7 +261,7 @@ mod tests {
         assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())), "it came in between");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn download_learns_of_more_sources_from_a_later_reply_of_the_leader() {
         let inquiry = Inquiry::default();
         inquiry.answered(Vec::new());
