@@ -141,7 +141,7 @@ pub async fn run(
         Programs::open(store, agent.platform.clone(), plane.as_ref().map(Plane::fetcher));
     let programs = programs.map_err(RunError::Programs)?;
     let worker: WorkerId = agent.worker;
-    let shared = blobs.clone();
+    let (shared, meter) = (blobs.clone(), Meter::new(&launch));
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
     let (mut pool, executors) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
@@ -151,7 +151,7 @@ pub async fn run(
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
         pool,
-        meter: Meter::default(),
+        meter,
         executors,
         programs,
         blobs,

@@ -130,8 +130,9 @@ async fn stored_programs_run_as_they_should() {
     let segment = Segment::parse(segment).unwrap();
     let (tag, bytes) = segment.value(0).unwrap();
     let user = user.map_or_else(|| rustix::process::getuid().as_raw(), |(user, _)| user);
-    let expected =
-        format!("{user} my-program false mine true Some(0) {}", (niceness() + 10).min(19));
+    let starts_low = root && !allhands_store::priority::can_lower_other_users();
+    let niceness = (niceness() + if starts_low { 10 } else { 0 }).min(19);
+    let expected = format!("{user} my-program false mine true Some(0) {niceness}");
     assert_eq!((tag, String::from_utf8_lossy(&bytes[8..])), (DONE, expected.into()));
 
     let unfinished = directory.path().join("x1");

@@ -1,29 +1,65 @@
-//! Lowers the processor priority of a daemon's tasks and transfers.
+//! Lowers the processor priority of a daemon's transfers, and of its executors that compute.
 //!
 //! They can keep hundreds of threads runnable. At an equal priority, a heartbeat of a worker or coordinator on the same machine
-//! waits behind all of them, and a leader is replaced after 0.6 s. Tasks and transfers have the same priority, so neither starves
-//! the other.
+//! waits behind all of them, and a leader is replaced after 0.6 s. Both get the same priority, so neither starves the other.
+//! Executors whose tasks mostly wait delay nobody, and would only wake later.
 
-use rustix::process::{getpid, getpriority_process, setpriority_process};
-use rustix::thread::gettid;
+use rustix::process::{Pid, getpid, getpriority_process, setpriority_pgrp, setpriority_process};
+use rustix::thread::{CapabilitySet, capabilities, gettid};
 
-/// The default of `nice`: a ninth of the weight. At 5, sleeping tasks wake sooner on a saturated machine, but 128 workers
-/// that fetch a program beside the coordinators unseat the leader.
+/// The default of `nice`: a ninth of the weight. At 5, 128 workers that fetch a program beside the coordinators unseat the leader.
 const NICENESS: i32 = 10;
 
 /// Puts the calling thread below its process's main thread. Threads and processes that it starts inherit that.
 pub fn lower() {
     // On Linux a niceness belongs to one thread. A sandbox may refuse the calls, which costs only the precedence.
-    if let Ok(main) = getpriority_process(Some(getpid())) {
-        _ = setpriority_process(Some(gettid()), main + NICENESS);
+    if let Some(low) = low() {
+        _ = setpriority_process(Some(gettid()), low);
     }
+}
+
+/// Does the same for all threads of the process group that `leader` leads, unless the leader is that low already.
+pub fn lower_group(leader: Pid) {
+    if let Some(low) = low()
+        && getpriority_process(Some(leader)).is_ok_and(|niceness| niceness < low)
+    {
+        _ = setpriority_pgrp(Some(leader), low);
+    }
+}
+
+/// Whether [`lower_group`] works on processes of other users. Root in a container usually lacks that capability.
+pub fn can_lower_other_users() -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_NICE))
+}
+
+fn low() -> Option<i32> {
+    Some((getpriority_process(Some(getpid())).ok()? + NICENESS).min(19))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
     use std::thread;
 
     use super::*;
+
+    #[test]
+    fn lowering_a_group_affects_all_its_processes_and_raises_none() {
+        let start = |group| Command::new("cat").stdin(Stdio::piped()).process_group(group).spawn();
+        let mut first = start(0).unwrap();
+        let leader = Pid::from_child(&first);
+        let mut second = start(leader.as_raw_pid()).unwrap();
+        let niceness = || getpriority_process(Some(Pid::from_child(&second))).unwrap();
+        let before = niceness();
+        lower_group(leader);
+        assert_eq!(niceness(), (before + NICENESS).min(19));
+        setpriority_pgrp(Some(leader), 19).unwrap();
+        lower_group(leader);
+        assert_eq!(niceness(), 19);
+        first.wait().unwrap();
+        second.wait().unwrap();
+    }
 
     #[test]
     fn lowering_affects_only_the_calling_thread_and_does_not_add_up() {

@@ -23,13 +23,14 @@ struct Request {
 }
 
 impl Spawner {
-    /// A daemon's executors get a lower priority. Those of an embedded cluster keep their program's, as joblib's do.
+    /// Executors start at a lower priority if the meter cannot lower them once they compute.
     pub(super) fn start(launch: &Launch) -> io::Result<Self> {
-        let is_daemon = matches!(launch, Launch::Stored(_));
+        let starts_low = matches!(launch, Launch::Stored(stored) if stored.users.any().is_some())
+            && !priority::can_lower_other_users();
         // Unbounded, but it holds at most one request per executor.
         let (requests, received) = mpsc::channel::<Request>();
         std::thread::Builder::new().name("allhands-spawner".into()).spawn(move || {
-            if is_daemon {
+            if starts_low {
                 priority::lower();
             }
             for Request { mut command, reply } in received {

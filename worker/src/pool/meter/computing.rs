@@ -1,0 +1,59 @@
+//! Tells executors whose tasks compute from those whose tasks mostly wait.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use allhands_common::id::ExecutorId;
+use allhands_scheduler::ExecutorSample;
+use tokio::time::Instant;
+
+/// An executor computes once it has used this much processor time within [`WINDOW`]. That is half a percent of a core, because it
+/// may get little more on an overloaded machine.
+const CPU_US: u64 = 50_000;
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// For each executor, when its window began and its processor time then.
+#[derive(Debug, Default)]
+pub(super) struct Computing(BTreeMap<ExecutorId, (Instant, u64)>);
+
+impl Computing {
+    /// The executors that compute, as of this sample.
+    pub(super) fn find(&mut self, now: Instant, executors: &[ExecutorSample]) -> Vec<ExecutorId> {
+        let (before, mut computing) = (std::mem::take(&mut self.0), Vec::new());
+        for one in executors {
+            let start = before.get(&one.executor).copied();
+            if start.is_some_and(|(_, cpu_us)| one.cpu_us >= cpu_us + CPU_US) {
+                computing.push(one.executor);
+            }
+            // A window begins during a task, so the start of the process does not count.
+            let next = (!one.running.is_empty()).then_some((now, one.cpu_us));
+            let start = start.filter(|(at, _)| now < *at + WINDOW).or(next);
+            self.0.extend(start.map(|start| (one.executor, start)));
+        }
+        computing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The second in which an executor is found that takes 900 ms to start, and then so much in each second.
+    fn found_at(cpu_ms: u64) -> Option<u64> {
+        let (mut computing, began) = (Computing::default(), Instant::now());
+        (0..100).find(|&second| {
+            let one = ExecutorSample {
+                executor: ExecutorId(0),
+                memory_bytes: 0,
+                cpu_us: (second.min(1) * 900 + second * cpu_ms) * 1000,
+                running: vec![Default::default(); second.min(1) as usize],
+            };
+            !computing.find(began + Duration::from_secs(second), &[one]).is_empty()
+        })
+    }
+
+    #[test]
+    fn executor_with_a_hundredth_of_a_core_computes_but_a_waiting_one_never_does() {
+        assert_eq!([1000, 10, 2].map(found_at), [Some(2), Some(6), None]);
+    }
+}

@@ -1,0 +1,170 @@
+//! Finds the processes that descend from executors. Not every kernel lists a process's children.
+//!
+//! Process ids are given out in order, so a search usually probes only those since the last one. A listing of `/proc` takes
+//! milliseconds on a machine with many processes.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::thread::gettid;
+
+use super::process::Stat;
+
+/// The interval between searches, unless memory is short.
+pub(super) const SEARCH_EVERY: Duration = Duration::from_millis(200);
+
+/// With more new ids than this, a listing is cheaper.
+const PROBES_MAX: i32 = 4096;
+
+/// After a longer pause the ids may have wrapped around unnoticed.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct Descendants {
+    /// Whether [`newest_id`] is true. Some sandboxes invent it.
+    has_counter: bool,
+    /// Examined processes, each with the executor that it descends from.
+    ancestors: BTreeMap<i32, Option<i32>>,
+    /// The descendants of each executor that has any.
+    families: BTreeMap<i32, Vec<i32>>,
+    searched_at: Option<Instant>,
+    /// The newest ids at the last two searches. An id is probed twice, because it is taken before its process appears.
+    probed: Option<[i32; 2]>,
+}
+
+impl Descendants {
+    pub(super) fn new() -> Self {
+        let (ancestors, families, searched_at, probed) = Default::default();
+        Self { has_counter: has_counter(), ancestors, families, searched_at, probed }
+    }
+
+    pub(super) fn of(&self, executor: i32) -> &[i32] {
+        self.families.get(&executor).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn is_search_due(&self) -> bool {
+        self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_EVERY)
+    }
+
+    pub(super) fn search(&mut self, executors: &[i32]) {
+        let probed = self.probed;
+        let Some(processes) = self.probe(executors).or_else(all_processes) else {
+            // No descriptor is free. The next search covers these ids too.
+            self.probed = probed;
+            return;
+        };
+        self.searched_at = Some(Instant::now());
+        self.families.clear();
+        let before = std::mem::take(&mut self.ancestors);
+        for process in processes {
+            let ancestor = before.get(&process).copied().unwrap_or_else(|| {
+                // An orphan keeps its group, and a process with a group of its own keeps its parent.
+                let Stat { parent, group, .. } = Stat::of(process)?;
+                let of_parent = || self.ancestors.get(&parent).or_else(|| before.get(&parent));
+                let direct = [group, parent].into_iter().find(|id| executors.contains(id));
+                direct.or_else(|| *of_parent()?)
+            });
+            self.ancestors.insert(process, ancestor);
+            if let Some(ancestor) = ancestor.filter(|ancestor| *ancestor != process) {
+                self.families.entry(ancestor).or_default().push(process);
+            }
+        }
+    }
+
+    /// The known descendants that still exist, then the new processes. `None` if only a listing can tell.
+    fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
+        let newest = self.has_counter.then(newest_id)??;
+        let [from, last] = match self.probed {
+            Some(probed) => probed,
+            None => [*executors.iter().min()?, *executors.iter().max()?],
+        };
+        self.probed = Some([last, newest]);
+        let is_recent = self.searched_at.is_none_or(|at| at.elapsed() < PAUSE_MAX);
+        if !is_recent || ![from, last, newest].is_sorted() || newest - from > PROBES_MAX {
+            return None;
+        }
+        let new = from + 1..newest + 1;
+        let known = self.families.values().flatten().copied().filter(|id| !new.contains(id));
+        let ids = known.chain(new.clone());
+        let found: Option<Vec<_>> = ids.map(|id| Some(is_process(id)?.then_some(id))).collect();
+        Some(found?.into_iter().flatten().collect())
+    }
+}
+
+fn all_processes() -> Option<Vec<i32>> {
+    let entries = fs::read_dir("/proc").ok()?.flatten();
+    Some(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// False for the further threads of a process, which `/proc` would describe like the process. `None` if the system cannot tell.
+fn is_process(id: i32) -> Option<bool> {
+    match pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()) {
+        Ok(_) => Some(true),
+        Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => Some(false),
+        Err(_) => None,
+    }
+}
+
+/// The id of the process or thread that was started last.
+fn newest_id() -> Option<i32> {
+    fs::read_to_string("/proc/loadavg").ok()?.split_whitespace().last()?.parse().ok()
+}
+
+fn has_counter() -> bool {
+    let before = newest_id();
+    let thread = thread::Builder::new().spawn(|| gettid().as_raw_pid());
+    let id = thread.ok().and_then(|thread| thread.join().ok());
+    before < id && id <= newest_id()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn probing_and_listing_both_follow_a_child_from_its_start_to_its_end() {
+        for has_counter in [has_counter(), false] {
+            let script = "read -r _; setsid sh -c 'echo $$; read -r _'; echo 0; read -r _";
+            let mut command = Command::new("sh");
+            command.args(["-c", script]).process_group(0);
+            let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            let executor = Pid::from_child(&shell).as_raw_pid();
+            let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
+            let mut step = || {
+                writeln!(shell.stdin.as_ref().unwrap()).unwrap();
+                lines.next().unwrap().unwrap().parse::<i32>().unwrap()
+            };
+            let mut descendants = Descendants { has_counter, ..Descendants::new() };
+            let mut search = || {
+                descendants.search(&[executor]);
+                descendants.of(executor).to_vec()
+            };
+            assert!(search().is_empty());
+            let child = step();
+            assert_eq!([search(), search(), search()], [[child]; 3]);
+            step();
+            assert!(search().is_empty());
+            shell.wait().unwrap();
+        }
+    }
+
+    #[test]
+    fn thread_does_not_count_as_a_process() {
+        assert_eq!(is_process(rustix::process::getpid().as_raw_pid()), Some(true));
+        let thread = thread::spawn(|| is_process(gettid().as_raw_pid()));
+        assert_eq!(thread.join().unwrap(), Some(false));
+    }
+
+    #[test]
+    fn wrapped_ids_cause_a_listing() {
+        let mut descendants = Descendants { probed: Some([i32::MAX; 2]), ..Descendants::new() };
+        assert_eq!([descendants.probe(&[1]), descendants.probe(&[1])], [None, None]);
+    }
+}
