@@ -1,5 +1,5 @@
 //! The data plane serves chunks to workers, [fetches](super::fetching) long results from them, and has the direct links.
-//! It has its own endpoint and thread, so that calls never wait behind bulk data. Both start on first use.
+//! It has its own endpoint and threads, so that calls never wait behind bulk data. Both start on first use.
 //!
 //! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
 //! ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)). The program dials the worker, which requests
@@ -21,13 +21,12 @@ use allhands_common::id::ClusterId;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
 use allhands_common::net::identity::Identity;
-use allhands_common::net::local;
 use allhands_common::net::place::Place;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::neighbours::Neighbours;
-use allhands_transfer::node::{Options, Transfer};
+use allhands_transfer::node::{Options, Transfer, runtime_builder};
 use allhands_transfer::store::Hold;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -48,7 +47,7 @@ const DIALS_MAX: usize = 64;
 /// Most workers waiting to be dialled. A worker whose request is dropped asks again.
 const WANTED_MAX: usize = 1024;
 
-/// How long the thread may take to shut down.
+/// How long the node may take to shut down.
 const GOODBYE: Duration = Duration::from_millis(500);
 
 /// An order to connect to a worker, or to the relay.
@@ -70,7 +69,7 @@ pub struct DataPlane {
     trees: Trees,
 }
 
-/// The data plane's thread. Dropping this stops it.
+/// The data plane's threads. Dropping this stops them.
 #[derive(Debug)]
 struct Node {
     stop: Option<oneshot::Sender<()>>,
@@ -143,7 +142,7 @@ impl DataPlane {
         &self.session
     }
 
-    /// Stops the thread.
+    /// Stops the threads.
     pub fn end(&self) {
         self.trees.end();
         drop(self.started.lock().unwrap_or_else(PoisonError::into_inner).take());
@@ -163,7 +162,7 @@ impl Node {
         std::thread::Builder::new()
             .name("allhands-data".into())
             .spawn(move || {
-                let lived = local::run(async move {
+                let node = async move {
                     let cluster = identity.own().cluster;
                     match Endpoint::bind_bulk_to_dial(identity, &places) {
                         Ok(endpoint) => {
@@ -174,7 +173,11 @@ impl Node {
                         }
                         Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
                     }
-                });
+                };
+                // This thread only owns the runtime, whose drop blocks.
+                let lived = runtime_builder()
+                    .build()
+                    .and_then(|runtime| Ok(runtime.block_on(runtime.spawn(node))?));
                 if let Err(error) = lived {
                     tracing::error!(%error, "the thread that serves data to workers has exited");
                 }

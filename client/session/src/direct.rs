@@ -1,4 +1,4 @@
-//! Direct links to workers, on the connections and the thread of the [`data_plane`](super::data_plane).
+//! Direct links to workers, on the connections and the threads of the [`data_plane`](super::data_plane).
 //! [`Client`](allhands_scheduler::client::Client) decides what they carry.
 
 use std::collections::BTreeMap;

@@ -135,20 +135,22 @@ impl core::fmt::Debug for DynStore {
     }
 }
 
-/// Builds a runtime for a node in a process that has other work too. It has threads of its own at a lower priority, so that
-/// transfers delay no heartbeat, and a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks
+/// Prepares a runtime for a node, with a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks
 /// and hashing.
+pub fn runtime_builder() -> Builder {
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(cores.div_ceil(2).min(BULK_SOCKETS_MAX));
+    builder.thread_name("allhands-chunks").enable_all();
+    builder
+}
+
+/// Builds a daemon's runtime for a node. Its threads have a lower priority, so that transfers delay no heartbeat.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
-    let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    Builder::new_multi_thread()
-        .worker_threads(cores.div_ceil(2).min(BULK_SOCKETS_MAX))
-        .thread_name("allhands-chunks")
-        .on_thread_start(allhands_store::priority::lower)
-        .enable_all()
-        .build()
+    runtime_builder().on_thread_start(allhands_store::priority::lower).build()
 }
 
 impl Transfer {
@@ -194,17 +196,12 @@ impl Transfer {
     }
 
     /// As [`Self::fetch`], from holders that may be trailing others themselves. All of them fetch from front to back, so a
-    /// chunk is passed on as soon as it arrives. No other node is asked. Afterwards idle connections to workers among them
-    /// are closed: each blob has other holders, and a connection costs ten packets a second.
+    /// chunk is passed on as soon as it arrives. No other node is asked.
     ///
     /// # Errors
     /// As [`Self::fetch`].
     pub async fn trail(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
-        let holders = fetch.holders.iter().map(|(holder, _)| holder.node.clone()).collect();
-        let fetched = self.want(fetch, true).await;
-        // Fails only if the loop has ended.
-        let _ = self.inputs.send(Input::Trailed(holders)).await;
-        fetched
+        self.want(fetch, true).await
     }
 
     async fn want(&self, fetch: Fetch, trails: bool) -> Result<Fetched, FetchError> {

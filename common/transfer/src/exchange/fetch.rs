@@ -137,6 +137,10 @@ impl Fetcher {
         self.wake
     }
 
+    pub(super) fn has_holder(&self, peer: Peer) -> bool {
+        self.blobs.values().any(|blob| blob.holders.contains_key(&peer))
+    }
+
     /// Handles timeouts, issues all requests that the limits allow, and computes the next deadline.
     pub(super) fn pump(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
         self.overdue(config, now, out);

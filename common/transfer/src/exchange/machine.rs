@@ -4,7 +4,7 @@ use allhands_common::time::Instant;
 
 use super::fetch::Fetcher;
 use super::serve::Server;
-use super::{Action, Config, Event};
+use super::{Action, Config, Event, Peer};
 
 /// The deterministic machine behind a node's chunk transfers. See the [module](super).
 #[derive(Debug)]
@@ -76,6 +76,11 @@ impl Exchange {
     /// When [`Event::Tick`] is due, if nothing else happens before.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.fetcher.next_deadline().into_iter().chain(self.server.next_deadline()).min()
+    }
+
+    /// Whether a running fetch counts `peer` among its holders.
+    pub fn fetches_from(&self, peer: Peer) -> bool {
+        self.fetcher.has_holder(peer)
     }
 
     /// Checks all invariants, for tests and simulation.

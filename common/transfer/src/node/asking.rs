@@ -57,6 +57,8 @@ pub(super) enum HolderAnswer {
 pub(super) enum HolderLinkError {
     #[error("the other side ended the link")]
     Ended,
+    #[error("the link was idle")]
+    Idle,
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error(transparent)]

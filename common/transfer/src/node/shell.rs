@@ -2,6 +2,7 @@
 
 mod act;
 mod expected;
+mod idle;
 mod input;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +11,6 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, chunks_of};
 use allhands_common::chain::chain;
-use allhands_common::net::access::Role;
-use allhands_common::net::cause::CloseCode;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::Applicant;
@@ -24,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::expected::ExpectedClients;
+use self::idle::Sweeper;
 use super::asking::{HolderAnswer, HolderLinkError};
 use super::error::FetchError;
 use super::jobs::{Opened, Store, WriteResult};
@@ -56,7 +56,6 @@ pub(super) struct NewWant {
 pub(super) enum Input {
     Want(Box<NewWant>),
     Unwant(Want),
-    Trailed(Vec<Node>),
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     Connected(Connection),
     Disconnected(Peer),
@@ -152,6 +151,7 @@ pub(super) struct Shell {
     start: Instant,
     exchange: Exchange,
     peers: Peers,
+    sweeper: Sweeper,
     requests: Requests,
     blobs: BTreeMap<BlobId, BlobWaiters>,
     asking: BTreeMap<Peer, Asking>,
@@ -193,6 +193,7 @@ impl Shell {
             reports,
             start: Instant::now(),
             peers: Peers::default(),
+            sweeper: Sweeper::default(),
             requests: Requests::default(),
             blobs: BTreeMap::new(),
             asking: BTreeMap::new(),
@@ -219,6 +220,7 @@ impl Shell {
         loop {
             let due = self.exchange.next_deadline();
             let due = due.map(|due| self.start + due.since(time::Instant(0)));
+            let sweep = self.sweeper.due;
             tokio::select! {
                 input = queue.recv() => match input {
                     Some(input) => self.take(input),
@@ -226,6 +228,9 @@ impl Shell {
                 },
                 () = sleep_until(due.unwrap_or(self.start)), if due.is_some() => {
                     self.tell(Event::Tick);
+                }
+                () = sleep_until(sweep.unwrap_or(self.start)), if sweep.is_some() => {
+                    self.close_idle_connections();
                 }
                 () = stop.cancelled() => break,
             }
@@ -255,18 +260,6 @@ impl Shell {
         }
         for event in failed {
             self.tell(event);
-        }
-    }
-
-    /// Closes the connection to a worker, unless either side may be using it. Workers can dial each other again, whereas a relay
-    /// may depend on a connection that it has not used yet.
-    fn close_if_idle(&self, node: &Node) {
-        if let Some(peer) = self.peers.numbered(node).filter(|_| node.role == Role::Worker)
-            && self.blobs.is_empty()
-            && !self.askers.contains_key(&peer)
-            && let Some((_, _, Some(connection))) = self.peers.route_to(peer)
-        {
-            connection.close(CloseCode::Done, "nothing is left to download");
         }
     }
 

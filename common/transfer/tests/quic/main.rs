@@ -54,18 +54,18 @@ async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_in_a_chain_of_downloaders_closes_its_connection_after_each_download() {
+async fn workers_close_their_idle_connections_and_dial_again_for_the_next_blob() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
     let connection = to.transfer.dial(&to.endpoint, &from.holder).await.unwrap();
-    for bytes in [MIB, 3 * MIB] {
-        let content = content(bytes);
-        let blob = source.put(&content);
-        let _fetched = to.transfer.trail(blob.fetch(&[&from])).await.unwrap();
-        assert!(*sink.bytes(blob.blob) == *content);
-        connection.closed().await;
-    }
+    to.transfer.trail(source.put(&content(MIB)).fetch(&[&from])).await.unwrap();
+    from.fetch(sink.put(&content(7)), &[&to]).await.unwrap();
+    connection.closed().await;
+    let content = content(3 * MIB);
+    let blob = source.put(&content);
+    let _fetched = to.fetch(blob, &[&from]).await.unwrap();
+    assert!(*sink.bytes(blob.blob) == *content);
 }
 
 #[tokio::test(flavor = "multi_thread")]

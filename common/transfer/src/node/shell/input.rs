@@ -33,7 +33,6 @@ impl Shell {
                 self.blobs.retain(|_, blob| !blob.waiters.is_empty());
                 self.tell(Event::Unwant { want });
             }
-            Input::Trailed(holders) => holders.iter().for_each(|node| self.close_if_idle(node)),
             Input::Holders { blob, holders } => {
                 if let Some(awaited) = self.blobs.get_mut(&blob) {
                     awaited.expected.add(&holders);
@@ -43,6 +42,7 @@ impl Shell {
             }
             Input::Connected(connection) => {
                 let peer = self.peers.of_connection(&connection);
+                self.sweeper.add(self.endpoint.identity().own().role, peer, &connection);
                 let (counter, inputs) = (self.counter.clone(), self.inputs.clone());
                 self.tasks.spawn(serving::connection(peer, connection, counter, inputs));
                 self.undialled.remove(&peer);
@@ -68,6 +68,7 @@ impl Shell {
             }
             Input::Answered { peer, link, answer } => {
                 if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
+                    self.sweeper.note_answer(peer);
                     match answer {
                         HolderAnswer::Chunk { request, pieces } => {
                             self.chunk_came(peer, request, pieces)

@@ -1,0 +1,77 @@
+//! Closes idle connections between workers.
+//!
+//! Each blob has other holders, so in time every worker would exchange keep-alives with every other. Workers can dial each other
+//! again. Connections with programs and relays stay: those may depend on one that they have not used yet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use allhands_common::net::access::Role;
+use allhands_common::net::cause::CloseCode;
+use allhands_common::net::connection::Connection;
+use tokio::time::Instant;
+
+use super::{HolderLinkError, Shell};
+use crate::exchange::Peer;
+
+/// A connection is closed after one to two of these without an answer. Its keep-alives have then cost as much as a handshake.
+const SWEEP_EVERY: Duration = Duration::from_millis(1500);
+
+/// Sweeps that spare a new connection. The first request of an overloaded dialler may be late.
+const FIRST_SWEEPS: u32 = 20;
+
+/// A worker's connections with other workers.
+#[derive(Debug, Default)]
+pub(super) struct Sweeper {
+    peers: BTreeMap<Peer, Connected>,
+    pub(super) due: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct Connected {
+    /// Two, if both sides have dialled at once.
+    connections: Vec<Connection>,
+    /// How many more sweeps spare them.
+    sweeps_left: u32,
+}
+
+impl Sweeper {
+    pub(super) fn add(&mut self, own: Role, peer: Peer, connection: &Connection) {
+        if own == Role::Worker && connection.peer().role == Role::Worker {
+            let connected = self.peers.entry(peer).or_default();
+            connected.connections.push(connection.clone());
+            connected.sweeps_left = FIRST_SWEEPS;
+            self.due.get_or_insert_with(|| Instant::now() + SWEEP_EVERY);
+        }
+    }
+
+    pub(super) fn note_answer(&mut self, peer: Peer) {
+        if let Some(connected) = self.peers.get_mut(&peer) {
+            connected.sweeps_left = 1;
+        }
+    }
+}
+
+impl Shell {
+    /// Ends this node's unused links. The side that ends its link last closes the connection.
+    pub(super) fn close_idle_connections(&mut self) {
+        let mut peers = std::mem::take(&mut self.sweeper.peers);
+        peers.retain(|peer, Connected { connections, sweeps_left }| {
+            if *sweeps_left > 0 {
+                *sweeps_left -= 1;
+            } else if !self.exchange.fetches_from(*peer) {
+                if let Some(asking) = self.asking.get(peer) {
+                    asking.task.abort();
+                    self.asking_ended(*peer, asking.link, &HolderLinkError::Idle);
+                }
+                if !self.askers.contains_key(peer) {
+                    connections.iter().for_each(|one| one.close(CloseCode::Done, "idle"));
+                }
+            }
+            connections.retain(|one| one.close_cause().is_none());
+            !connections.is_empty()
+        });
+        let due = (!peers.is_empty()).then(|| Instant::now() + SWEEP_EVERY);
+        self.sweeper = Sweeper { peers, due };
+    }
+}
