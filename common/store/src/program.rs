@@ -22,6 +22,7 @@ use allhands_common::program::{Piece, ProgramId};
 use bytes::Bytes;
 
 use crate::blobs::Verified;
+use crate::buffer::Buffer;
 
 /// How many of the newest programs are searched for equal chunks. Each is read and hashed for that.
 const EARLIER_MAX: usize = 4;
@@ -75,13 +76,13 @@ pub fn encoded(manifest: &Manifest) -> io::Result<Bytes> {
 /// # Errors
 /// It cannot be read, or there is none.
 pub fn chunk_of(file: &File, chunk: u32) -> io::Result<Bytes> {
-    let mut bytes = vec![0; CHUNK_BYTES as usize];
-    let length = read_up_to(file, &mut bytes, offset_of(chunk))?;
-    bytes.truncate(length);
-    if bytes.is_empty() {
+    let mut buffer = Buffer::take();
+    let length = read_up_to(file, buffer.sized(CHUNK_BYTES.into()), offset_of(chunk))?;
+    if length == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok(bytes.into())
+    buffer.sized(length as u64);
+    Ok(buffer.freeze())
 }
 
 /// A program that is being assembled from chunks, in any order and by any thread.
@@ -259,7 +260,8 @@ fn copy_equal(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) 
 
 /// Reads a file chunk by chunk, until `each` returns false. Returns the bytes read.
 fn each_chunk(file: &File, mut each: impl FnMut(&[u8]) -> io::Result<bool>) -> io::Result<u64> {
-    let mut buffer = vec![0; CHUNK_BYTES as usize];
+    let mut buffer = Buffer::take();
+    buffer.sized(CHUNK_BYTES.into());
     let mut at = 0;
     loop {
         let have = read_up_to(file, &mut buffer, at)?;
