@@ -36,6 +36,8 @@ enum Workload {
     Memory,
     /// The core alone, with workers that execute nothing.
     Scheduler,
+    /// The core with `--workers` real agents, in virtual time: what a leader of thousands would have to do.
+    Fleet,
     /// Means of slices of an array that tasks map; beside it threads of one process.
     Array,
     /// Putting an array into a chunk store; beside it hashing and writing alone.

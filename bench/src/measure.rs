@@ -59,6 +59,9 @@ pub(crate) struct Line {
     /// The scheduler's time per range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) per_range_us: Option<f64>,
+    /// The log's commands for a second of one slot's work.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) commands_per_slot_s: Option<f64>,
     /// Bytes that one node sent, divided by the length of the blob.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sent_ratio: Option<f64>,

@@ -45,6 +45,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Workload::Startup => startup::run(arguments),
         Workload::Memory => memory::run(arguments),
         Workload::Scheduler => scheduler::run(arguments),
+        Workload::Fleet => scheduler::fleet::run(arguments),
         Workload::Array => array::run(arguments),
         Workload::Put => put::run(arguments),
         Workload::Transfer => transfer::run(arguments),

@@ -1,0 +1,182 @@
+//! The real state and dispatcher, with a log that applies at once and a client that has one batch.
+
+use std::collections::HashMap;
+
+use allhands_common::function::FunctionName;
+use allhands_common::id::{
+    BatchId, CoordinatorId, JobId, LogIndex, RequestId, SessionId, Term, WorkerId,
+};
+use allhands_common::limit::SEGMENT_TASKS_MAX;
+use allhands_common::policy::{BatchSpec, Function, Policy};
+use allhands_common::program::{Platform, Program, ProgramId};
+use allhands_common::segment::{DONE, SegmentBuilder};
+use allhands_common::time::Instant;
+use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
+use allhands_common::wire::worker::ToWorker;
+use allhands_scheduler::{Action, Command, Config, Dispatcher, Effect, Entry, Event, State};
+use bytes::Bytes;
+
+pub(super) const TERM: Term = Term(1);
+const SESSION: SessionId = SessionId([1; 16]);
+const BATCH: BatchId = BatchId([2; 16]);
+
+/// A leader's clock, and its links to workers.
+pub(super) trait World {
+    fn now(&self) -> Instant;
+    fn send(&mut self, worker: WorkerId, message: ToWorker);
+}
+
+pub(super) struct Leader<W> {
+    pub(super) world: W,
+    state: State,
+    dispatcher: Dispatcher,
+    /// Proposed, and not applied yet.
+    pub(super) commands: Vec<Command>,
+    pub(super) applied_commands: usize,
+    actions: Vec<Action>,
+    pub(super) segments: EmptySegments,
+    pub(super) over: bool,
+}
+
+impl<W: World> Leader<W> {
+    pub(super) fn new(world: W) -> Self {
+        let state = State::default();
+        let config = Config::new(CoordinatorId(1), TERM);
+        let dispatcher = Dispatcher::resume(config, Instant(0), &state);
+        let (commands, actions, segments) = Default::default();
+        Self {
+            world,
+            state,
+            dispatcher,
+            commands,
+            applied_commands: 0,
+            actions,
+            segments,
+            over: false,
+        }
+    }
+
+    pub(super) fn open_batch(&mut self, tasks: u32, batch_size: Option<u32>) {
+        let (session, batch) = (SESSION, BATCH);
+        self.step(say(FromClient::Attach { session, low: RequestId(0), batches: Vec::new() }));
+        self.commit();
+        let program = Program {
+            id: ProgramId([3; 32]),
+            bytes: 1,
+            platform: platform(),
+            name: "bench".into(),
+        };
+        self.step(say(FromClient::OpenJob {
+            request: RequestId(0),
+            program,
+            name: "bench".into(),
+            detached: None,
+        }));
+        self.commit();
+        let functions = vec![Function {
+            name: FunctionName { module: 0, offset: 0 },
+            label: "noop".into(),
+            returns: String::new(),
+            shape: 0,
+        }];
+        let policy = Policy { batch_size, ..Policy::default() };
+        let spec = BatchSpec { name: "noop".into(), functions, policy, env: Vec::new() };
+
+        let open = FromClient::OpenBatch {
+            batch,
+            sequence: 0,
+            call: 0,
+            job: JobId(0),
+            spec: spec.into(),
+            context: Bytes::new().into(),
+            tasks: 0,
+            segment: Bytes::new().into(),
+            sealed: false,
+            kept: false,
+            dependencies: Vec::new(),
+        };
+        self.step(say(open));
+        let mut first = 0;
+        while first < tasks {
+            let count = (tasks - first).min(SEGMENT_TASKS_MAX);
+            let segment = self.segments.of(count).into();
+            self.step(say(FromClient::Append {
+                batch,
+                first,
+                tasks: count,
+                segment,
+                dependencies: Vec::new(),
+            }));
+            first += count;
+        }
+        self.step(say(FromClient::Seal { batch, tasks }));
+        self.commit();
+    }
+
+    /// The client has read all outcomes so far.
+    pub(super) fn acknowledge(&mut self) {
+        self.step(say(FromClient::Acknowledge(vec![(BATCH, DONE_WITH_BATCH)])));
+        self.commit();
+    }
+
+    pub(super) fn step(&mut self, event: Event) {
+        self.dispatcher.handle(self.world.now(), &self.state, [event], &mut self.actions);
+        for action in self.actions.drain(..) {
+            match action {
+                Action::Propose(command) => self.commands.push(command),
+                Action::Welcome { worker } => {
+                    self.world.send(worker, ToWorker::Registered { term: TERM })
+                }
+                Action::Order { worker, number, orders } => {
+                    self.world.send(worker, ToWorker::Orders { term: TERM, number, orders });
+                }
+                Action::Tell { message: ToClient::Ended { .. }, .. } => self.over = true,
+                Action::Deliver { last, .. } => self.over |= last,
+                Action::Tell { .. }
+                | Action::Give { .. }
+                | Action::Holders { .. }
+                | Action::SourceChanged { .. }
+                | Action::PassOn { .. }
+                | Action::LookUp { .. }
+                | Action::Share { .. }
+                | Action::Echo { .. } => {}
+            }
+        }
+    }
+
+    /// Applies proposals until the dispatcher makes no more.
+    pub(super) fn commit(&mut self) {
+        while !self.commands.is_empty() {
+            let commands = std::mem::take(&mut self.commands);
+            self.applied_commands += commands.len();
+            let mut effects: Vec<Effect> = Vec::new();
+            let index = LogIndex(self.state.applied.0 + 1);
+            let at = self.state.at;
+            self.state.apply(index, Entry { at, commands }, &mut effects);
+            self.step(Event::Applied(effects));
+        }
+    }
+}
+
+fn say(message: FromClient) -> Event {
+    Event::Client { session: SESSION, owner: "bench".into(), message }
+}
+
+/// Segments of empty rows. They are reused, because building them is not the scheduler's work.
+#[derive(Default)]
+pub(super) struct EmptySegments(HashMap<u32, Bytes>);
+
+impl EmptySegments {
+    pub(super) fn of(&mut self, tasks: u32) -> Bytes {
+        let make = || {
+            let mut builder = SegmentBuilder::new(0);
+            (0..tasks).for_each(|_| builder.push(DONE, std::iter::once(&[][..])));
+            builder.finish()
+        };
+        self.0.entry(tasks).or_insert_with(make).clone()
+    }
+}
+
+pub(super) fn platform() -> Platform {
+    Platform { arch: "x86_64".into(), os: "linux".into(), glibc: None }
+}
