@@ -18,6 +18,12 @@ sim seeds="0..1000":
 transfer cases="300":
     CASES={{cases}} cargo test --workspace --test sim -- --include-ignored --nocapture
 
+# A rolling upgrade under load. `old` is a checkout of the last release.
+upgrade old:
+    cd {{old}} && cargo test --workspace --no-run
+    cargo test --workspace --no-run
+    tests/upgrade.sh {{old}}
+
 bench workload *args:
     cargo run --release -p allhands-bench -- {{workload}} {{args}}
 
