@@ -64,13 +64,8 @@ pub(super) struct TestWorker {
 
 /// Bytes that differ from chunk to chunk, and with the length.
 pub(super) fn content(bytes: usize) -> Vec<u8> {
-    let mut state = bytes as u64;
-    let words = std::iter::repeat_with(|| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (state >> 33) as u32
-    });
-    let mut content: Vec<u8> = words.take(bytes.div_ceil(4)).flat_map(u32::to_le_bytes).collect();
-    content.truncate(bytes);
+    let mut content = vec![0; bytes];
+    blake3::Hasher::new().update(&bytes.to_le_bytes()).finalize_xof().fill(&mut content);
     content
 }
 
@@ -135,6 +130,10 @@ impl TestCluster {
             }
         });
         let coordinators = running.collect::<Option<Vec<_>>>()?;
+        // A late founder copies the log before it votes. Until then the cluster cannot lose its leader.
+        for (coordinator, _) in &coordinators {
+            eventually(async || Some(coordinator.admitted().await)).unwrap();
+        }
         let places = members.into_iter().map(|(_, place)| place).collect();
         Some(Self { authority, dir, places, coordinators })
     }
