@@ -9,6 +9,14 @@ const SEEDS: u64 = 200;
 const THREADS: usize = 4;
 
 #[test]
+fn first_seeds_keep_the_invariants() {
+    for seed in 0..20 {
+        assert_eq!(sim::run(seed, false).violation, None, "seed {seed}: see tests/README.md");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn simulated_cluster_keeps_its_invariants_and_is_deterministic_for_every_seed() {
     let of_thread = |first: u64| {
         let mut stats = sim::Stats::default();

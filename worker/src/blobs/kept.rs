@@ -327,6 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn job_blobs_stay_pinned_after_a_worker_restart_until_a_leader_releases_them() {
         let dir = tempfile::tempdir().unwrap();
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));

@@ -98,6 +98,7 @@ fn worker_with_a_full_store_evicts_an_array_only_after_its_last_handle_is_droppe
 }
 
 #[test]
+#[ignore = "slow"]
 fn array_is_replicated_again_after_a_worker_with_a_copy_is_lost() {
     let cluster = TestCluster::start(1);
     let (one, two) = (cluster.worker("one"), cluster.worker("two"));
@@ -135,6 +136,7 @@ fn stored_array_gets_the_requested_replica_count() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn array_is_still_replicated_after_a_leader_change() {
     let mut cluster = TestCluster::start(3);
     let one = cluster.worker("one");

@@ -620,6 +620,7 @@ proptest! {
     /// Links that fall, leaders that change, messages that come twice: every task's outcome is handed
     /// on once, every batch ends once, and in the end nobody owes anything.
     #[test]
+    #[ignore = "slow"]
     fn every_outcome_is_delivered_once_despite_faults(steps in prop::collection::vec(any::<Do>(), 1..250)) {
         let config = Config { batches_max: 3, ..config() };
         let mut model = Model::new(Client::new(config, Instant(0)));

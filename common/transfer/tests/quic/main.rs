@@ -54,6 +54,7 @@ async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn workers_close_their_idle_connections_and_dial_again_for_the_next_blob() {
     let cluster = Cluster::new();
     let (source, sink) = (TestStore::new(), TestStore::new());

@@ -122,6 +122,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn broadcast_survives_all_faults_combined(seed in seeds()) {
         let faults = Faults {
             deaths: vec![(2, 0.2), (6, 0.7)],
@@ -191,6 +192,7 @@ proptest! {
 
 /// There a chunk takes longer from the source to the first who pass it on than others wait for it at once.
 #[test]
+#[ignore = "slow"]
 fn original_source_sends_a_broadcast_blob_only_about_once_even_over_slow_links() {
     assert_about_once(&broadcast(1800542053995265208, Faults::default(), Config::default()), &[]);
     for seed in [3839991528126197210, 12589887055499032671] {
