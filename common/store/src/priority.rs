@@ -38,28 +38,9 @@ fn low() -> Option<i32> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::CommandExt as _;
-    use std::process::{Command, Stdio};
     use std::thread;
 
     use super::*;
-
-    #[test]
-    fn lowering_a_group_affects_all_its_processes_and_raises_none() {
-        let start = |group| Command::new("cat").stdin(Stdio::piped()).process_group(group).spawn();
-        let mut first = start(0).unwrap();
-        let leader = Pid::from_child(&first);
-        let mut second = start(leader.as_raw_pid()).unwrap();
-        let niceness = || getpriority_process(Some(Pid::from_child(&second))).unwrap();
-        let before = niceness();
-        lower_group(leader);
-        assert_eq!(niceness(), (before + NICENESS).min(19));
-        setpriority_pgrp(Some(leader), 19).unwrap();
-        lower_group(leader);
-        assert_eq!(niceness(), 19);
-        first.wait().unwrap();
-        second.wait().unwrap();
-    }
 
     #[test]
     fn lowering_affects_only_the_calling_thread_and_does_not_add_up() {

@@ -1,15 +1,17 @@
-//! What needs another process: that is each test again. They are apart from the others, in whose files a process would
+//! What needs another process: mostly that is the test again. They are apart from the others, in whose files a process would
 //! have a share until it has begun.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::process::ExitStatusExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, Stdio};
 
 use allhands_store::cell::{Cell, Running};
 use allhands_store::map::{FileRange, say_when_cut};
+use allhands_store::priority::lower_group;
+use rustix::process::{Pid, getpriority_process, setpriority_pgrp};
 
 /// Says to a test that it is the other process.
 const CHILD: &str = "ALLHANDS_STORE_TEST_CHILD";
@@ -62,4 +64,21 @@ fn process_that_reads_a_truncated_memory_mapped_file_dies_with_an_explanation() 
     let words = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(libc::SIGBUS), "{words}");
     assert_eq!(words.matches("The file behind a shared array was truncated").count(), 1, "{words}");
+}
+
+#[test]
+fn lowering_a_group_affects_all_its_processes_and_raises_none() {
+    let start = |group| Command::new("cat").stdin(Stdio::piped()).process_group(group).spawn();
+    let mut first = start(0).unwrap();
+    let leader = Pid::from_child(&first);
+    let mut second = start(leader.as_raw_pid()).unwrap();
+    let niceness = || getpriority_process(Some(Pid::from_child(&second))).unwrap();
+    let before = niceness();
+    lower_group(leader);
+    assert_eq!(niceness(), (before + 10).min(19));
+    setpriority_pgrp(Some(leader), 19).unwrap();
+    lower_group(leader);
+    assert_eq!(niceness(), 19);
+    first.wait().unwrap();
+    second.wait().unwrap();
 }
