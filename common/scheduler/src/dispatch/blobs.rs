@@ -17,7 +17,6 @@ mod locations;
 pub(super) mod needs;
 mod offers;
 mod relay;
-mod results;
 mod sessions;
 pub(super) mod unfetched;
 mod view;
@@ -27,7 +26,7 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::id::{BatchId, BlobId, SessionId, WorkerId};
+use allhands_common::id::{BlobId, SessionId, WorkerId};
 use allhands_common::limit::{HOLDERS_NAMED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
 use allhands_common::role::Role;
 use allhands_common::time::Instant;
@@ -38,7 +37,7 @@ use allhands_common::wire::worker::StoreInfo;
 use super::clients::Clients;
 use super::handlers::BlobHandler;
 use crate::sorted::{SortedMap, SortedSet};
-use crate::{Action, Asker, State};
+use crate::{Action, Asker};
 use keeps::ClaimedBlob;
 use locations::ChunkLocations;
 use needs::Needs;
@@ -64,8 +63,6 @@ pub(super) struct Blobs {
     offers: SortedMap<SessionId, Offers>,
     /// The blobs that each session has asked for.
     session_wants: SortedMap<SessionId, SortedSet<BlobId>>,
-    /// Per batch, the workers that reported results of it when they registered.
-    results: SortedMap<BatchId, SortedSet<WorkerId>>,
     /// Blobs that workers must keep for some owner.
     claimed: SortedMap<BlobId, ClaimedBlob>,
     /// Number of blobs that the result cache claims.
@@ -141,8 +138,6 @@ struct WorkerStore {
     holder: Holder,
     blobs: SortedSet<BlobId>,
     wants: SortedSet<BlobId>,
-    /// Batches whose results it reported when it registered.
-    results: SortedSet<BatchId>,
 }
 
 impl Blobs {
@@ -257,9 +252,6 @@ impl Blobs {
         for blob in store.wants {
             self.change(blob, |entry| _ = entry.wanting.remove(&worker));
         }
-        for batch in store.results {
-            self.remove_results(worker, batch);
-        }
     }
 
     /// Removes a session's offers and wants, because it has ended or will send them again.
@@ -370,19 +362,17 @@ impl BlobHandler<'_> {
     /// Replaces what is known of a worker's store with the contents of its registration.
     pub(super) fn register_store(
         &mut self,
-        state: &State,
         worker: WorkerId,
         store_info: StoreInfo,
         out: &mut Vec<Action>,
     ) {
         self.blobs.remove_worker(worker);
-        let StoreInfo { node, mut addresses, blobs, results } = store_info;
+        let StoreInfo { node, mut addresses, blobs, .. } = store_info;
         addresses.truncate(ADDRESSES_MAX);
         let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
         let (blobs_of, wants) = (SortedSet::new(), SortedSet::new());
-        let store = WorkerStore { holder, blobs: blobs_of, wants, results: SortedSet::new() };
+        let store = WorkerStore { holder, blobs: blobs_of, wants };
         self.blobs.stores.insert(worker, store);
-        self.take_results(state, worker, results);
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
         for (blob, whole) in blobs.into_iter().take(WORKER_BLOBS_MAX) {
             self.blobs.add_holder(worker, blob, whole);

@@ -527,7 +527,7 @@ impl Dispatcher {
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.unfetched.fetched(&tasks);
         }
-        self.blob_handler().tell_fetched(batch, &tasks);
+        self.workers.tell_fetched(batch, &tasks);
         self.task_handler(state).requeue(batch);
     }
 }

@@ -229,11 +229,10 @@ impl Dispatcher {
         self.task_handler(state).release(id, ANY);
         self.graph.forget(id);
         self.records.forget_batch(id);
-        self.blob_handler().forget_results(id);
         self.unwatch_batch(now, state, id, job, sequence, call);
     }
 
-    /// Stops tracking a batch: cancels its attempts, and tells workers to drop its shared part.
+    /// Stops tracking a batch: cancels its attempts, and tells workers to drop what they hold of it.
     fn unwatch_batch(
         &mut self,
         now: Instant,

@@ -1,5 +1,6 @@
 //! Workers: registration, capacity and load, and the detection of silence. `losses` handles lost workers.
 
+mod batches;
 mod check;
 pub(super) mod classes;
 mod leaving;
@@ -72,8 +73,8 @@ pub(super) struct Workers {
     slots_changed: bool,
     /// Workers that may have orders to be sent at the end of this step.
     to_flush: Vec<WorkerId>,
-    /// Per batch, the workers that were sent its shared part (`Order::Batch`).
-    batch_sent_to: SortedMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    /// Per batch, the workers that hold something of it.
+    batch_holders: SortedMap<BatchId, SmallVec<[WorkerId; 1]>>,
     /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
     awaited: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
@@ -115,8 +116,8 @@ pub(super) struct Worker {
     heartbeat: u64,
     /// The value of `sent` at its last heartbeat.
     sent_before: u64,
-    /// Batches whose shared part it has.
-    known_batches: SortedSet<BatchId>,
+    /// Batches of which it holds something, and whether it has their shared part.
+    batches: SortedMap<BatchId, bool>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
     pub(super) refused: SortedMap<ProgramId, Refusal>,
@@ -323,7 +324,7 @@ impl Workers {
             None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
         self.change(id, |worker| worker.present = false);
-        self.forget_batches_sent(id);
+        self.delist_holder(id);
         self.forget_starting(id);
         self.leaving.remove(&id);
         self.by_id.insert(
@@ -345,7 +346,7 @@ impl Workers {
                 sent: 0,
                 heartbeat: 0,
                 sent_before: 0,
-                known_batches: SortedSet::new(),
+                batches: SortedMap::new(),
                 attempts,
                 refused: SortedMap::new(),
                 given: SortedMap::new(),
@@ -564,7 +565,8 @@ impl Dispatcher {
         self.workers.register(now, &new, earlier);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
-        self.blob_handler().register_store(state, id, *new.store_info, out);
+        self.workers.note_results(state, id, &new.store_info.results);
+        self.blob_handler().register_store(id, *new.store_info, out);
         if let Some(worker) = self.workers.get(&id) {
             self.attempts.registered(worker);
         }

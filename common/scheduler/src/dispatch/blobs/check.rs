@@ -4,8 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use allhands_common::limit::{
-    SESSION_KEEPS_MAX, SESSION_OFFERS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_RESULTS_MAX,
-    WORKER_WANTS_MAX,
+    SESSION_KEEPS_MAX, SESSION_OFFERS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
 };
 
 use super::Blobs;
@@ -82,19 +81,9 @@ impl Blobs {
             let by_blob = (held, wanted, offered, awaited);
             return wrong(format!("{counts:?} by holder, {by_blob:?} by blob"));
         }
-        let keeps = |batch, id| self.stores.get(id).is_some_and(|p| p.results.contains(batch));
-        let kept = self.results.values().map(|keepers| keepers.len()).sum::<usize>();
-        let by_worker = self.stores.values().map(|store| store.results.len()).sum::<usize>();
-        if kept != by_worker
-            || self.results.iter().any(|(batch, ids)| !ids.iter().all(|id| keeps(batch, id)))
-        {
-            return wrong("who keeps results does not say so".into());
-        }
         self.check_keeps(clients)?;
         let full = self.stores.values().any(|store| {
-            store.blobs.len() > WORKER_BLOBS_MAX
-                || store.wants.len() > WORKER_WANTS_MAX
-                || store.results.len() > WORKER_RESULTS_MAX
+            store.blobs.len() > WORKER_BLOBS_MAX || store.wants.len() > WORKER_WANTS_MAX
         });
         let full = full || self.session_wants.values().any(|w| w.len() > SESSION_WANTS_MAX);
         if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {

@@ -55,6 +55,13 @@ impl Workers {
                 }
             }
         }
+        let holds = |batch, id| self.get(id).is_some_and(|it| it.batches.contains_key(batch));
+        let listed: usize = self.batch_holders.values().map(|ids| ids.len()).sum();
+        if listed != self.values().map(|worker| worker.batches.len()).sum()
+            || self.batch_holders.iter().any(|(batch, ids)| !ids.iter().all(|id| holds(batch, id)))
+        {
+            return broken("batches and their holders list each other", format!("{listed} listed"));
+        }
         let slots: u32 = self.values().filter(|worker| worker.usable()).map(|w| w.total.cpus).sum();
         if slots != self.slots() {
             return broken(

@@ -79,10 +79,9 @@ impl Dispatcher {
         self.workers.change(id, |worker| worker.present = false);
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.given_up = true;
-        worker.orders.clear();
-        worker.cuts.clear();
+        worker.drop_orders();
         worker.given.clear();
-        worker.bundle_bytes = 0;
+        worker.batches.values_mut().for_each(|is_sent| *is_sent = false);
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
         self.records.note_worker_lost(&self.attempts, id, &attempts);
@@ -90,7 +89,6 @@ impl Dispatcher {
             self.attempt_handler(now, state).lose_attempt(attempt, out);
         }
         self.graph.forget_watches(id);
-        self.workers.forget_batches_sent(id);
         self.workers.forget_starting(id);
         self.blob_handler().keepers_changed(id);
         if !connected {
@@ -101,6 +99,7 @@ impl Dispatcher {
 
     fn forget_worker(&mut self, id: WorkerId) {
         self.workers.forget_starting(id);
+        self.workers.delist_holder(id);
         self.workers.by_id.remove(&id);
         self.blobs.forget_worker(id);
     }
@@ -134,6 +133,7 @@ impl Dispatcher {
             resources: worker.total.clone(),
         }));
         self.workers.change(id, |worker| worker.present = true);
+        self.workers.orders_due(id);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =

@@ -4,11 +4,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::execution::Awaited;
-use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::id::WorkerId;
 use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
-use smallvec::SmallVec;
 
 use super::{Worker, Workers};
 use crate::Action;
@@ -23,6 +22,11 @@ const IDLE_ORDERS_MAX: usize = 64;
 /// Weighted size of a short order: about 60 bytes of head.
 const ORDER_BYTES: usize = 4 * 60;
 
+/// Whether an order frees something for good. Nothing repeats it, so it waits for a silent worker.
+const fn releases(order: &Order) -> bool {
+    matches!(order, Order::Forget { .. } | Order::LetGo { .. })
+}
+
 impl Workers {
     /// Adds an order to the message that this step sends to a worker.
     pub(in crate::dispatch) fn order(&mut self, id: WorkerId, order: Order) {
@@ -32,7 +36,8 @@ impl Workers {
     /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the head count four times,
     /// because a message's head may be only a quarter of its bulk.
     pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
-        let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) else {
+        let worker = self.by_id.get_mut(&id);
+        let Some(worker) = worker.filter(|worker| worker.present || releases(&order)) else {
             return;
         };
         if worker.bundle_bytes + bytes > BUNDLE_BYTES_MAX && worker.bundle_bytes > 0 {
@@ -91,26 +96,6 @@ impl Workers {
         }
     }
 
-    /// Notes that a worker does not have a batch's shared part.
-    pub(in crate::dispatch) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
-        if let Some(worker) = self.by_id.get_mut(&id) {
-            worker.known_batches.remove(&batch);
-        }
-        if let Some(workers) = self.batch_sent_to.get_mut(&batch) {
-            workers.retain(|worker| *worker != id);
-            if workers.is_empty() {
-                self.batch_sent_to.remove(&batch);
-            }
-        }
-    }
-
-    pub(super) fn forget_batches_sent(&mut self, id: WorkerId) {
-        let Some(worker) = self.by_id.get_mut(&id) else { return };
-        for batch in core::mem::take(&mut worker.known_batches) {
-            self.forget_batch_sent(id, batch);
-        }
-    }
-
     /// Whether an answer is on its way.
     pub(in crate::dispatch) fn was_given(&self, worker: WorkerId, awaited: Awaited) -> bool {
         self.get(&worker).is_some_and(|worker| worker.given.contains_key(&awaited))
@@ -137,34 +122,17 @@ impl Workers {
             self.mark_for_flush(id);
         }
     }
-
-    /// Notes that a worker is sent a batch's shared part. Returns `false` if it has it already.
-    pub(in crate::dispatch) fn note_batch_sent(&mut self, id: WorkerId, batch: BatchId) -> bool {
-        let is_new =
-            self.by_id.get_mut(&id).is_some_and(|worker| worker.known_batches.insert(batch));
-        if is_new {
-            self.batch_sent_to.entry(batch).or_default().push(id);
-        }
-        is_new
-    }
-
-    /// The workers that were sent a batch's shared part.
-    pub(in crate::dispatch) fn batch_sent_to(&self, batch: BatchId) -> &[WorkerId] {
-        self.batch_sent_to.get(&batch).map_or(&[], SmallVec::as_slice)
-    }
-
-    /// Tells workers to drop a batch's shared part.
-    pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
-        for worker in self.batch_sent_to.remove(&batch).unwrap_or_default() {
-            if let Some(worker_state) = self.by_id.get_mut(&worker) {
-                worker_state.known_batches.remove(&batch);
-            }
-            self.order(worker, Order::Forget { batch });
-        }
-    }
 }
 
 impl Worker {
+    /// Drops the unsent orders of a worker that is given up, except those that release.
+    pub(super) fn drop_orders(&mut self) {
+        self.orders.retain(releases);
+        // Their sizes are not known any more, so each ends a message.
+        self.cuts = (1..=self.orders.len()).collect();
+        self.bundle_bytes = 0;
+    }
+
     /// Number of the message that carries the order that was added last.
     pub(in crate::dispatch) const fn open_message(&self) -> u64 {
         self.sent + 1 + self.cuts.len() as u64

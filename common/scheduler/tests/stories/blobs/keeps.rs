@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::id::WorkerId;
-use allhands_common::limit::{BLOB_NEWS_MAX, SESSION_KEEPS_MAX};
+use allhands_common::limit::{BLOB_NEWS_MAX, SESSION_KEEPS_MAX, WORKER_LOST_MS};
 use allhands_common::wire::client::Keep;
 use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::worker::{NeededBy, Order};
@@ -80,6 +80,15 @@ fn worker_that_asked_to_leave_is_still_told_to_copy_the_blob_of_a_draining_worke
     keep(&mut leader, 1, Some(1));
     assert_eq!(leave(&mut leader, 2), []);
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
+}
+
+#[test]
+fn worker_that_was_given_up_learns_of_released_blobs_when_it_returns() {
+    let mut leader = with_workers(1);
+    keep(&mut leader, 1, Some(1));
+    leader.wait(WORKER_LOST_MS + 1000);
+    assert_eq!(let_go(&mut leader), []);
+    assert_eq!(words(&leader.live(&[1], 50)), [(1, false)]);
 }
 
 /// Whom a session is sent to.

@@ -1,10 +1,11 @@
 //! Sessions that ask where long results are, and workers that are told when nobody will.
 
-use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::limit::SESSION_WANTS_MAX;
+use allhands_common::id::{AttemptId, BatchId, WorkerId};
+use allhands_common::limit::{SESSION_WANTS_MAX, WORKER_LOST_MS};
 use allhands_common::policy::Policy;
+use allhands_common::range::TaskRange;
 use allhands_common::wire::client::DONE_WITH_BATCH;
-use allhands_common::wire::worker::Order;
+use allhands_common::wire::worker::{Order, RangeEnd};
 
 use super::*;
 
@@ -140,4 +141,35 @@ fn new_leader_tells_workers_when_a_batch_is_removed() {
     actions.extend(leader.acknowledge(0, DONE_WITH_BATCH));
     actions.extend(leader.live(&[2], 50));
     assert_eq!(forgotten(&actions), [(2, batch)], "once");
+}
+
+/// A leader, and the range of a batch that it has sent to worker 1.
+fn with_a_range_sent() -> (Leader, AttemptId, TaskRange) {
+    let mut leader = Leader::with_workers(1, 1);
+    let [(_, attempt, range)] = runs(&leader.submit(0, 1, Policy::default()))[..] else { panic!() };
+    (leader, attempt, range)
+}
+
+/// Ends the batch. Returns who is told so, once worker 1 has sent heartbeats.
+fn remove_batch(leader: &mut Leader) -> Vec<(u64, BatchId)> {
+    let mut actions = leader.cancel(0);
+    actions.extend(leader.acknowledge(0, DONE_WITH_BATCH));
+    actions.extend(leader.live(&[1], 50));
+    forgotten(&actions)
+}
+
+#[test]
+fn worker_that_returned_tasks_unasked_is_told_when_their_batch_is_removed() {
+    let (mut leader, attempt, range) = with_a_range_sent();
+    leader.worker(1, FromWorker::Draining);
+    leader.end(1, attempt, 0, range, RangeEnd::Returned);
+    assert_eq!(remove_batch(&mut leader), [(1, batch(0))]);
+}
+
+#[test]
+fn worker_that_was_given_up_learns_of_removed_batches_when_it_returns() {
+    let (mut leader, ..) = with_a_range_sent();
+    leader.wait(WORKER_LOST_MS + 1000);
+    assert!(leader.state.workers.is_empty());
+    assert_eq!(remove_batch(&mut leader), [(1, batch(0))]);
 }

@@ -1,0 +1,71 @@
+//! Which workers hold something of a batch: its shared part (`Order::Batch`), or long results. A worker holds both until it is
+//! told to forget the batch, so it stays listed until then, or until it registers again.
+
+use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::limit::WORKER_RESULTS_MAX;
+use allhands_common::range::TaskRange;
+use allhands_common::wire::worker::Order;
+
+use super::Workers;
+use crate::State;
+
+impl Workers {
+    /// Notes that a worker is sent a batch's shared part. Returns `false` if it has it already.
+    pub(in crate::dispatch) fn note_batch_sent(&mut self, id: WorkerId, batch: BatchId) -> bool {
+        self.list_holder(id, batch).is_some_and(|is_sent| !core::mem::replace(is_sent, true))
+    }
+
+    /// Notes that a worker may lack a batch's shared part.
+    pub(in crate::dispatch) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
+        if let Some(is_sent) = self.by_id.get_mut(&id).and_then(|it| it.batches.get_mut(&batch)) {
+            *is_sent = false;
+        }
+    }
+
+    /// Notes the batches whose results a registering worker keeps.
+    pub(super) fn note_results(&mut self, state: &State, id: WorkerId, batches: &[BatchId]) {
+        for &batch in batches.iter().take(WORKER_RESULTS_MAX) {
+            match state.batches.contains_key(&batch) {
+                true => _ = self.list_holder(id, batch),
+                false => self.order(id, Order::Forget { batch }),
+            }
+        }
+    }
+
+    /// Returns whether the worker has the batch's shared part.
+    fn list_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
+        Some(self.by_id.get_mut(&id)?.batches.entry(batch).or_insert_with(|| {
+            self.batch_holders.entry(batch).or_default().push(id);
+            false
+        }))
+    }
+
+    /// Removes a worker from the holders of all batches, because its registration has ended.
+    pub(super) fn delist_holder(&mut self, id: WorkerId) {
+        let Some(worker) = self.by_id.get_mut(&id) else { return };
+        for batch in core::mem::take(&mut worker.batches).keys() {
+            let Some(holders) = self.batch_holders.get_mut(batch) else { continue };
+            holders.retain(|holder| *holder != id);
+            if holders.is_empty() {
+                self.batch_holders.remove(batch);
+            }
+        }
+    }
+
+    /// Tells workers that the client has fetched the results of `tasks`.
+    pub(in crate::dispatch) fn tell_fetched(&mut self, batch: BatchId, tasks: &[TaskRange]) {
+        for id in self.batch_holders.get(&batch).cloned().unwrap_or_default() {
+            self.order(id, Order::Fetched { batch, tasks: tasks.to_vec() });
+        }
+    }
+
+    /// Tells workers to drop all that they hold of a batch.
+    pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
+        for id in self.batch_holders.remove(&batch).unwrap_or_default() {
+            if let Some(worker) = self.by_id.get_mut(&id) {
+                worker.batches.remove(&batch);
+            }
+            self.order(id, Order::Forget { batch });
+        }
+    }
+}
