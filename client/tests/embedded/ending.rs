@@ -309,6 +309,14 @@ fn breaks(n: u64) -> u64 {
 }
 
 #[allhands::task]
+fn waits_for(file: PathBuf) -> u64 {
+    while !file.exists() {
+        pause();
+    }
+    8
+}
+
+#[allhands::task]
 fn double(n: u64) -> u64 {
     2 * n
 }
@@ -325,7 +333,10 @@ fn exit_warning_omits_failures_that_the_program_has_already_seen() {
     let doubled = double::submit(breaks::submit(7).unwrap()).unwrap();
     assert!(doubled.error().unwrap().to_string().contains("there is no 7"));
     if role == "unheard" {
-        drop(breaks::submit(8).unwrap());
+        // A failure that arrives before its handle is dropped counts as seen.
+        let gate = std::env::temp_dir().join("gate");
+        drop(breaks::submit(waits_for::submit(gate.clone()).unwrap()).unwrap());
+        fs::write(gate, "").unwrap();
         Cluster::from_env().unwrap().wait_all().unwrap();
     }
     drop(doubled);
