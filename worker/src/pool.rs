@@ -32,7 +32,7 @@ mod temporary;
 mod timeouts;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -41,6 +41,7 @@ use std::time::Duration;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
+use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::wire::executor::ToExecutor;
 use allhands_scheduler::{ExecutorEvent, ExecutorSample, Load, PIECES_MAX, Share, Spawn};
 use allhands_store::open_files;
@@ -182,9 +183,12 @@ impl Pool {
         self.config.blobs.forget(batch);
     }
 
-    /// The batches that have long results here.
-    pub fn results(&self) -> Vec<BatchId> {
-        self.config.blobs.batches()
+    /// The batches that wait for [`Self::forget`]: those with long results here, then those that only executors know.
+    pub fn batches(&self) -> Vec<BatchId> {
+        let results = self.config.blobs.batches();
+        let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
+        results.iter().for_each(|batch| _ = known.remove(batch));
+        results.into_iter().chain(known).take(WORKER_RESULTS_MAX).collect()
     }
 
     /// Kills an executor and everything that it has started. `Died` follows.

@@ -420,7 +420,7 @@ impl Shell {
             && let Some(plane) = &self.plane
         {
             *registration.store_info =
-                StoreInfo { results: self.pool.results(), ..plane.store_info() };
+                StoreInfo { results: self.pool.batches(), ..plane.store_info() };
         }
         self.session.send(message);
     }

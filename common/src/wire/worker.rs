@@ -190,8 +190,8 @@ pub struct StoreInfo {
     pub addresses: Vec<SocketAddr>,
     /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
-    /// The batches whose results it stores. The leader sends [`Order::Forget`] when one is over. At most
-    /// [`crate::limit::WORKER_RESULTS_MAX`].
+    /// The batches whose results it stores, or that its executors know. The leader sends [`Order::Forget`] when one is over.
+    /// At most [`crate::limit::WORKER_RESULTS_MAX`].
     pub results: Vec<BatchId>,
 }
 

@@ -13,7 +13,6 @@ use allhands_common::blob::{BlobId, BlobRef, Content};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::names::contents_of;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment};
@@ -238,7 +237,7 @@ impl Blobs {
 
     /// The batches that have results here.
     pub(crate) fn batches(&self) -> Vec<BatchId> {
-        self.results().by_batch.keys().copied().take(WORKER_RESULTS_MAX).collect()
+        self.results().by_batch.keys().copied().collect()
     }
 
     /// Whether the worker holds results or kept blobs that others may still fetch.

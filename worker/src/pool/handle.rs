@@ -195,6 +195,10 @@ impl ExecutorHandle {
         taken.find(|range| !range.is_empty())
     }
 
+    pub(super) fn batches(&self) -> Vec<BatchId> {
+        self.batches.borrow().keys().copied().collect()
+    }
+
     pub(super) fn forget(&self, batch: BatchId) {
         if self.batches.borrow_mut().remove(&batch).is_some() {
             self.send(&mut ToExecutor::Forget { batch });

@@ -225,3 +225,17 @@ fn stopping_an_idle_task_process_fails_no_task() {
         assert!(matches!(cause, Cause::ExecutorDied { exit: Some(0), .. }), "{cause}");
     });
 }
+
+#[test]
+fn batch_without_long_results_is_listed_until_it_is_forgotten() {
+    let name = "outcomes::batch_without_long_results_is_listed_until_it_is_forgotten";
+    with_pool(name, async |rig| {
+        let executor = rig.executor(1).await;
+        rig.load(executor, 1, &calls((0..3).map(delayed(square))));
+        rig.finish(1).await;
+        let listed = rig.pool.batches();
+        assert_eq!(listed.len(), 1);
+        rig.pool.forget(listed[0]);
+        assert_eq!(rig.pool.batches(), []);
+    });
+}

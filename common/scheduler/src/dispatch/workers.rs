@@ -546,7 +546,13 @@ impl Dispatcher {
     }
 
     /// Handles a worker's first or repeated registration.
-    fn register(&mut self, now: Instant, state: &State, new: Registration, out: &mut Vec<Action>) {
+    fn register(
+        &mut self,
+        now: Instant,
+        state: &State,
+        mut new: Registration,
+        out: &mut Vec<Action>,
+    ) {
         let id = new.worker;
         let (earlier, has_restarted) = self.workers.boots_before(id, new.boot);
         if has_restarted {
@@ -565,8 +571,10 @@ impl Dispatcher {
         self.workers.register(now, &new, earlier);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
-        self.workers.note_results(state, id, &new.store_info.results);
+        let results = core::mem::take(&mut new.store_info.results);
+        // Orders to keep blobs come before those that release results.
         self.blob_handler().register_store(id, *new.store_info, out);
+        self.workers.note_brought(state, id, &results, &new.held);
         if let Some(worker) = self.workers.get(&id) {
             self.attempts.registered(worker);
         }

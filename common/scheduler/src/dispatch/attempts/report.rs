@@ -81,6 +81,10 @@ impl AttemptHandler<'_> {
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
             late.into_iter().for_each(|part| self.late(origin, report, part, out));
+            // A worker remembers only so many forgotten batches.
+            if !self.state.batches.contains_key(&batch) {
+                self.workers.order(worker, Order::Forget { batch });
+            }
         }
         for part in news.iter() {
             self.handle_end(origin, part, part_of(&how, range, part), out);

@@ -4,7 +4,7 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::range::TaskRange;
-use allhands_common::wire::worker::Order;
+use allhands_common::wire::worker::{Held, Order};
 
 use super::Workers;
 use crate::State;
@@ -22,9 +22,16 @@ impl Workers {
         }
     }
 
-    /// Notes the batches whose results a registering worker keeps.
-    pub(super) fn note_results(&mut self, state: &State, id: WorkerId, batches: &[BatchId]) {
-        for &batch in batches.iter().take(WORKER_RESULTS_MAX) {
+    /// Notes the batches of which a registering worker keeps results, or has tasks that may still store some.
+    pub(super) fn note_brought(
+        &mut self,
+        state: &State,
+        id: WorkerId,
+        results: &[BatchId],
+        held: &[Held],
+    ) {
+        let all = results.iter().take(WORKER_RESULTS_MAX).chain(held.iter().map(|it| &it.batch));
+        for &batch in all {
             match state.batches.contains_key(&batch) {
                 true => _ = self.list_holder(id, batch),
                 false => self.order(id, Order::Forget { batch }),

@@ -22,9 +22,9 @@ const IDLE_ORDERS_MAX: usize = 64;
 /// Weighted size of a short order: about 60 bytes of head.
 const ORDER_BYTES: usize = 4 * 60;
 
-/// Whether an order frees something for good. Nothing repeats it, so it waits for a silent worker.
-const fn releases(order: &Order) -> bool {
-    matches!(order, Order::Forget { .. } | Order::LetGo { .. })
+/// Whether an order waits for a silent worker. Nothing repeats a release, and it must not overtake an order to keep.
+const fn outlasts_silence(order: &Order) -> bool {
+    matches!(order, Order::Forget { .. } | Order::LetGo { .. } | Order::Keep { .. })
 }
 
 impl Workers {
@@ -37,7 +37,8 @@ impl Workers {
     /// because a message's head may be only a quarter of its bulk.
     pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let worker = self.by_id.get_mut(&id);
-        let Some(worker) = worker.filter(|worker| worker.present || releases(&order)) else {
+        let Some(worker) = worker.filter(|worker| worker.present || outlasts_silence(&order))
+        else {
             return;
         };
         if worker.bundle_bytes + bytes > BUNDLE_BYTES_MAX && worker.bundle_bytes > 0 {
@@ -125,9 +126,9 @@ impl Workers {
 }
 
 impl Worker {
-    /// Drops the unsent orders of a worker that is given up, except those that release.
+    /// Drops the unsent orders of a worker that is given up, except those that wait for its return.
     pub(super) fn drop_orders(&mut self) {
-        self.orders.retain(releases);
+        self.orders.retain(outlasts_silence);
         // Their sizes are not known any more, so each ends a message.
         self.cuts = (1..=self.orders.len()).collect();
         self.bundle_bytes = 0;

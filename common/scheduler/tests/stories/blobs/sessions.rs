@@ -173,3 +173,22 @@ fn worker_that_was_given_up_learns_of_removed_batches_when_it_returns() {
     assert!(leader.state.workers.is_empty());
     assert_eq!(remove_batch(&mut leader), [(1, batch(0))]);
 }
+
+#[test]
+fn worker_that_brought_a_running_task_to_a_new_leader_is_told_when_its_batch_is_removed() {
+    let (leader, attempt, range) = with_a_range_sent();
+    let mut leader = leader.succeed();
+    leader.attach(&[(batch(0), 0)]);
+    let running = vec![held(attempt, batch(0), &[range], &[])];
+    leader.worker(1, FromWorker::Register(registration(1, Resources::cpus(1), running)));
+    leader.finish(1, attempt, 0, range);
+    assert_eq!(remove_batch(&mut leader), [(1, batch(0))]);
+}
+
+#[test]
+fn worker_is_told_to_drop_a_result_that_arrives_after_its_batch_was_removed() {
+    let (mut leader, attempt, range) = with_a_range_sent();
+    remove_batch(&mut leader);
+    let actions = [leader.finish(1, attempt, 0, range), leader.wait(50)].concat();
+    assert_eq!(forgotten(&actions), [(1, batch(0))]);
+}
