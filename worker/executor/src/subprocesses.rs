@@ -6,17 +6,23 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use allhands_store::{children, machine};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Without a subprocess, the count of kills is read this rarely: that takes up to 100 µs. An old count can only make tasks run
-/// again needlessly.
+/// Reading the count of kills takes up to this long.
+const COUNT_TIME: Duration = Duration::from_micros(100);
+
+/// Without a subprocess, the count is read this rarely. An old count can only make tasks run again needlessly.
 const RECOUNT_MS: i64 = 2000;
 
 /// The kernel's counters, as of the last check.
 pub(crate) struct Subprocesses {
     checked_ms: AtomicI64,
+    /// The kernel's search for children visits every thread, and each blocked task has one. After a slow search, the count
+    /// is read first for a hundred times as long.
+    slow_until_ms: AtomicI64,
     counts: Mutex<Counts>,
 }
 
@@ -36,7 +42,11 @@ impl Counts {
 
 impl Subprocesses {
     pub(crate) fn new() -> Self {
-        Self { checked_ms: AtomicI64::new(0), counts: Mutex::new(Counts::read()) }
+        Self {
+            checked_ms: AtomicI64::new(0),
+            slow_until_ms: AtomicI64::new(0),
+            counts: Mutex::new(Counts::read()),
+        }
     }
 
     /// Whether the kernel has killed a process since the last check, while this one had a child.
@@ -51,10 +61,12 @@ impl Subprocesses {
     #[cold]
     fn check(&self, now_ms: i64) -> bool {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        let had_child = children::exist() || children::page_faults() != counts.page_faults;
-        if had_child || now_ms - counts.at_ms >= RECOUNT_MS {
+        let had_child = || self.has_child(now_ms) || children::page_faults() != counts.page_faults;
+        // Both a child and a kill are needed, so the cheaper question comes first.
+        let is_slow = now_ms < self.slow_until_ms.load(Ordering::Relaxed);
+        if is_slow || now_ms - counts.at_ms >= RECOUNT_MS || had_child() {
             let newer = Counts::read();
-            if had_child && newer.kills > counts.kills {
+            if newer.kills > counts.kills && had_child() {
                 // The counts stay, so that the tasks of other threads get the same answer.
                 return true;
             }
@@ -62,6 +74,17 @@ impl Subprocesses {
         }
         self.checked_ms.store(now_ms, Ordering::Relaxed);
         false
+    }
+
+    fn has_child(&self, now_ms: i64) -> bool {
+        let begun = Instant::now();
+        let exists = children::exist();
+        let took = begun.elapsed();
+        if took > COUNT_TIME {
+            let pause_ms = i64::try_from((took * 100).as_millis()).unwrap_or(RECOUNT_MS);
+            self.slow_until_ms.store(now_ms + pause_ms.min(RECOUNT_MS), Ordering::Relaxed);
+        }
+        exists
     }
 }
 

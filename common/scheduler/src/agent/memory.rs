@@ -87,6 +87,10 @@ impl Memory {
         self.place_of(batch).map_or(0, |at| self.needs[at].2)
     }
 
+    pub(super) fn largest_need(&self) -> u64 {
+        self.needs.iter().map(|(.., bytes)| *bytes).max().unwrap_or(0)
+    }
+
     fn raise_need(&mut self, batch: &Batch, bytes: u64) {
         if let Some(at) = self.place_of(batch) {
             self.needs[at].2 = self.needs[at].2.max(bytes);

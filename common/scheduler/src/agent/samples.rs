@@ -208,10 +208,14 @@ impl Agent {
 
     /// What the tasks of the batches here need, if any need much.
     fn needs(&self) -> Option<Measurement> {
+        let least = NEED_BYTES_MIN.min(self.memory.reserve_bytes());
+        // Thousands of blocked attempts would be looked up for each heartbeat.
+        if self.memory.largest_need() <= least {
+            return None;
+        }
         let batches: SortedMap<BatchId, AttemptId> =
             self.attempts.iter().map(|(id, attempt)| (attempt.batch, *id)).collect();
         let need = |id: &AttemptId| Some((*id, self.memory.need_of(self.batch_of(*id)?)));
-        let least = NEED_BYTES_MIN.min(self.memory.reserve_bytes());
         let needs = batches.values().filter_map(need).filter(|(_, bytes)| *bytes > least);
         let needs: Vec<_> = needs.collect();
         (!needs.is_empty()).then_some(Measurement::Needs(needs))

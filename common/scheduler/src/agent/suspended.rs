@@ -1,5 +1,6 @@
 //! An executor's blocked tasks, indexed by the outcomes that they wait for. Nested calls can block thousands.
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
@@ -9,12 +10,12 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
 use super::executors::TaskKey;
-use crate::sorted::{SortedMap, SortedSet};
+use crate::sorted::SortedSet;
 
 /// The blocked tasks of one executor.
 #[derive(Debug, Default)]
 pub(super) struct Suspended {
-    tasks: SortedMap<TaskKey, Wait>,
+    tasks: BTreeMap<TaskKey, Wait>,
     /// The blocked tasks that must not run twice.
     once: SortedSet<TaskKey>,
     /// Index by outcome, so that an arriving outcome touches only its waiters.

@@ -63,7 +63,7 @@ enum Watcher {
 pub(super) struct Graph {
     watchers: BTreeMap<TaskId, SortedSet<Watcher>>,
     /// Tasks that have started and wait for outcomes.
-    blocked: SortedMap<TaskId, Waits>,
+    blocked: BTreeMap<TaskId, Waits>,
     /// Outcomes that clients get at the end of this step.
     given: SortedMap<SessionId, Vec<Awaited>>,
     /// Number of outcomes that each client awaits.
@@ -484,7 +484,9 @@ impl TaskHandler<'_> {
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
         let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
         let (new, stuck) = (blocked.is_none(), blocked.is_some_and(|blocked| blocked.stuck));
-        self.graph.blocked.insert(task, Waits { on, stuck });
+        if new {
+            self.graph.blocked.insert(task, Waits { on, stuck });
+        }
         if stuck || new && self.stays_stuck(task) {
             self.graph.tell_stuck(self.workers, self.state, worker, task);
         }
