@@ -151,7 +151,7 @@ impl Dispatcher {
             dispatcher.timers.set(lost, Timer::Worker(*worker));
         }
         for id in state.batches.keys() {
-            dispatcher.task_handler(state).watch_batch(*id);
+            dispatcher.task_handler(state).watch_batch(*id, place::ANY);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
             dispatcher.timers.watch_job(state, *job);

@@ -427,8 +427,9 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Starts tracking a batch that is new to this leader.
-    pub(super) fn watch_batch(&mut self, id: BatchId) {
+    /// Starts tracking a batch that is new to this leader, with its tasks `among`. The state may have more already, whose
+    /// effects follow.
+    pub(super) fn watch_batch(&mut self, id: BatchId, among: TaskRange) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         if batch.stopped().is_some() {
             return;
@@ -440,7 +441,7 @@ impl TaskHandler<'_> {
         if let Some(wait) = waits {
             self.timers.set_at(passed(batch.opened, wait), Timer::Batch(id));
         }
-        let all = TaskRange::new(0, batch.tasks);
+        let all = TaskRange::new(0, batch.tasks).intersection(among);
         let is_cached = self.ask_first(id, all);
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
             self.backlog.activate(self.workers, self.state, id);
@@ -538,7 +539,7 @@ impl TaskHandler<'_> {
             self.apply_delay(id, range);
         }
         if let Some(batch) = self.state.batches.get(&id)
-            && let Some(argument) = batch.arguments.last()
+            && let Some(argument) = batch.arguments_of(range).next()
         {
             let policy = &batch.spec.policy;
             let late =

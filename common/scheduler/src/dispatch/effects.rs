@@ -72,7 +72,9 @@ impl Dispatcher {
                 }
                 self.clients.tell(session, ToClient::Refused { batch, request, reason }, out);
             }
-            Effect::BatchOpened { batch, .. } => self.batch_opened(state, batch, out),
+            Effect::BatchOpened { batch, tasks } => {
+                self.batch_opened(state, batch, TaskRange::new(0, tasks), out)
+            }
             Effect::Appended { batch, range } => self.appended(state, batch, range),
             Effect::Sealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
@@ -104,7 +106,7 @@ impl Dispatcher {
             }
             Effect::Called { batch, attempt, worker, new } => {
                 if new {
-                    self.task_handler(state).watch_batch(batch);
+                    self.task_handler(state).watch_batch(batch, ANY);
                 }
                 self.workers.order(worker, Order::Opened { batch, attempt });
             }
@@ -140,19 +142,23 @@ impl Dispatcher {
         }
     }
 
-    fn batch_opened(&mut self, state: &State, id: BatchId, out: &mut Vec<Action>) {
-        self.task_handler(state).watch_batch(id);
+    fn batch_opened(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        range: TaskRange,
+        out: &mut Vec<Action>,
+    ) {
+        self.task_handler(state).watch_batch(id, range);
         if state.batches.get(&id).and_then(|batch| run_of(state, batch)).is_some() {
             self.replace_runs(state, out);
         }
-        let argument = state.batches.get(&id).and_then(|batch| batch.arguments.first());
-        self.clients.tell_appended(state, id, argument.map_or(0, |argument| argument.bytes.into()));
+        self.clients.tell_appended(state, id, argument_bytes(state, id, range));
     }
 
     fn appended(&mut self, state: &State, id: BatchId, range: TaskRange) {
         self.task_handler(state).add_tasks(id, range);
-        let bytes = state.batches.get(&id).and_then(|batch| batch.arguments.last());
-        self.clients.tell_appended(state, id, bytes.map_or(0, |argument| argument.bytes.into()));
+        self.clients.tell_appended(state, id, argument_bytes(state, id, range));
     }
 
     /// Handles tasks that now have an outcome: stops tracking them, and answers their waiters.
@@ -249,4 +255,9 @@ impl Dispatcher {
         self.workers.forget_batch(id);
         self.task_handler(state).leave_backlog(id, job, sequence, call);
     }
+}
+
+fn argument_bytes(state: &State, id: BatchId, range: TaskRange) -> u64 {
+    let segments = state.batches.get(&id).into_iter().flat_map(|batch| batch.arguments_of(range));
+    segments.map(|segment| u64::from(segment.bytes)).sum()
 }

@@ -82,6 +82,15 @@ fn task_with_a_cached_result_is_not_executed() {
 }
 
 #[test]
+fn tasks_appended_in_the_entry_that_opens_their_batch_are_looked_up_once() {
+    let mut leader = Leader::with_workers(1, 4);
+    leader.slow = true;
+    leader.submit(0, 4, cached());
+    assert_eq!(looked_for(&leader.commit()), [(task(0, 0), range(0, 4))]);
+    assert_eq!(looked_for(&leader.answer(0, vec![None; 4], None)), []);
+}
+
+#[test]
 fn leader_accepts_the_answer_to_a_cache_lookup_in_several_parts() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 4, cached());

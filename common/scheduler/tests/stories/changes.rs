@@ -187,6 +187,17 @@ fn resubmitting_a_batch_is_idempotent() {
 }
 
 #[test]
+fn long_segment_is_confirmed_at_once_although_a_short_one_ends_its_entry() {
+    let mut leader = Leader::with_workers(0, 0);
+    leader.open(JobId(0), 0, single());
+    leader.slow = true;
+    leader.append(0, range(0, 300_000));
+    leader.append(0, range(300_000, 300_001));
+    let appended = Appended { batch: batch(0), tasks: 300_001, sealed: false };
+    assert_eq!(told(&leader.commit()), [ToClient::Appended(vec![appended])]);
+}
+
+#[test]
 fn batch_id_of_another_client_is_rejected() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
