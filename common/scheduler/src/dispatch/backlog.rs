@@ -9,7 +9,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::{Ordering, Reverse};
 
 use allhands_common::function::FunctionName;
-use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
+use allhands_common::id::{AttemptId, BatchId, JobId, LogIndex, TaskId};
 use allhands_common::policy::Prefer;
 use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
@@ -55,8 +55,8 @@ pub(super) struct ActiveBatch {
     pub(super) held: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
-    /// Tasks that wait for dependencies, with the number of unmet ones.
-    waiting: BTreeMap<u32, u32>,
+    /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after which they were counted.
+    waiting: BTreeMap<u32, (u32, LogIndex)>,
     /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue timeout, which counts
     /// from then.
     pub(super) ready: BTreeMap<u32, ClusterTime>,
@@ -121,11 +121,11 @@ impl ActiveBatch {
 
     /// Makes a pending task wait for `others` dependencies; 0 means that it is about to be failed. Returns whether the task
     /// was pending.
-    pub(super) fn hold_back(&mut self, index: u32, others: u32) -> bool {
+    pub(super) fn hold_back(&mut self, index: u32, others: u32, applied: LogIndex) -> bool {
         let waits = self.pending.contains(index);
         if waits {
             self.pending.remove(TaskRange::new(index, index + 1));
-            self.waiting.insert(index, others);
+            self.waiting.insert(index, (others, applied));
         }
         waits
     }
@@ -137,12 +137,12 @@ impl ActiveBatch {
 
     /// Whether a task has exactly one unmet dependency.
     pub(super) fn waits_for_one(&self, index: u32) -> bool {
-        self.waiting.get(&index) == Some(&1)
+        matches!(self.waiting.get(&index), Some((1, _)))
     }
 
     /// Tasks that wait for dependencies, with the number of unmet ones.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
-        self.waiting.iter().map(|(index, others)| (*index, *others))
+        self.waiting.iter().map(|(index, (others, _))| (*index, *others))
     }
 
     /// The tasks of `range` that neither belong to an attempt nor wait for a log entry.
@@ -155,8 +155,12 @@ impl ActiveBatch {
     }
 
     /// Counts one dependency of a task as met. Returns whether it was the last.
-    pub(super) fn dependency_met(&mut self, index: u32) -> bool {
-        let Some(others) = self.waiting.get_mut(&index) else { return false };
+    pub(super) fn dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
+        let Some((others, counted)) = self.waiting.get_mut(&index) else { return false };
+        // The count has left this dependency out. Its watcher is from an earlier wait of the task.
+        if *counted == applied {
+            return false;
+        }
         *others = others.saturating_sub(1);
         let last = *others == 0;
         if last {

@@ -399,7 +399,7 @@ impl TaskHandler<'_> {
                 continue;
             }
             let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-            if !active.hold_back(*index, waits) {
+            if !active.hold_back(*index, waits, self.state.applied) {
                 continue;
             }
             match hopeless {
@@ -455,7 +455,9 @@ impl TaskHandler<'_> {
             DependencyState::Pending => self.look_for_cycle(task),
             DependencyState::Met => {
                 let active = self.backlog.get_mut(&task.batch);
-                if active.is_some_and(|active| active.dependency_met(task.index)) {
+                if active
+                    .is_some_and(|active| active.dependency_met(task.index, self.state.applied))
+                {
                     self.note_ready(task.batch, task.index);
                     let one = TaskRange::new(task.index, task.index + 1);
                     self.records.became_ready(task.batch, one, self.records.now);

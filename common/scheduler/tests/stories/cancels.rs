@@ -106,19 +106,23 @@ fn batch_submitted_to_a_cancelled_job_is_cancelled() {
 
 #[test]
 fn cancelled_non_idempotent_task_is_not_dispatched() {
-    let mut leader = Leader::with_workers(1, 1);
-    leader.slow = true;
-    leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
-    let opened = std::mem::take(&mut leader.proposed);
-    let effects = leader.apply(opened);
-    leader.step(Event::Applied(effects));
-    assert!(matches!(leader.proposed[..], [Command::Start { .. }]));
-    cancel_tasks(&mut leader, 0, 1);
-    leader.proposed.reverse();
-    let actions = leader.commit();
-    assert_eq!(delivered(&actions), [(0, range(0, 1))]);
-    assert_eq!(orders(&actions), []);
-    assert!(leader.state.batches[&batch(0)].progress().unwrap().started.is_empty());
+    for cancel_comes_first in [true, false] {
+        let mut leader = Leader::with_workers(1, 1);
+        leader.slow = true;
+        leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
+        let opened = std::mem::take(&mut leader.proposed);
+        let effects = leader.apply(opened);
+        leader.step(Event::Applied(effects));
+        assert!(matches!(leader.proposed[..], [Command::Start { .. }]));
+        cancel_tasks(&mut leader, 0, 1);
+        if cancel_comes_first {
+            leader.proposed.reverse();
+        }
+        let actions = leader.commit();
+        assert_eq!(delivered(&actions), [(0, range(0, 1))]);
+        assert_eq!(orders(&actions), []);
+        assert!(leader.state.batches[&batch(0)].progress().unwrap().started.is_empty());
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::worker::{ChildCall, Order, RangeEnd};
-use allhands_scheduler::{Action, Fate, Located, State};
+use allhands_scheduler::{Action, Event, Fate, Located, State};
 
 use crate::support::*;
 
@@ -193,7 +193,7 @@ fn debounced_call_still_runs_if_the_call_about_to_replace_it_is_cancelled() {
     let open = leader.proposed.remove(0);
     let effects = leader.apply(vec![open]);
     let mut out = Vec::new();
-    let applied = [allhands_scheduler::Event::Applied(effects)];
+    let applied = [Event::Applied(effects)];
     leader.dispatcher.handle(leader.now, &leader.state, applied, &mut out);
     let forward = out.into_iter().find_map(|action| match action {
         Action::Propose(command) => Some(command),
@@ -260,4 +260,25 @@ fn superseded_debounced_call_is_taken_back_from_the_queue_of_its_worker() {
     leader.end(1, attempt(0), 0, range(0, 1), RangeEnd::Returned);
     assert_eq!(ends_as(&leader, task(0, 0)), task(1, 0));
     assert_eq!(given_out(&leader.live(&[1], 1100)).len(), 1);
+}
+
+#[test]
+fn dependency_that_ends_as_a_deferred_call_returns_to_the_backlog_counts_once() {
+    let mut leader = Leader::with_workers(1, 4);
+    (0..2).for_each(|sequence| _ = leader.kept(sequence, 1, &[]));
+    let both = [0, 1].map(|sequence| names(0, task(sequence, 0), Need::End));
+    leader.keep(2, 1, true, &both, Policy { delay_ms: None, ..deferred() });
+    leader.slow = true;
+    leader.keep(3, 1, true, &[], deferred());
+    let opened = std::mem::take(&mut leader.proposed);
+    let effects = leader.apply(opened);
+    leader.step(Event::Applied(effects));
+    // The newer call is cancelled before the older one is forwarded to it.
+    cancel(&mut leader, task(3, 0));
+    leader.proposed.reverse();
+    leader.done(1, attempt(0), task(0, 0));
+    leader.slow = false;
+    assert_eq!(runs(&leader.commit()), []);
+    let last = leader.done(1, attempt(1), task(1, 0));
+    assert_eq!(given_out(&last), [(batch(2), range(0, 1), attempt(2))]);
 }

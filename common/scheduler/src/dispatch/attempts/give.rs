@@ -197,8 +197,10 @@ impl AttemptHandler<'_> {
         else {
             return;
         };
-        // The arguments of a task that was cancelled may be gone.
-        let whole = !attempt_state.called_off;
+        // The arguments of a task that was cancelled may be gone, also by a later command of the same entry.
+        let batch = self.state.batches.get(&origin.batch);
+        let whole = !attempt_state.called_off
+            && batch.is_none_or(|batch| batch.unfinished(range).iter().eq([range]));
         if whole && self.workers.is_present(worker) {
             self.send_run(attempt, range);
         } else {
