@@ -16,7 +16,7 @@ impl State {
     }
 
     /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call is reported too, because
-    /// its caller may have recreated them.
+    /// its caller may have recreated them. That holds even if it is over: it may have passed them on.
     pub(super) fn call_with(
         &mut self,
         batch: BatchId,
@@ -25,17 +25,15 @@ impl State {
         mut arrays: Vec<(BlobRef, bool)>,
         out: &mut Vec<Effect>,
     ) {
-        let Some(batch_state) =
-            self.batches.get_mut(&batch).filter(|batch_state| !batch_state.over())
-        else {
-            return;
-        };
         if arrays.is_empty() {
             return;
         }
         arrays.sort_unstable();
         arrays.dedup_by_key(|(blob, _)| blob.id);
         if new {
+            let Some(batch_state) = self.batches.get_mut(&batch).filter(|it| !it.over()) else {
+                return;
+            };
             *batch_state.links_mut().arrays = arrays.iter().map(|(blob, _)| *blob).collect();
         }
         let holder =

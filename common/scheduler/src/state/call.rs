@@ -46,6 +46,7 @@ impl State {
             return out.push(called);
         }
         if self.ended_calls.contains(&batch) && !crate::planted("shrunk_call_runs_again") {
+            self.call_with(batch, false, worker, arrays, out);
             return out.push(called);
         }
         let Some(job_known) = self.jobs.get_mut(&job) else { return out.push(called) };

@@ -106,6 +106,16 @@ fn two_workers_that_submit_the_same_child_call_both_retain_its_argument_blob() {
 }
 
 #[test]
+fn worker_that_repeats_an_ended_call_retains_the_blob_that_was_passed_on() {
+    let (mut leader, parent) = with_parent(3, None);
+    let middle = child(parent, 0);
+    let (worker, by) = begun(&leader.call(1, vec![given(parent, attempt(0), 0, true)]), middle);
+    leader.call(worker, vec![given(middle, by, 0, false)]);
+    leader.done(worker, by, middle);
+    assert_eq!(words(&leader.call(3, vec![given(parent, attempt(0), 0, true)])), [(3, true)]);
+}
+
+#[test]
 fn draining_worker_hands_over_blobs_that_calls_need() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
