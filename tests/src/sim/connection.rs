@@ -47,6 +47,8 @@ pub(super) struct Connection {
     cut: bool,
     /// When the last message in each direction arrives.
     last: [u64; 2],
+    /// When the last orders about arrays arrive. No later orders pass them, because overtaken orders count as lost.
+    last_of_arrays: u64,
 }
 
 /// A message on a connection.
@@ -69,6 +71,7 @@ impl World {
             peer_open: true,
             cut: false,
             last: [0; 2],
+            last_of_arrays: 0,
         });
         id
     }
@@ -85,8 +88,10 @@ impl World {
             self.stats.count("fault: messages lost with their connection");
             return;
         }
+        let of_arrays = matches!(&message, Message::ToWorker(orders) if is_of_arrays(orders));
+        let earliest = if to == End::Peer { connection.last_of_arrays + 1 } else { 0 };
         let numbered = match &message {
-            Message::ToWorker(orders @ ToWorker::Orders { .. }) => !is_of_arrays(orders),
+            Message::ToWorker(ToWorker::Orders { .. }) => !of_arrays,
             Message::FromWorker(FromWorker::Heartbeat { .. }) => true,
             _ => false,
         };
@@ -100,18 +105,21 @@ impl World {
             if self.rng.chance(self.climate.repeat) {
                 self.stats.count("fault: messages repeated");
                 let later = self.now + delay + self.rng.skewed(1..500_000);
-                self.plan(later, Happening::Deliver(id, to, message.clone()));
+                self.plan(later.max(earliest), Happening::Deliver(id, to, message.clone()));
             }
             if self.rng.chance(self.climate.overtake) {
                 self.stats.count("fault: messages overtaken");
                 let later = self.now + delay + self.rng.skewed(1..500_000);
-                self.plan(later, Happening::Deliver(id, to, message));
+                self.plan(later.max(earliest), Happening::Deliver(id, to, message));
                 return;
             }
         }
         let last = &mut self.connections[id.0].last[usize::from(to == End::Peer)];
         *last = (*last + 1).max(self.now + delay);
         let at = *last;
+        if of_arrays {
+            self.connections[id.0].last_of_arrays = at;
+        }
         self.plan(at, Happening::Deliver(id, to, message));
     }
 
