@@ -8,16 +8,23 @@ pub(crate) use offload::Offloader;
 use std::sync::Arc;
 
 use allhands_calls::arrays::handles;
+use allhands_calls::caller::Caller;
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_SHARE};
 use allhands_common::id::ClusterId;
 use allhands_common::limit::DEPENDENCIES_MAX;
+use allhands_executor::calls;
 
 use self::offload::Offloaded;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Reason};
 use crate::function::call::Call;
+
+/// The session with `cluster` or, with `None`, the worker of this thread's task.
+pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
+    cluster.map_or_else(calls::caller, |cluster| Arc::clone(cluster.session()) as _)
+}
 
 /// A call that can be sent.
 #[derive(Debug)]

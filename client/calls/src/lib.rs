@@ -1,7 +1,8 @@
 //! Calls and their outcomes in bytes, as a program and its tasks both hold them.
 //!
-//! * [`outbox`], [`inbox`]: the arguments of a batch go out, and its outcomes come in. A [`caller`] carries them.
-//! * [`promise`]: the cell in which one task's outcome arrives.
+//! * [`caller`]: the interface that takes all calls.
+//! * [`outbox`], [`inbox`]: the arguments of a batch go out, and its outcomes come in.
+//! * [`submission`], [`promise`]: the same for a single call.
 //! * [`arrays`]: the mappings behind array handles.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are byte strings.
@@ -16,4 +17,5 @@ pub mod needs;
 pub mod outbox;
 pub mod outcomes;
 pub mod promise;
+pub mod submission;
 pub mod writer;

@@ -139,7 +139,7 @@ impl Writer {
         (self.open.tasks() > 0).then(|| self.take())
     }
 
-    fn take(&mut self) -> Cut {
+    pub(crate) fn take(&mut self) -> Cut {
         let tasks = self.open.tasks();
         Cut {
             tasks,
@@ -156,17 +156,5 @@ impl Cut {
     pub fn append_to(self, batch: BatchId) -> Event {
         let Self { tasks, segment, dependencies, needs, .. } = self;
         Event::Append { batch, tasks, segment, dependencies, needs }
-    }
-
-    /// A segment of one call that depends on `named`.
-    pub fn of_one<'a>(
-        call: (u8, u16),
-        strings: impl ExactSizeIterator<Item = &'a [u8]>,
-        named: &[NamedExecution],
-    ) -> Self {
-        let mut writer = Writer::default();
-        let (codec, tag) = call;
-        writer.push(codec, tag, strings, named, 0);
-        writer.take()
     }
 }

@@ -9,6 +9,7 @@
 //! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
 mod asking;
+pub mod caller;
 pub mod data;
 pub mod data_plane;
 mod deliveries;
@@ -18,7 +19,6 @@ mod direct;
 mod embedded;
 pub mod fetching;
 pub mod holdings;
-pub mod home;
 pub mod lineage;
 pub mod link;
 pub mod listeners;
@@ -35,14 +35,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{RecvError, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "embedded")]
 use allhands_calls::arrays::mapping::{Mapping, Stored};
 use allhands_calls::arrays::transport::Keeper;
-use allhands_calls::caller::Caller;
-use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::Outcome;
 use allhands_common::blob::BlobRef;
@@ -405,24 +402,5 @@ impl Keeper for Session {
         state.let_go.push(blob);
         drop(state);
         self.bell.notify_one();
-    }
-}
-
-impl Caller for Session {
-    fn take(&self, outbox: &Arc<Outbox>) {
-        self.note(outbox);
-    }
-
-    fn wait<'a>(
-        self: Arc<Self>,
-        inbox: &'a Inbox,
-        wanted: Wanted,
-        patience: Option<Duration>,
-    ) -> MutexGuard<'a, Mail> {
-        inbox.wait(wanted, patience)
-    }
-
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool {
-        inbox.wake_at(wanted, waker)
     }
 }

@@ -20,12 +20,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::keep_alive::KeepAlive;
-use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::Called;
-use allhands_calls::promise::named::NamedExecution;
-use allhands_calls::promise::{Promise, Settled};
-use allhands_calls::writer::DEPENDENCY_BYTES;
+use allhands_calls::promise::{Beginning, Promise, Settled};
+use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
@@ -44,7 +41,6 @@ use crate::notice::notice;
 
 pub(super) use batch::string_of;
 use foreign::Foreign;
-pub use open::Key;
 use open::OpenBatch;
 
 /// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
@@ -96,29 +92,6 @@ struct Table {
     waiting_for_hits: usize,
     /// Why the loop has ended. Once this is set, `events` is never read again.
     ended: Option<End>,
-}
-
-/// A call as it is submitted.
-#[derive(Debug)]
-pub struct Submission<'a> {
-    /// The function and its settings.
-    pub key: &'a dyn Key,
-    pub codec: u8,
-    pub tag: u16,
-    pub strings: &'a [&'a [u8]],
-    pub needs: &'a [NamedExecution],
-    /// The chunks that the task maps, if the cluster has to know.
-    pub maps: Option<ChunkNeeds>,
-    /// The extra weight of its stored arguments, in bytes.
-    pub stored_bytes: usize,
-}
-
-impl Submission<'_> {
-    /// The length of its arguments and dependencies.
-    fn bytes(&self) -> usize {
-        let strings: usize = self.strings.iter().map(|string| string.len()).sum();
-        strings + self.needs.len() * DEPENDENCY_BYTES
-    }
 }
 
 impl Submits {
@@ -284,26 +257,32 @@ impl Session {
         }
     }
 
-    /// Accepts a call, and holds `keep_alives` until its task has ended. `make` creates the task's promise. `spec` is called if a
-    /// batch must be opened. Blocks while too many calls are uncommitted.
-    ///
-    /// The caller has checked that the call fits into a segment.
-    pub fn take_call(
-        &self,
-        call: Submission<'_>,
-        keep_alives: Vec<KeepAlive>,
-        spec: impl FnOnce() -> BatchSpec,
-        make: impl FnOnce(TaskId) -> Arc<Promise>,
+    /// Adds a call to a kept batch. Blocks while too many calls are uncommitted.
+    pub(super) fn take_call(
+        self: &Arc<Self>,
+        mut call: Submission<'_>,
+        spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, End> {
-        let (bytes, needs) = (call.bytes(), call.needs);
+        let bytes = call.bytes();
         let mut table = self.submits.with_room(bytes);
         if let Some(end) = table.ended.clone() {
             return Err(end);
         }
-        let task = table.join(call, spec).ok_or(End::Closed)?;
+        let cluster = table.names.as_ref().ok_or(End::Closed)?.cluster();
+        let task = table.join(&mut call, spec, true).ok_or(End::Closed)?;
         let batch = table.batches.get_mut(&task.batch).ok_or(End::Closed)?;
-        let promise = make(task);
-        batch.push(&promise, bytes, needs, keep_alives);
+        let promise = Promise::new(Beginning {
+            of: Awaited { task, follow: false },
+            cluster,
+            home: Arc::clone(self) as _,
+            function: call.function,
+            returns: None,
+            origin: None,
+            flattens: false,
+            counted: true,
+            comes: true,
+        });
+        batch.push(&promise, bytes, call.needs, call.keep_alives);
         table.ahead_calls += 1;
         table.ahead_bytes += bytes;
         table.running += 1;

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use super::Untyped;
 use super::home::ClusterRef;
+use super::submit::send;
 use crate::cluster::Cluster;
 use crate::function::call::Call;
 use crate::function::entry;
@@ -40,9 +41,9 @@ impl Unsent for CacheHit {
     fn task(&self) -> Awaited {
         let submit = || {
             if let Some(call) = &self.call {
-                return self.cluster.send(call).ok();
+                return send(call, Some(&self.cluster)).ok();
             }
-            self.cluster.send(&Call::of(entry::of_return(), as_argument(&self.found)?)).ok()
+            send(&Call::of(entry::of_return(), as_argument(&self.found)?), Some(&self.cluster)).ok()
         };
         match self.submitted.get_or_init(submit) {
             Some(promise) => promise.of(),

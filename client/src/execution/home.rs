@@ -45,7 +45,7 @@ impl Home for Nowhere {
     }
 
     fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
-        allhands_session::home::fetch(promise, reference);
+        allhands_session::caller::fetch(promise, reference);
     }
 }
 
@@ -78,7 +78,7 @@ impl ClusterRef {
 /// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
 pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
     if executor::is_executor() {
-        return (calls::home(), ClusterRef::none());
+        return (calls::caller(), ClusterRef::none());
     }
     match Cluster::by_id(cluster) {
         Some(running) => (Arc::clone(running.session()) as _, ClusterRef::to(running)),

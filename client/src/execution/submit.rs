@@ -4,23 +4,16 @@ use std::any::Any;
 use std::ptr;
 use std::sync::{Arc, OnceLock};
 
-use allhands_calls::arrays::handles;
 use allhands_calls::keep_alive::KeepAlives;
-use allhands_calls::promise::{Beginning, Promise};
-use allhands_calls::writer::Cut;
-use allhands_common::execution::Awaited;
-use allhands_common::function::FunctionName;
+use allhands_calls::promise::Promise;
+use allhands_calls::submission::{Key, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor as executor;
-use allhands_executor::calls;
 use allhands_executor::surroundings;
-use allhands_executor::tasks::Called;
 use allhands_scheduler::client::Purpose;
-use allhands_session::submits::{Key, Submission};
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::home::{self, ClusterRef};
+use super::home::ClusterRef;
 use super::{Execution, Untyped, cache_hit};
 use crate::cluster::Cluster;
 use crate::error::unknown;
@@ -28,7 +21,7 @@ use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_o
 use crate::function::call::{Call, Patch};
 use crate::function::delayed::Delayed;
 use crate::function::entry::Entry;
-use crate::prepare::{Offloader, Prepared};
+use crate::prepare::{Offloader, Prepared, caller_of};
 
 /// A longer argument is stored once, as for a `Parallel`.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
@@ -165,82 +158,44 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
     let on = on.or(own.as_ref());
     call.validate(on);
     if executor::is_executor() {
-        return Ok(Untyped::new(send_from_task(&call)?, ClusterRef::none()));
+        return Ok(Untyped::new(send(&call, None)?, ClusterRef::none()));
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
     match cache_hit::recall(call, &cluster) {
         Ok(hit) => Ok(hit),
-        Err(call) => Ok(Untyped::new(cluster.send(&call)?, ClusterRef::to(cluster))),
+        Err(call) => Ok(Untyped::new(send(&call, Some(&cluster))?, ClusterRef::to(cluster))),
     }
 }
 
-fn prepare<'a>(call: &'a Call, cluster: Option<&Cluster>) -> Result<(FunctionName, Prepared<'a>)> {
+/// Sends `call` to `cluster` or, with `None`, to the worker of this thread's task.
+pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise>> {
+    if let Some(Purpose::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
+        return Err(Error::new(ErrorKind::OthersJob { job }));
+    }
     call.patch().map_or(Ok(()), Patch::check).map_err(|wrong| fail(Reason::Option(wrong)))?;
     let name =
         call.function_name().map_err(|source| fail(Reason::Function { index: 0, source }))?;
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
-    let prepared = Prepared::new(call, cluster, offloader, &KeepAlives::default(), None);
-    Ok((name, prepared.map_err(fail)?))
-}
-
-/// Calls a function from the task of this thread.
-fn send_from_task(call: &Call) -> Result<Arc<Promise>> {
-    let (name, prepared) = prepare(call, None)?;
-    let tag = argument_tag(0, prepared.stand_ins());
-    let cut = Cut::of_one((call.codec().byte(), tag), prepared.strings(), call.needs());
-    let arrays = handles::arrays(call.named().iter().map(|named| &named.mapping));
-    let (spec, context) = (call.spec(name, Vec::new()), Bytes::new());
-    let shared = call.patch().and_then(Patch::call);
-    let number = shared.and_then(OnceLock::get).copied();
-    let called = Called { call: number, spec, context, cut, arrays };
-    let (promise, number) = calls::submit(called, call.entry).map_err(home::not_here)?;
-    if let Some(shared) = shared {
-        shared.get_or_init(|| number);
-    }
-    Ok(promise)
-}
-
-impl Cluster {
-    /// Sends a call.
-    pub(super) fn send(&self, call: &Call) -> Result<Arc<Promise>> {
-        let (session, data) = (self.session(), self.data());
-        if let Purpose::Attach(job) = session.purpose() {
-            return Err(Error::new(ErrorKind::OthersJob { job }));
-        }
-        let (name, mut prepared) = prepare(call, Some(self))?;
-        let keep_alives = std::mem::take(&mut prepared.keep_alives);
-        let maps = prepared.maps.take().filter(|_| !keep_alives.is_empty());
-        let submission = Submission {
-            key: &BatchKey { entry: call.entry, patch: call.patch().cloned() },
-            codec: call.codec().byte(),
-            tag: argument_tag(0, prepared.stand_ins()),
-            strings: &prepared.strings().collect::<Vec<_>>(),
-            needs: call.needs(),
-            maps,
-            stored_bytes: prepared.stored_bytes(),
-        };
-        let (home, of_cluster) = (Arc::clone(session), data.cluster());
-        let make = |task| {
-            Promise::new(Beginning {
-                of: Awaited { task, follow: false },
-                cluster: of_cluster,
-                home,
-                returns: None,
-                function: Some(call.entry),
-                origin: None,
-                flattens: false,
-                counted: true,
-                comes: true,
-            })
-        };
-        let base = call.patch().and_then(|patch| patch.base.as_deref());
-        let kept = data.data_plane().zip(base).map(|(plane, base)| plane.persist_trees(&base.env));
-        let kept = kept.transpose()?.unwrap_or_default();
-        let spec = || {
-            let around = surroundings::environment(data.data_plane().is_some());
-            call.spec(name, [around, kept.clone()].concat())
-        };
-        let taken = session.take_call(submission, keep_alives, spec, make);
-        taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
-    }
+    let mut prepared =
+        Prepared::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(fail)?;
+    let submission = Submission {
+        key: &BatchKey { entry: call.entry, patch: call.patch().cloned() },
+        function: Some(call.entry),
+        codec: call.codec().byte(),
+        tag: argument_tag(0, prepared.stand_ins()),
+        maps: prepared.maps.take().filter(|_| !prepared.keep_alives.is_empty()),
+        keep_alives: std::mem::take(&mut prepared.keep_alives),
+        strings: &prepared.strings().collect::<Vec<_>>(),
+        needs: call.needs(),
+        arrays: call.named(),
+        stored_bytes: prepared.stored_bytes(),
+    };
+    let plane = cluster.and_then(|cluster| cluster.data().data_plane());
+    let base = call.patch().and_then(|patch| patch.base.as_deref());
+    let listings = plane.zip(base).map(|(plane, base)| plane.persist_trees(&base.env));
+    let listings = listings.transpose()?.unwrap_or_default();
+    let spec =
+        || call.spec(name, [surroundings::environment(plane.is_some()), listings.clone()].concat());
+    let taken = caller_of(cluster).submit(submission, &spec);
+    taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
 }

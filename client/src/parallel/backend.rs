@@ -6,18 +6,18 @@ use std::sync::{Arc, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use allhands_calls::caller::Caller;
+use allhands_calls::caller::Carrier;
 use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
 use allhands_executor as executor;
-use allhands_executor::calls::children::Children;
 use allhands_session::data::Data;
 
 use super::Options;
 use super::run::Run;
 use crate::cluster::Cluster;
 use crate::error::{Finished, RunError};
+use crate::prepare::caller_of;
 
 /// The number of slots that a task assumes, because it does not know its cluster. It sizes the window.
 const SLOTS_PRESUMED: u32 = 256;
@@ -25,10 +25,10 @@ const SLOTS_PRESUMED: u32 = 256;
 /// How long a task yields its slot when it checks whether its calls have ended. Those calls may need the slot.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// The caller that takes a `Parallel`'s tasks, and its cluster.
+/// The carrier that takes a `Parallel`'s tasks, and its cluster.
 #[derive(Debug)]
 pub(super) struct Backend {
-    caller: Arc<dyn Caller>,
+    carrier: Arc<dyn Carrier>,
     /// `None` inside a task.
     cluster: Option<Cluster>,
 }
@@ -38,14 +38,14 @@ impl Backend {
     pub(super) fn of(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
             options.check_in_task().map_err(|wrong| RunError::new(wrong, Finished::default()))?;
-            return Ok(Self { caller: Arc::new(Children::new(inbox)), cluster: None });
+            return Ok(Self { carrier: caller_of(None).open(inbox), cluster: None });
         }
         let cluster = match &options.cluster {
             Some(cluster) => cluster.clone(),
             None => Cluster::from_env()?,
         };
         let cluster = if options.run_name().is_some() { cluster.of_runs()? } else { cluster };
-        Ok(Self { caller: Arc::clone(cluster.session()) as _, cluster: Some(cluster) })
+        Ok(Self { carrier: caller_of(Some(&cluster)).open(inbox), cluster: Some(cluster) })
     }
 
     /// Whether the calls are made by this thread's task.
@@ -79,9 +79,9 @@ impl Backend {
         self.cluster.as_ref()?.session().workers().name(worker?)
     }
 
-    /// Tells the caller about new data in `outbox`, if `notify` asks for that.
+    /// Tells the carrier about new data in `outbox`, if `notify` asks for that.
     pub(super) fn tell(&self, notify: Notify, outbox: &Arc<Outbox>) {
-        self.caller.tell(notify, outbox);
+        self.carrier.tell(notify, outbox);
     }
 }
 
@@ -96,12 +96,12 @@ impl Run {
 
     /// Waits until `wanted` is met, or `patience` has passed. May return early.
     pub(crate) fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
-        Arc::clone(&self.backend.caller).wait(&self.inbox, wanted, patience)
+        Arc::clone(&self.backend.carrier).wait(&self.inbox, wanted, patience)
     }
 
     /// Registers a waker for `wanted`. Returns `false` if it is met already.
     pub(crate) fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
-        Arc::clone(&self.backend.caller).wake_at(&self.inbox, wanted, waker)
+        Arc::clone(&self.backend.carrier).wake_at(&self.inbox, wanted, waker)
     }
 
     /// Completes when `wanted` is met.

@@ -6,6 +6,7 @@
 mod arrays;
 mod async_tasks;
 mod cache;
+mod caller;
 mod ending;
 mod equals;
 mod executions;

@@ -1,39 +1,71 @@
 //! Calls that a task makes, and their outcomes, as bytes. The worker forwards the calls and delivers the outcomes.
 //!
-//! * [`children`] are the calls of a `Parallel`; [`submit`] makes a single one.
+//! * [`caller`] takes the calls; `children` are those of a `Parallel`.
 //! * `outcomes` delivers an outcome while the task waits for it; `prefetch` requests those that it will probably want next.
 
-pub mod children;
+mod children;
 mod outcomes;
 mod prefetch;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::handles;
+use allhands_calls::caller::{Caller, Carrier};
+use allhands_calls::inbox::Inbox;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Beginning, Function, Promise};
+use allhands_calls::submission::Submission;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, TaskId};
+use allhands_common::policy::BatchSpec;
+use allhands_scheduler::client::End;
+use bytes::Bytes;
 
 use crate::tasks::{self, Called, TaskCallError};
-pub use outcomes::{glance, home, park, when_done};
+use children::Children;
+pub use outcomes::{glance, park, when_done};
 
 /// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
 const TURN: Duration = Duration::from_millis(50);
 
-/// Submits `called`, a single call of `function`, from this thread's task. Returns the promise that receives its outcome.
-///
-/// # Errors
-/// No task runs on this thread, it was cancelled, or it has made too many calls.
-pub fn submit(
-    called: Called,
-    function: &'static dyn Function,
-) -> Result<(Arc<Promise>, u32), TaskCallError> {
-    wait_for_calls()?;
-    let (batch, call) = tasks::submit(called)?;
-    let promise = promise_of(batch, Some(function));
-    prefetch::record(&promise);
-    Ok((promise, call))
+/// The worker of this executor.
+#[derive(Debug)]
+struct Worker;
+
+/// The caller of this executor's tasks. Each call belongs to the task of the thread that makes it.
+pub fn caller() -> Arc<dyn Caller> {
+    static WORKER: LazyLock<Arc<dyn Caller>> = LazyLock::new(|| Arc::new(Worker));
+    Arc::clone(&WORKER)
+}
+
+impl Caller for Worker {
+    fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier> {
+        Arc::new(Children::new(inbox))
+    }
+
+    /// Each call gets its own batch, by whose id a second run of the task finds it.
+    fn submit(
+        self: Arc<Self>,
+        call: Submission<'_>,
+        spec: &dyn Fn() -> BatchSpec,
+    ) -> Result<Arc<Promise>, End> {
+        let called = Called {
+            call: call.key.call().and_then(OnceLock::get).copied(),
+            spec: spec(),
+            context: Bytes::new(),
+            cut: call.to_cut(),
+            arrays: handles::arrays(call.arrays.iter().map(|named| &named.mapping)),
+        };
+        let submitted = wait_for_calls().and_then(|()| tasks::submit(called));
+        let (batch, number) = submitted.map_err(|why| End::InTask(why.to_string()))?;
+        if let Some(shared) = call.key.call() {
+            shared.get_or_init(|| number);
+        }
+        let promise = promise_of(batch, call.function);
+        prefetch::record(&promise);
+        Ok(promise)
+    }
 }
 
 /// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so each group is waited for
@@ -74,7 +106,7 @@ fn promise_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Pr
     Promise::new(Beginning {
         of: Awaited { task: TaskId { batch, index: 0 }, follow: false },
         cluster: ClusterId::default(),
-        home: home(),
+        home: caller(),
         returns: None,
         function,
         origin: None,

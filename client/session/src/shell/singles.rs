@@ -1,13 +1,13 @@
 //! A `Parallel` of one task joins an open batch, as a submitted call does. Its caller sees no difference: its inbox gets one
 //! outcome and its end. Cancelling the call cancels its task in the batch.
 
-use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::{Destination, Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
+use allhands_calls::submission::Submission;
 use allhands_calls::writer::Cut;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -19,7 +19,6 @@ use bytes::Bytes;
 
 use super::calls::Call;
 use super::{Opened, Shell};
-use crate::submits::{Key, Submission};
 
 /// The calls of one batch that wait for their outcomes.
 #[derive(Debug)]
@@ -30,25 +29,6 @@ pub(super) struct Singles {
     first: u32,
     /// The number of delivered outcome segments.
     pub(super) held: u32,
-}
-
-impl Key for BatchSpec {
-    fn is_same(&self, other: &dyn Key) -> bool {
-        let other: &dyn Any = other;
-        other.downcast_ref() == Some(self)
-    }
-
-    fn group(&self) -> Option<&str> {
-        self.policy.group.as_deref()
-    }
-
-    fn is_kept(&self) -> bool {
-        false
-    }
-
-    fn to_box(&self) -> Box<dyn Key> {
-        Box::new(self.clone())
-    }
 }
 
 /// The specification of the shared batch that this call can join, or `None` if it needs its own. Concurrency, range size and
@@ -145,16 +125,11 @@ impl Shell {
         // This process wrote the segment, so the row is valid.
         let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
         let submission = Submission {
-            key: spec,
-            codec: arguments.codec(),
-            tag,
-            strings: &strings[..arity],
-            needs: &[],
             maps: cut.needs.and_then(|needs| ChunkNeeds::of_first(&needs)),
-            stored_bytes: 0,
+            ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
         // Cannot fail: `begin_submits` runs before the loop.
-        let Some(task) = self.session.join(submission, || spec.clone()) else { return };
+        let Some(task) = self.session.join(submission, &|| spec.clone()) else { return };
         call.set_destination(Destination::Task(task.batch, task.index));
         let opened = self.batches.entry(task.batch);
         if let Opened::Singles(singles) =

@@ -3,11 +3,10 @@
 //!
 //! Calls with the same [`Key`] join one batch, until it is idle or full. No task is sent before its dependencies.
 
-use std::any::Any;
-use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_calls::submission::{Key, Submission};
 use allhands_calls::writer::Writer;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::BatchSpec;
@@ -15,8 +14,8 @@ use allhands_common::time::Instant;
 use allhands_scheduler::client::Event;
 use bytes::Bytes;
 
+use super::Table;
 use super::batch::Submitted;
-use super::{Submission, Table};
 use crate::Session;
 
 /// Most open batches, one per key in current use.
@@ -39,33 +38,13 @@ const APPENDS_MAX: u32 = 512;
 /// Most tasks in one batch. The cluster keeps all outcomes of a kept batch while any one execution is held.
 const TASKS_MAX: u32 = 1 << 13;
 
-/// Decides which calls share a batch: those with the same function and settings.
-pub trait Key: Any + fmt::Debug + Send + Sync {
-    /// Whether calls with the key `other` may share a batch with these.
-    fn is_same(&self, other: &dyn Key) -> bool;
-
-    /// The group of these calls.
-    fn group(&self) -> Option<&str>;
-
-    /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
-    fn call(&self) -> Option<&OnceLock<u32>> {
-        None
-    }
-
-    /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are delivered.
-    fn is_kept(&self) -> bool {
-        true
-    }
-
-    /// An owned copy.
-    fn to_box(&self) -> Box<dyn Key>;
-}
-
 /// A batch that calls may join.
 #[derive(Debug)]
 pub(super) struct OpenBatch {
     id: BatchId,
     key: Box<dyn Key>,
+    /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are delivered.
+    kept: bool,
     writer: Writer,
     appends: u32,
     /// The number of tasks that the loop has seen, and when it first saw that many.
@@ -88,10 +67,11 @@ impl Table {
     /// the session has begun.
     pub(super) fn join(
         &mut self,
-        call: Submission<'_>,
-        spec: impl FnOnce() -> BatchSpec,
+        call: &mut Submission<'_>,
+        spec: &dyn Fn() -> BatchSpec,
+        kept: bool,
     ) -> Option<TaskId> {
-        let at = self.find_open(call.key).or_else(|| self.open(call.key, spec()))?;
+        let at = self.find_open(call.key, kept).or_else(|| self.open(call.key, spec(), kept))?;
         let id = self.open[at].id;
         if !self.open[at].writer.fits(call.codec, call.bytes(), call.needs.len()) {
             self.cut_at(at);
@@ -106,7 +86,7 @@ impl Table {
         }
         let writer = &mut self.open[at].writer;
         let index = writer.tasks();
-        call.maps.into_iter().for_each(|parts| writer.maps(parts));
+        call.maps.take().into_iter().for_each(|parts| writer.maps(parts));
         let strings = call.strings.iter().copied();
         writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
         if writer.is_due() {
@@ -116,8 +96,8 @@ impl Table {
     }
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
-    fn find_open(&mut self, key: &dyn Key) -> Option<usize> {
-        let at = self.open.iter().position(|open| open.key.is_same(key))?;
+    fn find_open(&mut self, key: &dyn Key, kept: bool) -> Option<usize> {
+        let at = self.open.iter().position(|open| open.kept == kept && open.key.is_same(key))?;
         let OpenBatch { id, writer, appends, .. } = &self.open[at];
         let is_full = *appends >= APPENDS_MAX
             || writer.tasks() >= TASKS_MAX
@@ -128,13 +108,12 @@ impl Table {
         (!is_full).then_some(at)
     }
 
-    fn open(&mut self, key: &dyn Key, spec: BatchSpec) -> Option<usize> {
+    fn open(&mut self, key: &dyn Key, spec: BatchSpec, kept: bool) -> Option<usize> {
         if self.open.len() >= OPEN_MAX {
             self.seal(0);
         }
         let (id, sequence) = self.names.as_mut()?.next_batch();
         let call = key.call().map_or(sequence, |call| *call.get_or_init(|| sequence));
-        let kept = key.is_kept();
         if kept {
             self.batches.insert(id, Submitted::new(key.group()));
             self.unfinished += 1;
@@ -142,7 +121,7 @@ impl Table {
         let (spec, context) = (Arc::new(spec), Bytes::new());
         self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept });
         let (key, writer) = (key.to_box(), Writer::default());
-        self.open.push(OpenBatch { id, key, writer, appends: 0, seen: None });
+        self.open.push(OpenBatch { id, key, kept, writer, appends: 0, seen: None });
         Some(self.open.len() - 1)
     }
 
@@ -183,10 +162,10 @@ impl Session {
     /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next `take_submits`.
     pub(crate) fn join(
         &self,
-        call: Submission<'_>,
-        spec: impl FnOnce() -> BatchSpec,
+        mut call: Submission<'_>,
+        spec: &dyn Fn() -> BatchSpec,
     ) -> Option<TaskId> {
-        self.submits.table().join(call, spec)
+        self.submits.table().join(&mut call, spec, false)
     }
 
     /// Lets no call join a batch that has ended.

@@ -1,8 +1,6 @@
 //! What callers do, and what the loop would see of it: there is none here.
 
-use std::any::Any;
-
-use allhands_calls::promise::Beginning;
+use allhands_calls::promise::named::NamedExecution;
 use allhands_common::execution::Need;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
@@ -10,25 +8,6 @@ use allhands_common::time::Instant;
 
 use super::open::{IDLE, OPEN_MAX};
 use super::*;
-
-/// Of calls of the function that is called so.
-#[derive(Debug, Clone, PartialEq)]
-struct Of(String);
-
-impl Key for Of {
-    fn is_same(&self, other: &dyn Key) -> bool {
-        let other: &dyn Any = other;
-        other.downcast_ref() == Some(self)
-    }
-
-    fn group(&self) -> Option<&str> {
-        None
-    }
-
-    fn to_box(&self) -> Box<dyn Key> {
-        Box::new(self.clone())
-    }
-}
 
 pub(crate) fn spec() -> BatchSpec {
     BatchSpec {
@@ -65,29 +44,8 @@ fn submit_with(
         place: 0,
     };
     let needs: Vec<NamedExecution> = names.iter().map(named).collect();
-    let submission = Submission {
-        key: &Of(function.into()),
-        codec: 1,
-        tag: 0,
-        strings: &[argument],
-        needs: &needs,
-        maps: None,
-        stored_bytes: 0,
-    };
-    let home = Arc::clone(session);
-    session.take_call(submission, Vec::new(), spec, |task| {
-        Promise::new(Beginning {
-            of: Awaited { task, follow: false },
-            cluster: ClusterId([1; 16]),
-            home,
-            function: None,
-            returns: None,
-            origin: None,
-            flattens: false,
-            counted: true,
-            comes: true,
-        })
-    })
+    let (key, strings) = (&BatchSpec { name: function.into(), ..spec() }, &[argument]);
+    session.take_call(Submission { needs: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
 }
 
 /// What the loop sees, in short.
@@ -140,12 +98,7 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
 #[test]
 fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
     let session = session();
-    let join = || {
-        let (key, strings) = (&spec(), &[&b"7"[..]]);
-        let call =
-            Submission { key, codec: 1, tag: 0, strings, needs: &[], maps: None, stored_bytes: 0 };
-        session.join(call, spec).unwrap()
-    };
+    let join = || session.join(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap();
     let batch = join().batch;
     assert_eq!(join(), TaskId { batch, index: 1 });
     let events = session.take_submits(Instant(0));

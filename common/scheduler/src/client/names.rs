@@ -16,6 +16,10 @@ impl Names {
         Self { cluster, session, sequence: 0 }
     }
 
+    pub const fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
     /// The next batch's id and sequence number.
     pub fn next_batch(&mut self) -> (BatchId, u32) {
         let sequence = self.sequence;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use allhands_calls::caller::Caller;
+use allhands_calls::caller::Carrier;
 use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::{Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
@@ -30,7 +30,7 @@ use crate::tasks::{self, Awaiting, Called};
 
 /// The calls that a task has made with one `Parallel`.
 #[derive(Debug)]
-pub struct Children {
+pub(super) struct Children {
     inbox: Arc<Inbox>,
     state: Mutex<State>,
 }
@@ -91,7 +91,7 @@ impl CallsOfPolicy {
 }
 
 impl Children {
-    pub fn new(inbox: &Arc<Inbox>) -> Self {
+    pub(super) fn new(inbox: &Arc<Inbox>) -> Self {
         Self { inbox: Arc::clone(inbox), state: Mutex::default() }
     }
 
@@ -227,7 +227,7 @@ impl Children {
     }
 }
 
-impl Caller for Children {
+impl Carrier for Children {
     /// Submits the pending calls of a part.
     fn take(&self, outbox: &Arc<Outbox>) {
         let part = outbox.part;

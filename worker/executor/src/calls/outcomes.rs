@@ -4,7 +4,7 @@
 //! again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
 use allhands_calls::arrays::mapping;
@@ -16,14 +16,10 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_common::id::BatchId;
 use allhands_common::range::TaskRange;
 
-use super::{TURN, prefetch};
+use super::{TURN, Worker, prefetch};
 use crate::tasks::{self, TaskCallError};
 
-/// The [`Home`] of promises in an executor: its worker.
-#[derive(Debug)]
-struct WorkerHome;
-
-impl Home for WorkerHome {
+impl Home for Worker {
     fn ask(&self, promise: &Arc<Promise>) {
         ask(promise);
     }
@@ -48,12 +44,6 @@ impl Home for WorkerHome {
         let lent = mapping::lend(reference).map(Long::Lent);
         promise.put_long(lent.map_err(|cause| cause.to_string()));
     }
-}
-
-/// The source of outcomes for calls that this executor's tasks make.
-pub fn home() -> Arc<dyn Home> {
-    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(WorkerHome));
-    Arc::clone(&HOME)
 }
 
 /// Arranges for `promise` to be settled when its outcome arrives.

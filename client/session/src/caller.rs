@@ -1,14 +1,55 @@
-//! The session as the [`Home`] of promises.
+//! The session as the [`Caller`] of a program.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
+use std::task::Waker;
+use std::time::Duration;
 
+use allhands_calls::caller::{Caller, Carrier};
+use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::{Home, Promise};
+use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
 use allhands_common::id::BatchId;
+use allhands_common::policy::BatchSpec;
+use allhands_scheduler::client::End;
 
 use super::Session;
 use super::thread::session_with;
+
+impl Caller for Session {
+    fn open(self: Arc<Self>, _: &Arc<Inbox>) -> Arc<dyn Carrier> {
+        self
+    }
+
+    fn submit(
+        self: Arc<Self>,
+        call: Submission<'_>,
+        spec: &dyn Fn() -> BatchSpec,
+    ) -> Result<Arc<Promise>, End> {
+        self.take_call(call, spec)
+    }
+}
+
+impl Carrier for Session {
+    fn take(&self, outbox: &Arc<Outbox>) {
+        self.note(outbox);
+    }
+
+    fn wait<'a>(
+        self: Arc<Self>,
+        inbox: &'a Inbox,
+        wanted: Wanted,
+        patience: Option<Duration>,
+    ) -> MutexGuard<'a, Mail> {
+        inbox.wait(wanted, patience)
+    }
+
+    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool {
+        inbox.wake_at(wanted, waker)
+    }
+}
 
 impl Home for Session {
     fn ask(&self, promise: &Arc<Promise>) {

@@ -1,0 +1,100 @@
+//! A single call in bytes, as [`Caller::submit`](crate::caller::Caller::submit) takes it.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::OnceLock;
+
+use allhands_common::policy::BatchSpec;
+
+use crate::arrays::handles::NamedArray;
+use crate::keep_alive::KeepAlive;
+use crate::needs::ChunkNeeds;
+use crate::promise::Function;
+use crate::promise::named::NamedExecution;
+use crate::writer::{Cut, DEPENDENCY_BYTES, Writer};
+
+/// A call as it is submitted. It must fit into a segment.
+#[derive(Debug)]
+pub struct Submission<'a> {
+    /// The function and its settings.
+    pub key: &'a dyn Key,
+    pub codec: u8,
+    pub tag: u16,
+    pub strings: &'a [&'a [u8]],
+    /// The executions that the arguments refer to.
+    pub needs: &'a [NamedExecution],
+    /// The arrays that they refer to.
+    pub arrays: &'a [NamedArray],
+    /// The chunks that the task maps, if the cluster has to know.
+    pub maps: Option<ChunkNeeds>,
+    /// The extra weight of its stored arguments, in bytes.
+    pub stored_bytes: usize,
+    /// What a session holds until the task has ended.
+    pub keep_alives: Vec<KeepAlive>,
+    /// The function, for the messages of its promise.
+    pub function: Option<&'static dyn Function>,
+}
+
+impl<'a> Submission<'a> {
+    /// A call whose arguments refer to nothing.
+    pub const fn new(key: &'a dyn Key, codec: u8, tag: u16, strings: &'a [&'a [u8]]) -> Self {
+        Self {
+            key,
+            codec,
+            tag,
+            strings,
+            needs: &[],
+            arrays: &[],
+            maps: None,
+            stored_bytes: 0,
+            keep_alives: Vec::new(),
+            function: None,
+        }
+    }
+
+    /// A segment of this call alone, as a task sends it: without chunk needs or stored arguments.
+    pub fn to_cut(&self) -> Cut {
+        let mut writer = Writer::default();
+        writer.push(self.codec, self.tag, self.strings.iter().copied(), self.needs, 0);
+        writer.take()
+    }
+
+    /// The length of its arguments and dependencies.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        let strings: usize = self.strings.iter().map(|string| string.len()).sum();
+        strings + self.needs.len() * DEPENDENCY_BYTES
+    }
+}
+
+/// Decides which calls share a batch: those with the same function and settings.
+pub trait Key: Any + fmt::Debug + Send + Sync {
+    /// Whether calls with the key `other` may share a batch with these.
+    fn is_same(&self, other: &dyn Key) -> bool;
+
+    /// The group of these calls.
+    fn group(&self) -> Option<&str>;
+
+    /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
+    fn call(&self) -> Option<&OnceLock<u32>> {
+        None
+    }
+
+    /// An owned copy.
+    fn to_box(&self) -> Box<dyn Key>;
+}
+
+impl Key for BatchSpec {
+    fn is_same(&self, other: &dyn Key) -> bool {
+        let other: &dyn Any = other;
+        other.downcast_ref() == Some(self)
+    }
+
+    fn group(&self) -> Option<&str> {
+        self.policy.group.as_deref()
+    }
+
+    fn to_box(&self) -> Box<dyn Key> {
+        Box::new(self.clone())
+    }
+}
