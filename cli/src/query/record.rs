@@ -1,10 +1,8 @@
 //! A job's run with its limits, as `--json` prints it and as the timeline and the graph draw it.
 
-use std::collections::BTreeMap;
-
 use allhands_common::execution::Need;
 use allhands_common::id::{JobId, TaskId};
-use allhands_common::wire::history::{Details, QueuedFor, Span};
+use allhands_common::wire::history::{Details, Span};
 use allhands_common::wire::record::{Moment, Page, Stretch};
 use allhands_history::{Run, State};
 use serde::{Serialize, Serializer};
@@ -28,28 +26,11 @@ impl Record {
         Self { run, forgotten: 0, more_waiting: 0, is_from_history: true }
     }
 
-    /// Reads the leader's answers. Only this knows their shape, which is older than the history.
     pub(super) fn of_pages(job: JobId, pages: Vec<Page>) -> Self {
         let forgotten = pages.first().map_or(0, |first| first.forgotten);
         let (now, more_waiting) =
             pages.last().map_or((0, 0), |last| (last.now.0, last.more_waiting));
-        let details = pages.into_iter().map(|page| {
-            let batches = page.batches.iter().zip(0..);
-            let batches: BTreeMap<_, _> =
-                batches.map(|(one, at)| (one.batch, (at, one.parent))).collect();
-            // A page has neither slots nor reasons for queueing.
-            let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
-                let (function, parent) = *batches.get(&stretch.batch).unwrap_or(&(u32::MAX, None));
-                Span { stretch, function, parent, queued_for: QueuedFor::Slot, slots: 0 }
-            });
-            Details {
-                spans: spans.collect(),
-                functions: page.batches.into_iter().map(|one| one.function).collect(),
-                workers: page.workers.into_iter().map(|(id, name)| (id, name, 0)).collect(),
-                ..Details::default()
-            }
-        });
-        let mut run = Run::in_cluster_time(job, details.collect());
+        let mut run = Run::in_cluster_time(job, pages.into_iter().map(Details::from).collect());
         run.end = now;
         Self { run, forgotten, more_waiting, is_from_history: false }
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{AttemptId, JobId, TaskId, Term, WorkerId};
 use crate::wire::note::Line;
-use crate::wire::record::{Moment, Stretch};
+use crate::wire::record::{Moment, Page, Stretch};
 use crate::wire::report::{Exit, Report};
 
 /// The text of a call or error is truncated to this length.
@@ -160,6 +160,24 @@ pub struct Details {
     pub events: Vec<(Moment, Event)>,
     /// Whether observations were dropped because of a limit.
     pub is_cut: bool,
+}
+
+/// A page is the older encoding of the same stretches. It has neither slots nor reasons for queueing.
+impl From<Page> for Details {
+    fn from(page: Page) -> Self {
+        let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
+            let batch = (0..).zip(&page.batches).find(|(_, one)| one.batch == stretch.batch);
+            let (function, parent) = batch.map_or((u32::MAX, None), |(at, one)| (at, one.parent));
+            Span { stretch, function, parent, queued_for: QueuedFor::Slot, slots: 0 }
+        });
+        Self {
+            job: page.job,
+            spans: spans.collect(),
+            functions: page.batches.into_iter().map(|one| one.function).collect(),
+            workers: page.workers.into_iter().map(|(id, name)| (id, name, 0)).collect(),
+            ..Self::default()
+        }
+    }
 }
 
 /// A stretch, with the extra data needed to draw it.

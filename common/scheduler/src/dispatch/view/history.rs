@@ -11,7 +11,6 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment};
 use allhands_common::time::Instant;
 use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
-use allhands_common::wire::record::Page;
 
 use super::observed::{Observed, SpanPlacement};
 use super::record::Records;
@@ -60,9 +59,8 @@ impl Dispatcher {
         let summary = state.summary(job)?;
         let mut open = Observed::default();
         self.records.open_spans(job, &mut open);
-        let mut page = Page { job, now: self.timers.moment(now), ..Page::default() };
-        self.add_waiting(state, &mut page, LIVE_BATCHES_MAX);
-        for stretch in page.waiting {
+        let (waiting, more_waiting) = self.waiting(state, job, LIVE_BATCHES_MAX);
+        for stretch in waiting {
             let Some(batch) = state.batches.get(&stretch.batch) else { continue };
             let policy = &batch.spec.policy;
             let totals = || self.workers.values().map(|worker| &worker.total);
@@ -74,8 +72,9 @@ impl Dispatcher {
         }
         let mut all = open.into_details();
         let mut details = all.next().unwrap_or_default();
-        details.is_cut = all.next().is_some() || page.more_waiting > 0;
-        Some(Live { summary, now: page.now, details: self.completed(state, details, clock_ms) })
+        details.is_cut = all.next().is_some() || more_waiting > 0;
+        let now = self.timers.moment(now);
+        Some(Live { summary, now, details: self.completed(state, details, clock_ms) })
     }
 
     fn completed(&self, state: &State, details: Details, clock_ms: u64) -> Details {

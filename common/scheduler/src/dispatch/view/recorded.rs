@@ -11,7 +11,7 @@ use allhands_common::wire::record::{PAGE_BYTES_MAX, Page, Recorded, Stretch, WAI
 
 use crate::State;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::view::record::new_stretch;
+use crate::dispatch::view::record::{Record, new_stretch};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::state::Batch;
 
@@ -28,17 +28,8 @@ impl Dispatcher {
         if record.is_none() && !state.jobs.contains_key(&job) {
             return None;
         }
-        let mut page = Page {
-            job,
-            now: self.timers.moment(now),
-            stretches: Vec::new(),
-            waiting: Vec::new(),
-            more_waiting: 0,
-            batches: Vec::new(),
-            workers: Vec::new(),
-            forgotten: record.map_or(0, crate::dispatch::view::record::Record::forgotten),
-            next: None,
-        };
+        let forgotten = record.map_or(0, Record::forgotten);
+        let mut page = Page { job, now: self.timers.moment(now), forgotten, ..Page::default() };
         let mut bytes = 0;
         for (number, stretch) in record.into_iter().flat_map(|record| record.from(from)) {
             bytes += bytes_of(stretch);
@@ -49,7 +40,7 @@ impl Dispatcher {
             page.stretches.push(stretch.clone());
         }
         if page.next.is_none() {
-            self.add_waiting(state, &mut page, usize::MAX);
+            (page.waiting, page.more_waiting) = self.waiting(state, job, usize::MAX);
         }
         let all = || page.stretches.iter().chain(&page.waiting);
         let batches: SortedSet<BatchId> = all().map(|stretch| stretch.batch).collect();
@@ -68,14 +59,18 @@ impl Dispatcher {
         Some(page)
     }
 
-    /// Adds the job's unassigned tasks to a page, from at most `batches_max` batches.
-    pub(super) fn add_waiting(&self, state: &State, page: &mut Page, batches_max: usize) {
-        let open = state
-            .batches_of(page.job)
-            .filter(|(_, batch)| !batch.over() && batch.spec.policy.record);
+    /// A job's unassigned tasks, from at most `batches_max` batches, and the number of stretches that are left out.
+    pub(super) fn waiting(
+        &self,
+        state: &State,
+        job: JobId,
+        batches_max: usize,
+    ) -> (Vec<Stretch>, u64) {
+        let open =
+            state.batches_of(job).filter(|(_, batch)| !batch.over() && batch.spec.policy.record);
         let batches: SortedMap<(u32, BatchId), &Batch> =
             open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
-        let mut bytes = 0;
+        let (mut waiting, mut more, mut bytes) = (Vec::new(), 0, 0);
         for ((_, id), batch) in batches {
             let whole = TaskRange::new(0, batch.tasks);
             let idle: Vec<TaskRange> = match self.backlog.get(&id) {
@@ -83,8 +78,8 @@ impl Dispatcher {
                 None => batch.unfinished(whole).iter().collect(),
             };
             for range in idle.into_iter().filter(|range| !range.is_empty()) {
-                if page.waiting.len() >= WAITING_SHOWN_MAX || bytes > PAGE_BYTES_MAX {
-                    page.more_waiting += 1;
+                if waiting.len() >= WAITING_SHOWN_MAX || bytes > PAGE_BYTES_MAX {
+                    more += 1;
                     continue;
                 }
                 let stretch = new_stretch(id, batch, range);
@@ -92,9 +87,10 @@ impl Dispatcher {
                 let waits = self.backlog.get(&id).is_some_and(|active| active.waits(range.start));
                 let ready = (!waits).then(|| self.records.ready_at(id, range.start));
                 let ready = ready.map(|at| at.unwrap_or(stretch.submitted));
-                page.waiting.push(Stretch { ready, ..stretch });
+                waiting.push(Stretch { ready, ..stretch });
             }
         }
+        (waiting, more)
     }
 }
 
