@@ -1,12 +1,14 @@
-//! Workers: registration, capacity and load, and the detection of silence. `losses` handles lost workers.
+//! The capacity and load of workers. `roster` handles their registration and silence, `losses` their loss.
 
 mod batches;
 mod check;
 pub(super) mod classes;
 mod leaving;
 pub(super) mod losses;
+mod messages;
 mod orders;
 mod pools;
+mod roster;
 mod starts;
 
 use alloc::boxed::Box;
@@ -16,21 +18,16 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::execution::Awaited;
-use allhands_common::failure::{Cause, Failed};
+use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::Measurement;
-use allhands_common::wire::worker::{FromWorker, Order, Registration};
+use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
 
-use super::attempts::call_off;
-use super::clients::refusal;
-use super::timers::Silence;
-use super::{Dispatcher, Timer};
+use crate::State;
 use crate::sorted::{SortedMap, SortedSet};
-use crate::{Action, Asker, Command, State};
 use classes::Classes;
 use losses::LostWorker;
 
@@ -417,239 +414,6 @@ impl Workers {
         let over = |refusal: &Refusal| refusal.until <= now;
         if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
             self.change_ability(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
-        }
-    }
-}
-
-impl Dispatcher {
-    pub(super) fn handle_worker(
-        &mut self,
-        now: Instant,
-        state: &State,
-        id: WorkerId,
-        message: FromWorker,
-        out: &mut Vec<Action>,
-    ) {
-        if let FromWorker::Register(registration) = message {
-            return self.register(now, state, registration, out);
-        }
-        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
-        worker.last_heard = now;
-        match message {
-            // The shell joins the parts of inventories, serves programs, and arranges direct links.
-            FromWorker::Register(_)
-            | FromWorker::Held(_)
-            | FromWorker::WantProgram { .. }
-            | FromWorker::Tree(..)
-            | FromWorker::WantLink { .. }
-            | FromWorker::WantArguments(_) => {}
-            FromWorker::WantBlob { blob, pass_on } => {
-                if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
-                    && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)
-                {
-                    self.blob_handler().want_blob(id, blob, out);
-                }
-            }
-            FromWorker::SentWrong { node, blob } => self.blobs.distrust(id, node, blob),
-            FromWorker::HaveBlobs { come, gone } => {
-                self.blob_handler().blobs_changed(id, &come, &gone, out)
-            }
-            FromWorker::Heartbeat { number, processed, held } => {
-                if number <= worker.heartbeat {
-                    return;
-                }
-                worker.heartbeat = number;
-                let lags = processed < worker.sent_before;
-                worker.sent_before = worker.sent;
-                self.workers.forget_starting(id);
-                // This comes first, so that tasks that still wait for a sent outcome are answered again.
-                self.workers.forget_given(id, processed);
-                if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
-                    self.take_back(now, state, id, &held, out);
-                }
-                self.attempt_handler(now, state).reconcile(id, processed, &held, out);
-                self.attempt_handler(now, state).stop_all_called_off(id);
-                self.workers.forget_refusals(now, id);
-                if lags {
-                    // The last message may have been lost. An empty one reveals the gap.
-                    self.workers.mark_for_flush(id);
-                }
-            }
-            FromWorker::Measured(measurements) => {
-                for measurement in measurements.known() {
-                    match measurement {
-                        Measurement::Starting(all) => {
-                            self.workers.note_starting(&self.attempts, id, &all)
-                        }
-                        Measurement::Leaving(wish) => self.note_leaving(id, wish),
-                        Measurement::Needs(needs) => self.note_needs(now, id, &needs),
-                        Measurement::Used(used) => self.usages.note_used(state, &used),
-                        Measurement::Running(load, tasks) => {
-                            self.usages.note_running(now, id, load, tasks)
-                        }
-                    }
-                }
-            }
-            FromWorker::Report { processed, ended } => {
-                self.workers.forget_given(id, processed);
-                for one in ended {
-                    self.attempt_handler(now, state).report(id, one, out);
-                    self.blobs.tell_missed(&mut self.clients, out);
-                }
-            }
-            FromWorker::Watch { owner, of } => {
-                self.graph.watch_for(&mut self.workers, state, id, &owner, of)
-            }
-            FromWorker::Look { owner, of } => {
-                self.graph.look_up(&mut self.workers, state, id, &owner, of)
-            }
-            FromWorker::Cancel { owner, batch, tasks } => {
-                call_off::cancel_tasks(state, &owner, batch, tasks, out);
-            }
-            FromWorker::CancelJob { job, group, reason } => {
-                let failed = super::cancelled(reason);
-                out.push(Action::Propose(match group {
-                    Some(group) => Command::CancelGroup { job, group, failed },
-                    None => Command::StopJob { job, rest: failed },
-                }));
-            }
-            FromWorker::Submit(children) => {
-                for child in children {
-                    let (batch, refusal) = (child.batch, refusal(&child.spec));
-                    out.push(Action::Propose(Command::Call { worker: id, child }));
-                    // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
-                    if let Some(message) = refusal {
-                        let cause = Cause::Unplaceable { message };
-                        let rest = Failed { cause, worker: None, attempt: None, tries: 0 };
-                        out.push(Action::Propose(Command::Stop { batch, rest }));
-                    }
-                }
-            }
-            FromWorker::CannotKeep { blob, why } => self.blob_handler().cannot_keep(id, blob, why),
-            FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
-            FromWorker::Observed(attempt, what) => {
-                self.records.note_observation(&self.attempts, id, attempt, what)
-            }
-            FromWorker::Draining => {
-                self.workers.change(id, |worker| worker.draining = true);
-                // Any worker may be needed for its blobs. The next heartbeats decide anew who can leave.
-                self.workers.leaving.clear();
-                self.blob_handler().keepers_changed(id);
-            }
-        }
-    }
-
-    /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
-    /// two daemons share an identity.
-    pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
-        self.workers.get(&worker).is_some_and(|worker_state| worker_state.earlier.contains(&boot))
-    }
-
-    /// Handles a worker's first or repeated registration.
-    fn register(
-        &mut self,
-        now: Instant,
-        state: &State,
-        mut new: Registration,
-        out: &mut Vec<Action>,
-    ) {
-        let id = new.worker;
-        let (earlier, has_restarted) = self.workers.boots_before(id, new.boot);
-        if has_restarted {
-            self.lose_worker(now, state, id, out);
-        }
-        let record = state.workers.get(&id);
-        if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
-        {
-            out.push(Action::Propose(Command::JoinWorker {
-                worker: id,
-                boot: new.boot,
-                name: new.name.clone(),
-                resources: new.resources.clone(),
-            }));
-        }
-        self.workers.register(now, &new, earlier);
-        self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
-        out.push(Action::Welcome { worker: id });
-        let results = core::mem::take(&mut new.store_info.results);
-        // Orders to keep blobs come before those that release results.
-        self.blob_handler().register_store(id, *new.store_info, out);
-        self.workers.note_brought(state, id, &results, &new.held);
-        if let Some(worker) = self.workers.get(&id) {
-            self.attempts.registered(worker);
-        }
-        self.attempt_handler(now, state).adopt(id, &new.held);
-        self.attempt_handler(now, state).reconcile(id, 0, &new.held, out);
-        if let Some(awaited) = &mut self.workers.awaited {
-            awaited.remove(&id);
-            if awaited.is_empty() {
-                self.finish_resume(now, state, out);
-            }
-        }
-        self.clients.announce_slots(self.workers.slots(), out);
-    }
-
-    /// Gives up a worker that has been silent too long. `at` is when this check was due.
-    pub(super) fn check_worker(
-        &mut self,
-        at: Instant,
-        now: Instant,
-        state: &State,
-        id: WorkerId,
-        out: &mut Vec<Action>,
-    ) {
-        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
-            return;
-        }
-        let allowed = self.config.worker_lost;
-        let worker = self.workers.get(&id);
-        // A worker of the roster may not have registered with this leader yet.
-        let last_heard = worker.map_or_else(|| self.timers.began(), |worker| worker.last_heard);
-        match Silence::of(last_heard + allowed, at, now, allowed) {
-            Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
-            Silence::TooLong if worker.is_some() => self.lose_worker(now, state, id, out),
-            Silence::TooLong => {
-                let Some(record) = state.workers.get(&id) else { return };
-                let (name, resources) = (record.name.clone(), record.resources.clone());
-                self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });
-                out.push(Action::Propose(Command::LeaveWorker { worker: id }));
-            }
-        }
-    }
-
-    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again.
-    pub(super) fn finish_resume(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
-        if self.workers.awaited.take().is_none() {
-            return;
-        }
-        self.blob_handler().plan_under_replicated();
-        self.attempt_handler(now, state).fail_abandoned(out);
-        self.attempt_handler(now, state).supersede_all(out);
-        self.single_flight.look_up_held(&self.attempts, state);
-    }
-
-    /// Handles a worker's addition to the roster, or its removal.
-    pub(super) fn roster_changed(
-        &mut self,
-        now: Instant,
-        worker: WorkerId,
-        present: bool,
-        out: &mut Vec<Action>,
-    ) {
-        match self.workers.get(&worker) {
-            None if present => {
-                self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
-            }
-            // It came back while its `LeaveWorker` entry was being committed.
-            Some(worker_state) if !present && !worker_state.given_up => {
-                out.push(Action::Propose(Command::JoinWorker {
-                    worker,
-                    boot: worker_state.boot,
-                    name: worker_state.name.clone(),
-                    resources: worker_state.total.clone(),
-                }));
-            }
-            Some(_) | None => {}
         }
     }
 }

@@ -1,0 +1,133 @@
+//! Routes each message of a worker to the part that it concerns.
+
+use alloc::vec::Vec;
+
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::WorkerId;
+use allhands_common::time::Instant;
+use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::worker::FromWorker;
+
+use crate::dispatch::attempts::call_off;
+use crate::dispatch::clients::refusal;
+use crate::dispatch::{Dispatcher, cancelled};
+use crate::{Action, Asker, Command, State};
+
+impl Dispatcher {
+    pub(in crate::dispatch) fn handle_worker(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        message: FromWorker,
+        out: &mut Vec<Action>,
+    ) {
+        if let FromWorker::Register(registration) = message {
+            return self.register(now, state, registration, out);
+        }
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
+        worker.last_heard = now;
+        match message {
+            // The shell joins the parts of inventories, serves programs, and arranges direct links.
+            FromWorker::Register(_)
+            | FromWorker::Held(_)
+            | FromWorker::WantProgram { .. }
+            | FromWorker::Tree(..)
+            | FromWorker::WantLink { .. }
+            | FromWorker::WantArguments(_) => {}
+            FromWorker::WantBlob { blob, pass_on } => {
+                if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
+                    && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)
+                {
+                    self.blob_handler().want_blob(id, blob, out);
+                }
+            }
+            FromWorker::SentWrong { node, blob } => self.blobs.distrust(id, node, blob),
+            FromWorker::HaveBlobs { come, gone } => {
+                self.blob_handler().blobs_changed(id, &come, &gone, out)
+            }
+            FromWorker::Heartbeat { number, processed, held } => {
+                if number <= worker.heartbeat {
+                    return;
+                }
+                worker.heartbeat = number;
+                let lags = processed < worker.sent_before;
+                worker.sent_before = worker.sent;
+                self.workers.forget_starting(id);
+                // This comes first, so that tasks that still wait for a sent outcome are answered again.
+                self.workers.forget_given(id, processed);
+                if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
+                    self.take_back(now, state, id, &held, out);
+                }
+                self.attempt_handler(now, state).reconcile(id, processed, &held, out);
+                self.attempt_handler(now, state).stop_all_called_off(id);
+                self.workers.forget_refusals(now, id);
+                if lags {
+                    // The last message may have been lost. An empty one reveals the gap.
+                    self.workers.mark_for_flush(id);
+                }
+            }
+            FromWorker::Measured(measurements) => {
+                for measurement in measurements.known() {
+                    match measurement {
+                        Measurement::Starting(all) => {
+                            self.workers.note_starting(&self.attempts, id, &all)
+                        }
+                        Measurement::Leaving(wish) => self.note_leaving(id, wish),
+                        Measurement::Needs(needs) => self.note_needs(now, id, &needs),
+                        Measurement::Used(used) => self.usages.note_used(state, &used),
+                        Measurement::Running(load, tasks) => {
+                            self.usages.note_running(now, id, load, tasks)
+                        }
+                    }
+                }
+            }
+            FromWorker::Report { processed, ended } => {
+                self.workers.forget_given(id, processed);
+                for one in ended {
+                    self.attempt_handler(now, state).report(id, one, out);
+                    self.blobs.tell_missed(&mut self.clients, out);
+                }
+            }
+            FromWorker::Watch { owner, of } => {
+                self.graph.watch_for(&mut self.workers, state, id, &owner, of)
+            }
+            FromWorker::Look { owner, of } => {
+                self.graph.look_up(&mut self.workers, state, id, &owner, of)
+            }
+            FromWorker::Cancel { owner, batch, tasks } => {
+                call_off::cancel_tasks(state, &owner, batch, tasks, out);
+            }
+            FromWorker::CancelJob { job, group, reason } => {
+                let failed = cancelled(reason);
+                out.push(Action::Propose(match group {
+                    Some(group) => Command::CancelGroup { job, group, failed },
+                    None => Command::StopJob { job, rest: failed },
+                }));
+            }
+            FromWorker::Submit(children) => {
+                for child in children {
+                    let (batch, refusal) = (child.batch, refusal(&child.spec));
+                    out.push(Action::Propose(Command::Call { worker: id, child }));
+                    // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
+                    if let Some(message) = refusal {
+                        let cause = Cause::Unplaceable { message };
+                        let rest = Failed { cause, worker: None, attempt: None, tries: 0 };
+                        out.push(Action::Propose(Command::Stop { batch, rest }));
+                    }
+                }
+            }
+            FromWorker::CannotKeep { blob, why } => self.blob_handler().cannot_keep(id, blob, why),
+            FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
+            FromWorker::Observed(attempt, what) => {
+                self.records.note_observation(&self.attempts, id, attempt, what)
+            }
+            FromWorker::Draining => {
+                self.workers.change(id, |worker| worker.draining = true);
+                // Any worker may be needed for its blobs. The next heartbeats decide anew who can leave.
+                self.workers.leaving.clear();
+                self.blob_handler().keepers_changed(id);
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Keeps the replicated roster in step with the workers: their registration, their silence, and a new leader's wait for them.
+
+use alloc::vec::Vec;
+
+use allhands_common::id::{BootId, WorkerId};
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::Registration;
+
+use super::losses::LostWorker;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::timers::{Silence, Timer};
+use crate::{Action, Command, State};
+
+impl Dispatcher {
+    /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
+    /// two daemons share an identity.
+    pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
+        self.workers.get(&worker).is_some_and(|worker_state| worker_state.earlier.contains(&boot))
+    }
+
+    /// Handles a worker's first or repeated registration.
+    pub(super) fn register(
+        &mut self,
+        now: Instant,
+        state: &State,
+        mut new: Registration,
+        out: &mut Vec<Action>,
+    ) {
+        let id = new.worker;
+        let (earlier, has_restarted) = self.workers.boots_before(id, new.boot);
+        if has_restarted {
+            self.lose_worker(now, state, id, out);
+        }
+        let record = state.workers.get(&id);
+        if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
+        {
+            out.push(Action::Propose(Command::JoinWorker {
+                worker: id,
+                boot: new.boot,
+                name: new.name.clone(),
+                resources: new.resources.clone(),
+            }));
+        }
+        self.workers.register(now, &new, earlier);
+        self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
+        out.push(Action::Welcome { worker: id });
+        let results = core::mem::take(&mut new.store_info.results);
+        // Orders to keep blobs come before those that release results.
+        self.blob_handler().register_store(id, *new.store_info, out);
+        self.workers.note_brought(state, id, &results, &new.held);
+        if let Some(worker) = self.workers.get(&id) {
+            self.attempts.registered(worker);
+        }
+        self.attempt_handler(now, state).adopt(id, &new.held);
+        self.attempt_handler(now, state).reconcile(id, 0, &new.held, out);
+        if let Some(awaited) = &mut self.workers.awaited {
+            awaited.remove(&id);
+            if awaited.is_empty() {
+                self.finish_resume(now, state, out);
+            }
+        }
+        self.clients.announce_slots(self.workers.slots(), out);
+    }
+
+    /// Gives up a worker that has been silent too long. `at` is when this check was due.
+    pub(in crate::dispatch) fn check_worker(
+        &mut self,
+        at: Instant,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        out: &mut Vec<Action>,
+    ) {
+        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
+            return;
+        }
+        let allowed = self.config.worker_lost;
+        let worker = self.workers.get(&id);
+        // A worker of the roster may not have registered with this leader yet.
+        let last_heard = worker.map_or_else(|| self.timers.began(), |worker| worker.last_heard);
+        match Silence::of(last_heard + allowed, at, now, allowed) {
+            Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
+            Silence::TooLong if worker.is_some() => self.lose_worker(now, state, id, out),
+            Silence::TooLong => {
+                let Some(record) = state.workers.get(&id) else { return };
+                let (name, resources) = (record.name.clone(), record.resources.clone());
+                self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });
+                out.push(Action::Propose(Command::LeaveWorker { worker: id }));
+            }
+        }
+    }
+
+    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again.
+    pub(in crate::dispatch) fn finish_resume(
+        &mut self,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        if self.workers.awaited.take().is_none() {
+            return;
+        }
+        self.blob_handler().plan_under_replicated();
+        self.attempt_handler(now, state).fail_abandoned(out);
+        self.attempt_handler(now, state).supersede_all(out);
+        self.single_flight.look_up_held(&self.attempts, state);
+    }
+
+    /// Handles a worker's addition to the roster, or its removal.
+    pub(in crate::dispatch) fn roster_changed(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        present: bool,
+        out: &mut Vec<Action>,
+    ) {
+        match self.workers.get(&worker) {
+            None if present => {
+                self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
+            }
+            // It came back while its `LeaveWorker` entry was being committed.
+            Some(worker_state) if !present && !worker_state.given_up => {
+                out.push(Action::Propose(Command::JoinWorker {
+                    worker,
+                    boot: worker_state.boot,
+                    name: worker_state.name.clone(),
+                    resources: worker_state.total.clone(),
+                }));
+            }
+            Some(_) | None => {}
+        }
+    }
+}
