@@ -116,6 +116,18 @@ fn worker_that_repeats_an_ended_call_retains_the_blob_that_was_passed_on() {
 }
 
 #[test]
+fn worker_that_repeats_a_compacted_call_retains_the_blob_that_another_call_needs() {
+    let (mut leader, parent) = with_parent(3, None);
+    leader.state.keep_whole(0);
+    let first = child(parent, 0);
+    let (worker, by) = begun(&leader.call(1, vec![given(parent, attempt(0), 0, true)]), first);
+    leader.call(1, vec![given(parent, attempt(0), 1, true)]);
+    leader.done(worker, by, first);
+    assert!(!leader.state.batches.contains_key(&first.batch));
+    assert_eq!(words(&leader.call(3, vec![given(parent, attempt(0), 0, true)])), [(3, true)]);
+}
+
+#[test]
 fn draining_worker_hands_over_blobs_that_calls_need() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
