@@ -16,7 +16,7 @@ sim seeds="0..1000":
 
 # Broadcasts and their faults in simulated time, of other seeds each time.
 transfer cases="300":
-    CASES={{cases}} cargo test --workspace --test sim -- --include-ignored --nocapture
+    CASES={{cases}} cargo test --workspace --test nodes sim:: -- --include-ignored --nocapture
 
 # A rolling upgrade under load. `old` is a checkout of the last release.
 upgrade old:

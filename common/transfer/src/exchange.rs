@@ -1,7 +1,7 @@
 //! Decides which peer is asked for which chunk, and how requests from peers are answered.
 //!
 //! [`Exchange`] is a deterministic machine: events go in, actions come out, time is an argument. It has no clock, socket,
-//! thread or randomness, and never sees the bytes of a chunk. The shell (`node`) and the simulator (`tests/sim`) drive the same
+//! thread or randomness, and never sees the bytes of a chunk. The shell (`node`) and the simulator (`tests/nodes/sim.rs`) drive the same
 //! code. Its state is lost in a crash: chunks stay in the store, and callers repeat their wants.
 //!
 //! It has two halves. `fetch` finds holders for wanted chunks; `serve` answers *askers*, the peers that request chunks from

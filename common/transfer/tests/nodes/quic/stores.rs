@@ -16,7 +16,7 @@ use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Options, Report, Transfer};
 use bytes::Bytes;
 
-use crate::support::*;
+use super::support::*;
 
 const MIB: usize = 1 << 20;
 
@@ -193,7 +193,7 @@ impl Receiver {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "stores::helper_process_for_the_killed_receiver_test",
+                "quic::stores::helper_process_for_the_killed_receiver_test",
                 "--nocapture",
                 "--test-threads=1",
             ])

@@ -1,7 +1,7 @@
 //! Broadcasts, slices and faults in simulated time, over the exchanges that the shell drives too.
 //!
 //! A case is its seed: it decides bandwidths, latencies and faults. A failure prints it;
-//! `SEED=n cargo test -p allhands-transfer --test sim -- --include-ignored` runs that one alone. The gate draws the same few
+//! `SEED=n cargo test -p allhands-transfer --test nodes sim:: -- --include-ignored` runs that one alone. The gate draws the same few
 //! seeds each time; `just transfer` draws hundreds of others.
 
 #![expect(clippy::print_stdout, reason = "figures are one of its products")]

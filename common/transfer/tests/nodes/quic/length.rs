@@ -9,7 +9,7 @@ use allhands_common::net::access::Role;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{FetchError, Report};
 
-use crate::support::*;
+use super::support::*;
 
 const MIB: usize = 1 << 20;
 

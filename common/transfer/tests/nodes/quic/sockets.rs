@@ -6,8 +6,8 @@ use allhands_common::net::access::Role;
 use allhands_common::net::endpoint::Expected;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::MIB;
-use crate::support::*;
+use super::MIB;
+use super::support::*;
 
 fn threads(count: usize) -> Runtime {
     Builder::new_multi_thread().worker_threads(count).enable_all().build().expect("threads start")
