@@ -1,7 +1,7 @@
 ---
 namespace: allhands
 name: cluster
-version: 0.1.0
+version: 0.1.1
 readme: README.md
 authors:
   - the allhands maintainers
