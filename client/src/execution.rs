@@ -20,6 +20,7 @@ pub(crate) mod home;
 pub(crate) mod layers;
 mod many;
 mod outcome;
+mod send;
 mod submit;
 pub(crate) mod watch;
 

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 
 use super::Untyped;
 use super::home::ClusterRef;
-use super::submit::send;
+use super::send::send;
 use crate::cluster::Cluster;
 use crate::function::call::Call;
 use crate::function::entry;

@@ -1,67 +1,15 @@
 //! Submitting a single call: to the program's session or, inside a task, to the worker.
 
-use std::any::Any;
-use std::ptr;
-use std::sync::{Arc, OnceLock};
-
-use allhands_calls::keep_alive::KeepAlives;
-use allhands_calls::promise::Promise;
-use allhands_calls::submission::{Key, Submission};
-use allhands_common::segment::argument_tag;
 use allhands_executor as executor;
-use allhands_executor::surroundings;
-use allhands_scheduler::client::Purpose;
 use serde::de::DeserializeOwned;
 
 use super::home::ClusterRef;
+use super::send::{fail, send};
 use super::{Execution, Untyped, cache_hit};
 use crate::cluster::Cluster;
-use crate::error::unknown;
-use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};
-use crate::function::call::{Call, Patch};
+use crate::error::{Reason, Result, unknown};
+use crate::function::call::Call;
 use crate::function::delayed::Delayed;
-use crate::function::entry::Entry;
-use crate::prepare::{Offloader, Prepared, caller_of};
-
-/// A longer argument is stored once, as for a `Parallel`.
-const OFFLOADED_BYTES_MIN: usize = 1 << 20;
-
-/// Submitted calls share a batch if they have the same function and options.
-#[derive(Debug, Clone)]
-struct BatchKey {
-    entry: &'static Entry,
-    patch: Option<Patch>,
-}
-
-impl Key for BatchKey {
-    fn is_same(&self, other: &dyn Key) -> bool {
-        let other: &dyn Any = other;
-        other
-            .downcast_ref::<Self>()
-            .is_some_and(|other| ptr::eq(self.entry, other.entry) && self.patch == other.patch)
-    }
-
-    fn group(&self) -> Option<&str> {
-        let requested = self.patch.as_ref().and_then(|patch| patch.group.as_deref());
-        let of_parallel = || self.patch.as_ref()?.base.as_ref()?.policy.group.as_deref();
-        requested.or_else(|| self.entry.task()?.policy.group).or_else(of_parallel)
-    }
-
-    fn call(&self) -> Option<&OnceLock<u32>> {
-        self.patch.as_ref()?.call()
-    }
-
-    fn to_box(&self) -> Box<dyn Key> {
-        Box::new(self.clone())
-    }
-}
-
-fn fail(reason: Reason) -> Error {
-    match reason {
-        Reason::Cluster(error) => error,
-        reason => RunError::new(reason, Finished::default()).into(),
-    }
-}
 
 impl<R: DeserializeOwned> Delayed<R> {
     /// Submits the call, and returns its [`Execution`] without waiting for the result.
@@ -165,37 +113,4 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
         Ok(hit) => Ok(hit),
         Err(call) => Ok(Untyped::new(send(&call, Some(&cluster))?, ClusterRef::to(cluster))),
     }
-}
-
-/// Sends `call` to `cluster` or, with `None`, to the worker of this thread's task.
-pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise>> {
-    if let Some(Purpose::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
-        return Err(Error::new(ErrorKind::OthersJob { job }));
-    }
-    call.patch().map_or(Ok(()), Patch::check).map_err(|wrong| fail(Reason::Option(wrong)))?;
-    let name =
-        call.function_name().map_err(|source| fail(Reason::Function { index: 0, source }))?;
-    let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
-    let mut prepared =
-        Prepared::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(fail)?;
-    let submission = Submission {
-        key: &BatchKey { entry: call.entry, patch: call.patch().cloned() },
-        function: Some(call.entry),
-        codec: call.codec().byte(),
-        tag: argument_tag(0, prepared.stand_ins()),
-        maps: prepared.maps.take().filter(|_| !prepared.keep_alives.is_empty()),
-        keep_alives: std::mem::take(&mut prepared.keep_alives),
-        strings: &prepared.strings().collect::<Vec<_>>(),
-        needs: call.needs(),
-        arrays: call.named(),
-        stored_bytes: prepared.stored_bytes(),
-    };
-    let plane = cluster.and_then(|cluster| cluster.data().data_plane());
-    let base = call.patch().and_then(|patch| patch.base.as_deref());
-    let listings = plane.zip(base).map(|(plane, base)| plane.persist_trees(&base.env));
-    let listings = listings.transpose()?.unwrap_or_default();
-    let spec =
-        || call.spec(name, [surroundings::environment(plane.is_some()), listings.clone()].concat());
-    let taken = caller_of(cluster).submit(submission, &spec);
-    taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
 }
