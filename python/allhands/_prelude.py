@@ -8,6 +8,7 @@ import io
 import pickle
 import struct
 import sys
+from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
 from time import perf_counter
@@ -55,6 +56,8 @@ class Loaded:
     ) -> None:
         self.parcels, self._load, self._is_alone = parcels, load, is_alone
         self._credit, self._since = FIRST_SECONDS, perf_counter()
+        #: The seconds that the latest copies took.
+        self._took = deque([0.0], maxlen=3)
         #: Its number with the count of assignments to globals after it was read, and its calls.
         self._bundle: tuple[object, list[Any]] = None, []
         self._is_changing = False
@@ -101,7 +104,9 @@ class Loaded:
     def _spend(self, begun: float) -> None:
         now = perf_counter()
         credit = min(self._credit + SHARE_OF_TIME * (begun - self._since), FIRST_SECONDS)
-        self._credit, self._since = credit - (now - begun), now
+        # A busy machine or the garbage collector may prolong a copy: that must not change results.
+        self._took.append(now - begun)
+        self._credit, self._since = credit - min(self._took), now
 
     def call_of(self, parcel: Parcel, place: bytes) -> Any:
         """Unpickle the function and the arguments of one call."""

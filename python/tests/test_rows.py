@@ -103,6 +103,25 @@ def test_each_call_gets_its_own_copy_of_captured_variables_and_of_self(run):
     assert run(count, range(8)) == list(range(8))
 
 
+def test_pause_of_a_worker_does_not_make_calls_share_their_copy(tmp_path):
+    class Model:
+        def __init__(self):
+            self.seen = []
+
+        def __setstate__(self, state):
+            vars(self).update(state)
+            with open(tmp_path / str(os.getpid()), "a") as copies:
+                if copies.tell() == 1:
+                    time.sleep(0.1)
+                copies.write(".")
+
+        def fit(self, n):
+            self.seen.append(n)
+            return self.seen
+
+    assert parallel(Model().fit, range(6)) == [[n] for n in range(6)]
+
+
 def test_large_shared_argument_is_not_pickled_for_each_call():
     class Table(dict):
         def __reduce__(self):
