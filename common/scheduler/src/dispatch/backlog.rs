@@ -18,6 +18,7 @@ use allhands_common::time::ClusterTime;
 use super::attempts::Attempts;
 use super::blobs::unfetched::Unfetched;
 use super::handlers::TaskHandler;
+use super::place::ANY;
 use super::place::limits::{could_start, passed};
 use super::place::memory::MemoryNeed;
 use super::place::shares::Sharing;
@@ -293,8 +294,13 @@ impl Backlog {
 
     /// Drops the [`ActiveBatch`] of a finished batch without attempts. A running task may have made a million such calls.
     pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
-        let idle = |active: &ActiveBatch| active.attempts.is_empty() && active.unfetched.is_empty();
-        if self.get(&id).is_some_and(idle) && state.batches.get(&id).is_some_and(Batch::over) {
+        let Some(active) = self.get(&id) else { return };
+        if active.attempts.is_empty()
+            && active.unfetched.is_empty()
+            && state.batches.get(&id).is_some_and(Batch::over)
+            // The state is ahead of the effects of its last entry, which still have to record these tasks.
+            && active.idle(ANY).next().is_none()
+        {
             self.active.remove(&id);
         }
     }

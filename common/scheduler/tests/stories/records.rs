@@ -251,6 +251,20 @@ fn second_task_of_a_range_starts_when_the_first_ends() {
 }
 
 #[test]
+fn timeline_has_tasks_that_are_cancelled_in_the_entry_that_ends_their_batch() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.keep(0, 2, true, &[value(1, task(9, 0))], Policy::default());
+    leader.slow = true;
+    leader.done(1, attempt(0), task(0, 0));
+    leader.client(FromClient::CancelTasks { batch: batch(0), range: range(1, 2) });
+    leader.commit();
+    assert_eq!(
+        ranges(&record(&leader).stretches),
+        [(batch(0), range(0, 1), Some(End::Ran)), (batch(0), range(1, 2), Some(End::NotRun))]
+    );
+}
+
+#[test]
 fn timeline_stays_empty_when_recording_is_off() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 10, Policy { record: false, ..Policy::default() });
