@@ -6,6 +6,7 @@ mod outcomes;
 mod reconcile;
 pub(super) mod report;
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use core::time::Duration;
@@ -30,7 +31,8 @@ pub(super) const UNSENT: u64 = u64::MAX;
 /// All attempts that are not over. Only this module changes one.
 #[derive(Debug)]
 pub(super) struct Attempts {
-    by_id: BTreeMap<AttemptId, Attempt>,
+    /// Boxed, because the oldest is removed first, which moves the others of its node.
+    by_id: BTreeMap<AttemptId, Box<Attempt>>,
     /// The id of the next one.
     next: AttemptId,
 }
@@ -42,11 +44,11 @@ impl Attempts {
     }
 
     pub(super) fn get(&self, id: &AttemptId) -> Option<&Attempt> {
-        self.by_id.get(id)
+        self.by_id.get(id).map(Box::as_ref)
     }
 
     /// Oldest first.
-    pub(super) const fn all(&self) -> &BTreeMap<AttemptId, Attempt> {
+    pub(super) const fn all(&self) -> &BTreeMap<AttemptId, Box<Attempt>> {
         &self.by_id
     }
 

@@ -415,8 +415,13 @@ impl TaskHandler<'_> {
     pub(super) fn requeue(&mut self, id: BatchId) {
         let Some(batch) = self.state.batches.get(&id) else { return self.backlog.unqueue(id) };
         let Some(job) = self.state.job_of(batch) else { return };
-        let class = self.workers.class_of(job, &batch.spec.policy);
+        let old = self.backlog.get(&id).and_then(|active| active.position);
+        let class =
+            old.map_or_else(|| self.workers.class_of(job, &batch.spec.policy), |old| old.class);
         let place = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
+        if old.is_some() && place == old {
+            return;
+        }
         let Some(active) = self.backlog.get_mut(&id) else {
             match place {
                 Some(place) => self.backlog.queues.insert(place, id),
@@ -424,12 +429,12 @@ impl TaskHandler<'_> {
             }
             return;
         };
-        let old = core::mem::replace(&mut active.position, place);
+        active.position = place;
         // Insert first, so that the job's line is not freed and allocated again.
         if let Some(place) = place {
             self.backlog.queues.insert(place, id);
         }
-        if let Some(old) = old.filter(|old| place != Some(*old)) {
+        if let Some(old) = old {
             self.backlog.queues.remove(old, id);
             if place.is_none() && batch.spec.policy.caching.is_some() {
                 self.hand_over_stuck(id);

@@ -84,7 +84,7 @@ impl AttemptHandler<'_> {
         }
         self.attempts.by_id.insert(
             attempt,
-            Attempt {
+            Box::new(Attempt {
                 batch: id,
                 job: batch.job,
                 class,
@@ -104,7 +104,7 @@ impl AttemptHandler<'_> {
                 chained,
                 threads,
                 need: need.clone(),
-            },
+            }),
         );
         let placement =
             SpanPlacement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };

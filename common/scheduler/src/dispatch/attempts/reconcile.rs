@@ -230,7 +230,7 @@ impl AttemptHandler<'_> {
             for Blocked { index, on, since_us } in &held.blocked {
                 self.records.blocked(held.attempt, *index, on, *since_us, None);
             }
-            self.attempts.by_id.insert(held.attempt, attempt);
+            self.attempts.by_id.insert(held.attempt, attempt.into());
             if behind {
                 // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
                 // queued behind them. An attempt with nothing open is cancelled by `reconcile`.

@@ -246,6 +246,10 @@ impl Records {
             }
             (stretch.finished, stretch.end) = (Some(now), Some(end));
         });
+        // The usual attempt ends whole, and has nothing to follow or to join.
+        if end != End::Ran || self.live.get(&attempt).is_none_or(|live| live.numbers.len() == 1) {
+            return;
+        }
         if frees_lane && lanes <= 1 {
             // The rest of the range has inherited the start time of its first task.
             self.each(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
@@ -254,9 +258,7 @@ impl Records {
                 }
             });
         }
-        if end == End::Ran {
-            self.join(attempt, range);
-        }
+        self.join(attempt, range);
     }
 
     /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have ended otherwise.
@@ -328,8 +330,7 @@ impl Records {
     fn each(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
         let Some(live) = self.live.get_mut(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        let before = record.stretches.len();
-        let (mut rest, mut moved): (SmallVec<[Stretch; 2]>, usize) = (SmallVec::new(), 0);
+        let (mut rest, mut moved) = (Vec::new(), 0);
         for number in &live.numbers {
             let is_counted = *number >= record.first;
             let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) else {
@@ -353,9 +354,12 @@ impl Records {
             change(stretch);
         }
         record.edges -= moved;
-        live.numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
-        self.stretches += record.stretches.len() - before;
-        self.make_room(self.live[&attempt].job);
+        if !rest.is_empty() {
+            self.stretches += rest.len();
+            live.numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
+            let job = live.job;
+            self.make_room(job);
+        }
     }
 
     /// Applies `change` to an attempt's stretches that ran and overlap `range`.

@@ -47,7 +47,9 @@ impl Workers {
         }
         worker.bundle_bytes += bytes;
         worker.orders.push(order);
-        self.mark_for_flush(id);
+        if !worker.to_flush {
+            self.mark_for_flush(id);
+        }
     }
 
     /// Has the end of this step check whether a worker is due a message.
@@ -66,7 +68,7 @@ impl Workers {
         now: Instant,
         out: &mut Vec<Action>,
     ) {
-        for id in core::mem::take(&mut self.to_flush) {
+        for id in self.to_flush.drain(..) {
             let Some(worker) = self.by_id.get_mut(&id) else { continue };
             worker.to_flush = false;
             if !worker.present {
