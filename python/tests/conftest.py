@@ -26,7 +26,7 @@ def dev(tmp_path_factory):
 
 @pytest.fixture(scope="session", params=["embedded", "remote"])
 def cluster(request):
-    """Where this process, and programs that it starts, send their calls. It has two slots."""
+    """Where this process, and programs that it starts, send calls. This process has two slots."""
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "remote":
             patch.setenv("ALLHANDS_CLUSTER", str(request.getfixturevalue("dev").folder))

@@ -14,7 +14,9 @@ from allhands import Parallel, delayed
 
 KILLED = """
 import os, sys, time
-from allhands import Parallel, delayed
+from allhands import Parallel, delayed, init
+
+init(slots=2)
 
 def step(n):
     with open("ran", "a") as file:
