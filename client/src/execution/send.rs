@@ -68,12 +68,13 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
     let mut prepared =
         Prepared::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(fail)?;
+    let maps = prepared.maps.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
         key: &BatchKey { entry: call.entry, patch: call.patch().cloned() },
         function: Some(call.entry),
         codec: call.codec().byte(),
         tag: argument_tag(0, prepared.stand_ins()),
-        maps: prepared.maps.take().filter(|_| !prepared.keep_alives.is_empty()),
+        maps,
         keep_alives: std::mem::take(&mut prepared.keep_alives),
         strings: &prepared.strings().collect::<Vec<_>>(),
         needs: call.needs(),
