@@ -53,6 +53,7 @@ use holdings::{Attempt, Batch, Owed, Piece};
 use memory::Memory;
 use samples::Untold;
 
+use crate::hashed::HashMap;
 use crate::sorted::{SortedMap, SortedSet};
 pub use direct::{ClientEvent, JobClient};
 pub use samples::{ExecutorSample, Sample};
@@ -288,7 +289,7 @@ pub struct Agent {
     leaving: Option<bool>,
     /// Since when all remaining tasks of a draining worker have been blocked.
     blocked_since: Option<Instant>,
-    batches: SortedMap<BatchId, Batch>,
+    batches: HashMap<BatchId, Batch>,
     programs: SortedMap<ProgramId, ProgramState>,
     attempts: SortedMap<AttemptId, Attempt>,
     /// Cancelled attempts, and when to kill the executors that still run them.
@@ -353,7 +354,7 @@ impl Agent {
             draining: false,
             leaving: None,
             blocked_since: None,
-            batches: SortedMap::new(),
+            batches: HashMap::default(),
             programs: SortedMap::new(),
             attempts: SortedMap::new(),
             kills: SortedMap::new(),

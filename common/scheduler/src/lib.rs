@@ -23,6 +23,7 @@ mod command;
 mod dispatch;
 mod effect;
 mod event;
+mod hashed;
 mod planted;
 mod sorted;
 mod state;

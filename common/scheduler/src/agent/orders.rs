@@ -15,6 +15,7 @@ use super::calls::Calls;
 use super::executors::{Executor, Loaded};
 use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, Share};
+use crate::sorted::SortedSet;
 
 /// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves their executor.
 const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
@@ -49,7 +50,7 @@ impl Agent {
                     self.repeat_owed();
                 }
                 // The leader resends every batch that it uses in this registration.
-                let batch_ids: Vec<BatchId> = self.batches.keys().copied().collect();
+                let batch_ids: SortedSet<BatchId> = self.batches.keys().copied().collect();
                 batch_ids.into_iter().for_each(|batch| self.forget_batch(batch));
             }
             // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.

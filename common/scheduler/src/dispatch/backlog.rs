@@ -5,6 +5,7 @@ mod check;
 mod demand;
 pub(super) mod queue;
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::{Ordering, Reverse};
 
@@ -27,6 +28,7 @@ use super::workers::Workers;
 use super::workers::classes::ClassId;
 use super::{Config, Timer};
 use crate::State;
+use crate::hashed::HashMap;
 use crate::sorted::SortedMap;
 use crate::state::{Batch, Job};
 use cap::{CallId, Capped};
@@ -36,7 +38,7 @@ use queue::{QueuePosition, Queues};
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
-    active: BTreeMap<BatchId, ActiveBatch>,
+    active: HashMap<BatchId, Box<ActiveBatch>>,
     queues: Queues,
     pub(super) sharing: Sharing,
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
@@ -224,15 +226,16 @@ impl Backlog {
 
     /// The state of a batch, if it is [activated](Self::activate).
     pub(super) fn get(&self, id: &BatchId) -> Option<&ActiveBatch> {
-        self.active.get(id)
+        self.active.get(id).map(Box::as_ref)
     }
 
     pub(super) fn get_mut(&mut self, id: &BatchId) -> Option<&mut ActiveBatch> {
-        self.active.get_mut(id)
+        self.active.get_mut(id).map(Box::as_mut)
     }
 
+    /// In no order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&BatchId, &ActiveBatch)> {
-        self.active.iter()
+        self.active.iter().map(|(id, active)| (id, &**active))
     }
 
     pub(super) const fn queues(&self) -> &Queues {
@@ -287,9 +290,9 @@ impl Backlog {
                 let place = untouched(batch, workers.class_of(job, &batch.spec.policy));
                 active.position = self.queues.contains(place, id).then_some(place);
             }
-            self.active.insert(id, active);
+            self.active.insert(id, Box::new(active));
         }
-        self.active.get_mut(&id)
+        self.get_mut(&id)
     }
 
     /// Drops the [`ActiveBatch`] of a finished batch without attempts. A running task may have made a million such calls.

@@ -27,6 +27,7 @@ use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
 
 use crate::State;
+use crate::hashed::HashMap;
 use crate::sorted::{SortedMap, SortedSet};
 use classes::Classes;
 use losses::LostWorker;
@@ -71,7 +72,7 @@ pub(super) struct Workers {
     /// Workers that may have orders to be sent at the end of this step.
     to_flush: Vec<WorkerId>,
     /// Per batch, the workers that hold something of it.
-    batch_holders: SortedMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    batch_holders: HashMap<BatchId, SmallVec<[WorkerId; 1]>>,
     /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
     awaited: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
@@ -114,7 +115,7 @@ pub(super) struct Worker {
     /// The value of `sent` at its last heartbeat.
     sent_before: u64,
     /// Batches of which it holds something, and whether it has their shared part.
-    batches: SortedMap<BatchId, bool>,
+    batches: HashMap<BatchId, bool>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
     pub(super) refused: SortedMap<ProgramId, Refusal>,
@@ -343,7 +344,7 @@ impl Workers {
                 sent: 0,
                 heartbeat: 0,
                 sent_before: 0,
-                batches: SortedMap::new(),
+                batches: HashMap::default(),
                 attempts,
                 refused: SortedMap::new(),
                 given: SortedMap::new(),

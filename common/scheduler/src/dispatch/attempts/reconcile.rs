@@ -18,7 +18,7 @@ use super::{Attempt, Hold};
 use crate::Action;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::observed::SpanPlacement;
-use crate::sorted::SortedMap;
+use crate::hashed::HashMap;
 
 impl AttemptHandler<'_> {
     /// Compares an inventory with the worker's attempts.
@@ -30,7 +30,7 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Some(worker) = self.workers.get(&id) else { return };
-        let listed: SortedMap<AttemptId, RangeSet> = list(inventory);
+        let listed: HashMap<AttemptId, RangeSet> = list(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
         for attempt in &worker.attempts {
             let Some(attempt_state) =
@@ -275,8 +275,9 @@ fn threads(policy: &Policy, workers: u32) -> u16 {
 }
 
 /// Everything that an inventory lists, by attempt.
-fn list(inventory: &[Held]) -> SortedMap<AttemptId, RangeSet> {
-    let mut listed: SortedMap<AttemptId, RangeSet> = SortedMap::new();
+fn list(inventory: &[Held]) -> HashMap<AttemptId, RangeSet> {
+    let mut listed: HashMap<AttemptId, RangeSet> = HashMap::default();
+    listed.reserve(inventory.len());
     for held in inventory {
         let set = listed.entry(held.attempt).or_default();
         held.open.iter().chain(&held.owed).for_each(|range| set.insert(*range));

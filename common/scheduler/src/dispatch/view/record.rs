@@ -23,6 +23,7 @@ use smallvec::SmallVec;
 
 use super::observed::{Observed, SpanPlacement};
 use crate::dispatch::attempts::report::Origin;
+use crate::hashed::HashMap;
 use crate::sorted::SortedMap;
 use crate::state::Batch;
 
@@ -70,7 +71,7 @@ pub(in crate::dispatch) struct Record {
     /// Evicted stretches of open attempts, by number. The history still needs them.
     overdue: SortedMap<u64, Stretch>,
     /// Batches of these stretches.
-    batches: SortedMap<BatchId, RecordedBatch>,
+    batches: HashMap<BatchId, RecordedBatch>,
     edges: usize,
 }
 
