@@ -9,9 +9,9 @@
 //! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
 //! * [`frames`] are the records of a history's files, and of a [`spool`] of results.
 //! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses.
-//!   [`priority`] lowers a thread's priority. [`elf`] and [`glibc`] read glibc versions.
+//!   [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`elf`] and [`glibc`] read glibc versions.
 //!
-//! Only `cell.rs`, `children.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
+//! Only `cell.rs`, `children.rs`, `futexes.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
 
 pub mod blobs;
 mod buffer;
@@ -21,6 +21,7 @@ pub mod disk;
 pub mod elf;
 mod file_system;
 pub mod frames;
+pub mod futexes;
 pub mod glibc;
 pub mod in_place;
 pub mod lock;

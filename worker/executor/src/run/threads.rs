@@ -8,7 +8,7 @@
 //! a load finishes it.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, ThreadId};
 
@@ -16,6 +16,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
 use allhands_store::cell::Cell;
+use allhands_store::futexes;
 use rustix::process::Pid;
 
 use super::futures::FutureTask;
@@ -29,6 +30,9 @@ use crate::collect::Collector;
 use crate::link::{Link, Reader};
 use crate::subprocesses::Subprocesses;
 use crate::{exit_with, panics, program, surroundings, watch};
+
+/// Each blocked task has a thread. From this many on, a larger table of futexes repays the time that it takes to make.
+const MANY_THREADS: u32 = 2048;
 
 /// Spawns a task thread.
 fn spawn<T: Send + 'static>(
@@ -53,6 +57,8 @@ pub(super) struct Executor {
     input: Mutex<WorkerInput>,
     /// Whether a dedicated thread reads.
     has_reader: AtomicBool,
+    /// Task threads beside the first, blocked or not.
+    spawned: AtomicU32,
     several: bool,
     /// Whether only the main thread runs tasks. While its task is blocked, other threads give their loads back.
     is_exclusive: bool,
@@ -105,6 +111,7 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         subprocesses: Subprocesses::new(),
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
         has_reader: AtomicBool::new(lanes > 1),
+        spawned: AtomicU32::new(0),
         several: lanes > 1,
         is_exclusive: is_exclusive && main.is_some(),
         worker,
@@ -223,7 +230,13 @@ impl Executor {
     /// Starts a task thread. The caller counts it in `lanes`.
     fn spawn_thread(self: &Arc<Self>) -> io::Result<()> {
         let executor = Arc::clone(self);
-        spawn(move || executor.work_from_queue())?;
+        spawn(move || {
+            if executor.spawned.fetch_add(1, Ordering::Relaxed) == MANY_THREADS {
+                futexes::grow_table();
+            }
+            executor.work_from_queue();
+            executor.spawned.fetch_sub(1, Ordering::Relaxed);
+        })?;
         Ok(())
     }
 

@@ -1,0 +1,43 @@
+//! The kernel's table of this process's waiting threads.
+//!
+//! Since Linux 6.17 it has four buckets for each core, however many threads wait, and each wake-up searches a bucket.
+
+#![expect(unsafe_code, reason = "rustix lacks this `prctl`")]
+
+use libc::{c_int, c_ulong};
+
+const PR_FUTEX_HASH: c_int = 78;
+const SET_SLOTS: c_ulong = 1;
+const GET_SLOTS: c_ulong = 2;
+
+/// A power of two. A bucket takes 64 bytes.
+const BUCKETS: u16 = 4096;
+
+/// Makes room for thousands of waiting threads, which takes some 30 ms. If the kernel refuses, wake-ups are only slower.
+pub fn grow_table() {
+    if is_small() {
+        control(SET_SLOTS, BUCKETS.into());
+    }
+}
+
+/// Older kernels have one large table for all processes, and return an error.
+fn is_small() -> bool {
+    (1..BUCKETS.into()).contains(&control(GET_SLOTS, 0))
+}
+
+fn control(operation: c_ulong, buckets: c_ulong) -> c_int {
+    const NONE: c_ulong = 0;
+    // SAFETY: the call takes only numbers, and the kernel moves the waiting threads to the new table.
+    unsafe { libc::prctl(PR_FUTEX_HASH, operation, buckets, NONE, NONE) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_of_a_process_with_threads_grows() {
+        std::thread::spawn(grow_table).join().unwrap();
+        assert!(!is_small());
+    }
+}
