@@ -234,7 +234,9 @@ impl Fetcher {
             || match blob.bytes {
                 None => !blob.holders.is_empty() && blob.manifest.rounds <= config.rounds_max,
                 Some(_) => {
-                    let source = blob.holders.values().any(|holder| holder.source);
+                    // While retries fill the limit, `ask_sources` asks for no further chunk.
+                    let source = blob.holders.values().any(|holder| holder.source)
+                        && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob
                         .open
                         .iter()

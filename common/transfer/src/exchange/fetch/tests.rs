@@ -8,7 +8,9 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
 use super::LocalChunks;
-use crate::exchange::{Action, Config, Event, Exchange, Peer, Refused, Request, Want, Wanted};
+use crate::exchange::{
+    Action, Config, Event, Exchange, Peer, Refused, Request, Unfetched, Want, Wanted,
+};
 
 const BLOB: BlobId = BlobId([1; 32]);
 const SOURCE: Peer = Peer(1);
@@ -209,5 +211,33 @@ fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_o
     for chunk in 0..100 {
         assert_eq!(asks.open[0].2, chunk);
         asks.come();
+    }
+}
+
+#[test]
+fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
+    for (chunks, trails) in [(1, false), (64, false), (65, false), (65, true), (10_000, false)] {
+        let mut exchange = Exchange::new(Config::default());
+        let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
+        let (holders, deadline) = (vec![(SOURCE, true)], Instant(0) + Duration::from_secs(20));
+        let wanted =
+            Wanted { blob: BLOB, bytes: None, holders, local, deadline, repair: false, trails };
+        let (mut now, mut out) = (Instant(0), Vec::new());
+        exchange.handle(now, Event::Want { want: Want(0), wanted }, &mut out);
+        let result = loop {
+            let event = match out.pop() {
+                Some(Action::Finish { result, .. }) => break result,
+                Some(Action::Ask { request, .. }) => {
+                    Event::Refused { request, why: Refused::NotHere }
+                }
+                Some(_) => continue,
+                None => {
+                    now = exchange.next_deadline().unwrap();
+                    Event::Tick
+                }
+            };
+            exchange.handle(now, event, &mut out);
+        };
+        assert_eq!(result, Err(Unfetched::Lost { holders: vec![SOURCE] }), "{chunks} chunks");
     }
 }
