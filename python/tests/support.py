@@ -63,3 +63,13 @@ def alone(folder):
     time.sleep(0.02)
     (folder / "taken").rmdir()
     return True
+
+
+def fail_if_first(folder):
+    """The first of these to start fails, and the others hang. Calls may start out of order."""
+    try:
+        (folder / "first").mkdir()
+    except FileExistsError:
+        time.sleep(1000)
+    else:
+        raise KeyError("gone")

@@ -16,7 +16,7 @@ import weakref
 
 import joblib
 import pytest
-from support import alone, meet, until
+from support import alone, fail_if_first, meet, until
 
 import allhands
 from allhands import delayed
@@ -57,12 +57,9 @@ def test_a_slow_call_does_not_hold_up_unordered_results(parallel, tmp_path):
     assert list(results) == [True]
 
 
-def test_an_exception_cancels_the_other_calls(parallel):
-    def fail():
-        raise KeyError("gone")
-
+def test_an_exception_cancels_the_other_calls(parallel, tmp_path):
     with pytest.raises(KeyError, match="gone") as raised:
-        parallel()([delayed(fail)(), *[delayed(time.sleep)(1000)] * 3])
+        parallel()([delayed(fail_if_first)(tmp_path)] * 4)
     assert 'raise KeyError("gone")' in str(raised.value.__cause__)
     allhands.wait_all()
 

@@ -10,7 +10,7 @@ from itertools import islice
 
 import joblib
 import pytest
-from support import alone, until
+from support import alone, fail_if_first, until
 
 import allhands
 from allhands import delayed
@@ -202,9 +202,9 @@ def test_reduce_combines_results_in_input_order(jobs):
         run.reduce(map(delayed(int), "12x"), operator.add)
 
 
-def test_reduce_ends_at_the_first_exception_or_timeout():
-    with pytest.raises(TypeError):
-        allhands.Parallel().reduce(map(delayed(time.sleep), ["x", *[1000] * 20]), max)
+def test_reduce_ends_at_the_first_exception_or_timeout(tmp_path):
+    with pytest.raises(KeyError, match="gone"):
+        allhands.Parallel().reduce([delayed(fail_if_first)(tmp_path)] * 21, max)
     with pytest.raises(allhands.TaskTimeoutError):
         allhands.Parallel(timeout=timedelta(seconds=0.1)).reduce([delayed(time.sleep)(1000)], max)
 
