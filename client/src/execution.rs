@@ -1,7 +1,8 @@
 //! Executions: handles on calls that were submitted one by one.
 //!
 //! * An outcome arrives in a [`Promise`]. `home` finds the session or task that delivers it.
-//! * `submit` sends a call, and `cache_hit` answers a call from the local cache.
+//! * `submit` sends a call, and `cache_hit` answers a call from the local cache. `stale` repeats one whose cached
+//!   result does not fit its type.
 //! * `handle` serialises an execution.
 //! * `convert` and `layers` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
 //! * `outcome` decodes an outcome. `future` and `done` deliver it without blocking.
@@ -21,6 +22,7 @@ pub(crate) mod layers;
 mod many;
 mod outcome;
 mod send;
+pub(crate) mod stale;
 mod submit;
 pub(crate) mod watch;
 
@@ -36,6 +38,7 @@ use allhands_common::segment::{ERROR, FAILED};
 use serde::de::DeserializeOwned;
 
 use self::home::ClusterRef;
+use self::stale::Recheck;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
 use crate::error::TaskErrorKind;
@@ -98,7 +101,9 @@ pub struct Execution<R> {
 /// An execution without the type of its result. Its outcome is bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct Untyped {
-    promise: Arc<Promise>,
+    /// The promise of the call as it was made. Use [`promise`](Self::promise).
+    first: Arc<Promise>,
+    recheck: Option<Arc<Recheck>>,
     /// Keeps the cluster from ending.
     keep_alive: ClusterRef,
 }
@@ -106,7 +111,7 @@ pub(crate) struct Untyped {
 impl Untyped {
     pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
         named::begin();
-        Self { promise, keep_alive }
+        Self { first: promise, recheck: None, keep_alive }
     }
 
     /// An execution that holds its promise, but does not keep the cluster alive.
@@ -142,7 +147,7 @@ impl Untyped {
             Ok((FAILED, codec, value)) => {
                 let mut error = self.error_of(outcome::own_error(codec, value.bytes()));
                 if let Some(Settled::Outcome(promise::Outcome { error: Some(text), .. })) =
-                    self.promise.settled()
+                    self.promise().settled()
                 {
                     error.describe(text.to_string());
                 }
@@ -167,7 +172,7 @@ impl<R> Execution<R> {
     /// arrays, the original call is submitted instead. That call is recomputed if the cache has
     /// lost its result meanwhile.
     pub fn id(&self) -> TaskId {
-        self.untyped.promise.of().task
+        self.untyped.promise().of().task
     }
 
     /// Whether the execution has ended, successfully or not.
@@ -177,9 +182,9 @@ impl<R> Execution<R> {
     /// task may need it. On a thread that the task has started, this sees only outcomes that have
     /// already arrived.
     pub fn done(&self) -> bool {
-        home::glance(&self.untyped.promise);
-        self.untyped.promise.ask();
-        self.untyped.promise.settled().is_some()
+        home::glance(self.untyped.promise());
+        self.untyped.promise().ask();
+        self.untyped.promise().settled().is_some()
     }
 
     /// Waits for the execution, and returns its error, or `None` on success.
@@ -202,9 +207,9 @@ impl<R> Execution<R> {
         R: 'static,
     {
         // The callback holds the promise but not the cluster, so that it does not keep the session open.
-        let own = Self::of(Untyped::of_promise(&self.untyped.promise));
+        let own = Self::of(Untyped { keep_alive: ClusterRef::none(), ..self.untyped.clone() });
         home::when_done(
-            &self.untyped.promise,
+            self.untyped.promise(),
             Box::new(move || done::run(Box::new(move || f(own)))),
         );
     }
@@ -216,8 +221,8 @@ impl<R> Execution<R> {
     /// started. If the task has returned one of its own calls, that call is cancelled, unless other
     /// callers share it.
     pub fn cancel(&self) -> bool {
-        self.untyped.promise.settled().is_none()
-            && self.untyped.promise.home().cancel(&self.untyped.promise)
+        self.untyped.promise().settled().is_none()
+            && self.untyped.promise().home().cancel(self.untyped.promise())
     }
 }
 
@@ -255,7 +260,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        home::glance(&self.untyped.promise);
+        home::glance(self.untyped.promise());
         self.poll_result(std::task::Waker::noop())
     }
 }
@@ -361,8 +366,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Fallible for Result<
 impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Untyped::leading_to(&self.untyped.promise);
-        Execution::of(Untyped { promise: leads.promise, ..self.untyped })
+        let leads = Untyped::leading_to(self.untyped.to_pass_on());
+        Execution::of(Untyped { keep_alive: self.untyped.keep_alive, ..leads })
     }
 }
 
@@ -372,8 +377,8 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// If the task returns an `Err`, that is the new handle's [`error`](Self::error), and its
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Untyped::leading(&self.untyped.promise, true);
-        Execution::of(Untyped { promise: leads.promise, ..self.untyped })
+        let leads = Untyped::leading(self.untyped.to_pass_on(), true);
+        Execution::of(Untyped { keep_alive: self.untyped.keep_alive, ..leads })
     }
 }
 
@@ -385,12 +390,12 @@ impl<R> Clone for Execution<R> {
 
 impl<R> fmt::Debug for Execution<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.untyped.promise.unsent_call() {
+        match self.untyped.promise().unsent_call() {
             None => write!(f, "Execution({}", self.id())?,
             // Asking for its id would submit a task.
             Some(_) => f.write_str("Execution(cached")?,
         }
-        if let Some(function) = entry::of_promise(&self.untyped.promise) {
+        if let Some(function) = entry::of_promise(self.untyped.promise()) {
             write!(f, ", {}", function.label())?;
         }
         f.write_str(")")

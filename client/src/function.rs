@@ -23,7 +23,9 @@ use self::entry::NotATask;
 use crate::failure::{Failure, OpaqueError};
 
 pub use crate::payload::Arg;
-use crate::payload::{ArgWriter, Codec, EncodeError, arguments_text, read_argument, value_text};
+use crate::payload::{
+    ArgWriter, Codec, Echo, EncodeError, arguments_text, echo, read_argument, value_text,
+};
 
 /// A function of arguments `A`: a safe `fn` item, or a closure that captures nothing.
 #[diagnostic::on_unimplemented(
@@ -80,13 +82,17 @@ pub trait Args: Sized {
     #[doc(hidden)]
     fn give(self, writer: &ArgWriter<'_>);
 
-    /// Checks that the arguments decode. Skips those whose bit is set in `stand_ins`, and writes the others `again`.
+    /// The echo of each argument's type.
     #[doc(hidden)]
-    fn check(
+    const ECHOES: &'static [Echo];
+
+    /// Decodes the arguments, and writes them `again`. Skips those whose bit is set in `skipped`.
+    #[doc(hidden)]
+    fn rewrite(
         codec: Codec,
         args: &[&[u8]],
-        stand_ins: u8,
-        again: Option<&mut ArgWriter<'_>>,
+        skipped: u8,
+        again: &mut ArgWriter<'_>,
     ) -> Result<(), BadArgument>;
 
     /// Formats the arguments in parentheses, each with its name if `names` has one.
@@ -208,11 +214,11 @@ const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
 }
 
 fn write_again(
-    writer: &mut Option<&mut ArgWriter<'_>>,
+    writer: &mut ArgWriter<'_>,
     value: crate::payload::Encode<'_>,
     position: u8,
 ) -> Result<(), BadArgument> {
-    let written = writer.as_mut().map_or(Ok(()), |writer| writer.put_encoded(value, 0, ""));
+    let written = writer.put_encoded(value, 0, "");
     written.map_err(|error| BadArgument { position, message: error.to_string() })
 }
 
@@ -241,18 +247,20 @@ macro_rules! arities {
                 $(_writer.give($place, self.$place);)*
             }
 
-            fn check(
+            const ECHOES: &'static [Echo] = &[$(echo::<$T>),*];
+
+            fn rewrite(
                 _codec: Codec,
                 args: &[&[u8]],
-                _stand_ins: u8,
-                mut _again: Option<&mut ArgWriter<'_>>,
+                _skipped: u8,
+                _again: &mut ArgWriter<'_>,
             ) -> Result<(), BadArgument> {
                 if args.len() != $arity {
                     return Err(wrong_count($arity, args.len()));
                 }
-                $(if _stand_ins & 1 << $place == 0 {
+                $(if _skipped & 1 << $place == 0 {
                     let value = take_one::<$T>(_codec, args, $place)?;
-                    write_again(&mut _again, &crate::payload::encoder(&value), $place)?;
+                    write_again(_again, &crate::payload::encoder(&value), $place)?;
                 })*
                 Ok(())
             }

@@ -100,8 +100,8 @@ impl<R: DeserializeOwned> Function<R> {
         });
         let retry_when = Some(entry::judge_of(&retry_when));
         let policy = TaskPolicy { caching, retry_when, ..TaskPolicy::default() };
-        let (name, codec) = (name.leak(), Some(Codec::Bincode));
-        let task = Task { name, digest, policy, wait, codec, functions: &[], begin: None };
+        let name = name.leak();
+        let task = Task { name, digest, policy, wait, path: || "", functions: &[], begin: None };
         Self(listed::alias(self.0, task), PhantomData)
     }
 

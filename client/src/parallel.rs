@@ -5,7 +5,7 @@
 //! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
 //! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
-//! * `resume` gives the calls of a named run their keys in the cache.
+//! * `resume` gives the calls of a named run their keys in the cache. `cached` serves the calls of cached functions.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
 //!
@@ -14,6 +14,7 @@
 
 mod backend;
 pub(crate) mod batch;
+mod cached;
 mod gather;
 mod groups;
 mod inline;

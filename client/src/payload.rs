@@ -1,30 +1,23 @@
 //! Encodes the user's arguments and results, one byte string each.
 //!
-//! Two codecs. bincode (fixed-size integers) is the default: it is as fast as memory and needs no
-//! names. It also has no way to say "this field is missing", so a type with `skip_serializing_if`
-//! would be read back wrong *without an error*; and it cannot answer a type that asks "what comes
-//! next?" (`flatten`, `untagged`, `serde_json::Value`). The first kind is refused while it is encoded
-//! ([`guard`]), the second is found by reading back ([`check_round_trip`]) and by asking the type
-//! ([`shape`]). A function that bincode cannot serve uses CBOR, which names its fields.
-//!
-//! A long array behind an `Arc` is encoded only [`once`]. Cached calls are encoded a second time for their key, in a
-//! form that is never decoded: [`canonical`].
+//! * [`described`] is the encoding. [`released`] reads what earlier releases have stored, and serves Python's extension.
+//! * `arguments` holds those of one call. A long array behind an `Arc` is encoded only [`once`].
+//! * Cached calls are encoded a second time for their key, in a form that is never decoded: [`canonical`].
+//! * `locks` warns of values that tasks cannot share. `failed` sees whether a result is an `Err`. `text` shows a value.
 //!
 //! The cluster's own messages use `allhands_common::codec` instead.
 
 mod arg;
 mod arguments;
-mod budget;
 pub(crate) mod canonical;
 mod decoder;
+mod described;
 mod error;
 mod failed;
-mod guard;
 pub(crate) mod handle;
-mod numbers;
+pub(crate) mod locks;
 mod once;
-mod row;
-mod shape;
+pub(crate) mod released;
 mod text;
 
 pub use allhands_executor::program::Codec;
@@ -32,19 +25,16 @@ pub use arg::{Arg, to_borrow_put_allhands_task_on_the_function_and_call_its_dela
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
 pub(crate) use decoder::{Decoder, result_of};
+pub(crate) use described::{Echo, echo, give_up, has_more_than_its_compact_form, note_echo};
 pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use failed::kind_status;
 pub(crate) use once::{forget_what_was_read, read as read_argument};
-pub(crate) use shape::{digest as shape_digest, needs_names};
 pub(crate) use text::{
     arguments_text, error_text, is_only_shown, shown_array, stand_ins_text, value_text,
 };
 
 use std::any::type_name;
 
-use bincode::config::{Configuration, Fixint, LittleEndian, standard};
-use bincode::enc::write::Writer;
-use guard::Guarded;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -63,56 +53,26 @@ pub(crate) fn encoder<T: Serialize + ?Sized>(
 /// Decodes one value, and keeps it where its caller finds it. The counterpart of [`Encode`].
 pub(crate) type Decode<'a> = &'a mut dyn FnMut(Codec, &[u8]) -> Result<(), DecodeError>;
 
-const fn config() -> Configuration<LittleEndian, Fixint> {
-    standard().with_fixed_int_encoding()
-}
-
 /// Appends `value` to `out`. After an error, `out` ends in garbage.
 ///
 /// # Errors
 ///
-/// The value refuses to be serialised, or the codec cannot represent it.
+/// The value refuses to be serialised, or is nested too deeply.
 #[inline]
 pub(crate) fn encode<T: Serialize + ?Sized>(
     codec: Codec,
     value: &T,
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    match codec {
-        Codec::Bincode => encode_bincode(value, Growing(out)),
-        Codec::Cbor => encode_cbor(value, out),
-        Codec::Canonical => canonical::encode(value, out),
-    }
+    let written = match codec {
+        Codec::Described => described::encode(value, out),
+        Codec::Canonical => return canonical::encode(value, out),
+        Codec::Bincode | Codec::Cbor => return released::encode(codec, value, out),
+    };
+    written.map_err(|cause| EncodeError::new(type_name::<T>(), &cause))
 }
 
-#[inline]
-fn encode_bincode<T: Serialize + ?Sized, W: Writer>(
-    value: &T,
-    writer: W,
-) -> Result<(), EncodeError> {
-    match bincode::serde::encode_into_writer(Guarded(value), writer, config()) {
-        Ok(()) => Ok(()),
-        Err(cause) => Err(EncodeError::bincode(type_name::<T>(), cause)),
-    }
-}
-
-#[cold]
-fn encode_cbor<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-    ciborium::into_writer(value, out).map_err(|cause| EncodeError::cbor(type_name::<T>(), cause))
-}
-
-struct Growing<'a>(&'a mut Vec<u8>);
-
-impl Writer for Growing<'_> {
-    #[inline(always)]
-    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-}
-
-/// Reads one value, which must take all of `bytes`. Use it only for bytes from this program's own processes: claimed
-/// lengths are not limited, so a result may be 100 MiB, a tree, a `Vec<()>`.
+/// Reads one value, which must take all of `bytes`.
 ///
 /// # Errors
 ///
@@ -120,63 +80,48 @@ impl Writer for Growing<'_> {
 #[inline]
 pub(crate) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     match codec {
-        Codec::Bincode => whole(bytes, bincode::serde::decode_from_slice(bytes, config())),
-        Codec::Cbor => decode_cbor(bytes),
-        Codec::Canonical => Err(DecodeError::unreadable(type_name::<T>())),
+        Codec::Described => decode_described(bytes, None),
+        other => released::decode(other, bytes),
     }
 }
 
-/// Reads one value that came over the network. Allocations are bounded by the number of bytes received (see
-/// [`budget`]). Elements that take no bytes (`Vec<()>`) are read for as long as the length says.
-///
-/// # Errors
-///
-/// The bytes are not a `T`, or claim a length far beyond their own.
-pub(crate) fn decode_received<T: DeserializeOwned>(
+/// [`decode`] for a type that is known to be written too.
+#[inline]
+pub(crate) fn decode_written<T: Serialize + DeserializeOwned>(
+    codec: Codec,
+    bytes: &[u8],
+) -> Result<T, DecodeError> {
+    if codec == Codec::Described { decode_argument(codec, bytes) } else { decode(codec, bytes) }
+}
+
+/// [`decode`] for an argument, which this very build has written.
+#[inline]
+pub(crate) fn decode_argument<T: Serialize + DeserializeOwned>(
     codec: Codec,
     bytes: &[u8],
 ) -> Result<T, DecodeError> {
     match codec {
-        Codec::Bincode => whole(bytes, budget::decode(bytes)),
-        Codec::Cbor => decode_cbor(bytes),
-        Codec::Canonical => Err(DecodeError::unreadable(type_name::<T>())),
+        Codec::Described => decode_described(bytes, Some(echo::<T>)),
+        _ => released::decode_bincode(bytes),
     }
 }
 
 #[inline]
-fn whole<T>(
+fn decode_described<T: DeserializeOwned>(
     bytes: &[u8],
-    read: Result<(T, usize), bincode::error::DecodeError>,
+    echo: Option<Echo>,
 ) -> Result<T, DecodeError> {
-    match read {
-        Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok((_, used)) => Err(DecodeError::left_over(type_name::<T>(), bytes.len() - used)),
-        Err(cause) => Err(DecodeError::bincode(type_name::<T>(), cause)),
-    }
+    described::decode(bytes, echo).map_err(|cause| DecodeError::new(type_name::<T>(), &cause))
 }
 
-#[cold]
-fn decode_cbor<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let mut rest = bytes;
-    let value = ciborium::from_reader(&mut rest)
-        .map_err(|cause| DecodeError::cbor(type_name::<T>(), cause))?;
-    match rest.len() {
-        0 => Ok(value),
-        left => Err(DecodeError::left_over(type_name::<T>(), left)),
+/// Whether a stored value is still a `T`: reading it loses nothing, and makes nothing up.
+pub(crate) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
+    match codec {
+        Codec::Described => {
+            echo::<T>(bytes, None).is_some_and(|again| described::is_same(bytes, &again))
+        }
+        other => released::fits::<T>(other, bytes),
     }
-}
-
-/// Checks that `bytes`, just encoded from a `T`, can be decoded. This finds a type that only *encodes* before anything
-/// is sent.
-///
-/// # Errors
-///
-/// The bytes do not decode as a `T`.
-pub(crate) fn check_round_trip<T: DeserializeOwned>(
-    codec: Codec,
-    bytes: &[u8],
-) -> Result<(), DecodeError> {
-    decode::<T>(codec, bytes).map(drop)
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ fn identical_calls_have_the_same_cache_key() {
     // However it is made.
     assert_eq!(key(&square::delayed(3)), key(&delayed(square)(3)));
     assert_eq!(key(&square::delayed(3)), key(&call(square, (3,))));
-    assert_eq!(parts(&square::delayed(3)).args, [3u64.to_le_bytes()], "it is no argument");
+    assert_eq!(parts(&square::delayed(3)).args.len(), 1, "it is no argument");
     let settings = caching(&square::delayed(3));
     assert!(
         settings.function.ends_with("::square") && settings.version.len() == 32,
@@ -204,7 +204,9 @@ mod leaning_by_number {
 #[test]
 fn each_version_of_a_function_has_its_own_cache_keys() {
     let same = key(&first::same::delayed(1));
-    assert_eq!(same, key(&again::same::delayed(1)), "comments and layout do not count");
+    let version = |call| caching::<u64>(&call).version;
+    let versions = (version(first::same::delayed(1)), version(again::same::delayed(1)));
+    assert_eq!(versions.0, versions.1, "comments and layout do not count");
     let others = [
         key(&changed::same::delayed(1)),
         key(&leaning::same::delayed(1)),
@@ -212,10 +214,28 @@ fn each_version_of_a_function_has_its_own_cache_keys() {
     ];
     assert!(!others.contains(&same) && others[0] != others[1] && others[1] != others[2]);
     let coded = key(&in_bincode::same::delayed(1));
-    assert_eq!(coded, key(&in_cbor::same::delayed(1)), "the codec does not count");
+    assert_ne!(coded, key(&in_cbor::same::delayed(1)), "two functions of one program");
     assert_ne!(coded, key(&other_result::same::delayed(1)), "what is cached would not be read");
     assert_ne!(coded, key(&leaning_by_number::same::delayed(1)));
     assert!(caching(&leaning_by_number::same::delayed(1)).version.starts_with("1+"));
+}
+
+#[test]
+fn namesakes_in_two_functions_or_blocks_have_their_own_keys() {
+    macro_rules! namesake {
+        () => {{
+            #[task(cache)]
+            fn cost(x: u64) -> u64 {
+                x
+            }
+            key(&cost::delayed(1))
+        }};
+    }
+    fn elsewhere() -> CacheKey {
+        namesake!()
+    }
+    let keys = [namesake!(), namesake!(), elsewhere()];
+    assert!(keys[0] != keys[1] && !keys[..2].contains(&keys[2]));
 }
 
 /// joblib's `test_hashes_stay_the_same`: what is cached would be lost.

@@ -7,6 +7,7 @@ mod joining;
 mod log;
 mod server;
 mod spoil;
+mod values;
 
 use allhands_common::blob::Manifest;
 use allhands_common::codec;
@@ -34,12 +35,13 @@ pub use joining::joining;
 pub use log::log;
 pub use server::server;
 pub use spoil::spoil;
+pub use values::values;
 
 /// Reads any bytes.
 pub type Reader = fn(&[u8]);
 
 /// The functions, by the names of their corpora.
-pub const ALL: [(&str, Reader); 10] = [
+pub const ALL: [(&str, Reader); 11] = [
     ("headers", headers),
     ("messages", messages),
     ("segments", segments),
@@ -50,6 +52,7 @@ pub const ALL: [(&str, Reader); 10] = [
     ("segment_files", segment_files),
     ("joining", joining),
     ("server", server),
+    ("values", values),
 ];
 
 fn directory() -> TempDir {

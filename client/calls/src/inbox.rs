@@ -98,6 +98,11 @@ impl Inbox {
         Self { mail: Mutex::default(), bell: Condvar::new(), rules, call }
     }
 
+    /// What other calls need to count towards the same `n_jobs`.
+    pub fn call_number(&self) -> CallNumber {
+        self.call.clone()
+    }
+
     /// The call's number: the `sequence` of the first batch that was opened for it.
     pub fn number_call(&self, sequence: u32) -> u32 {
         *self.call.get_or_init(|| sequence)

@@ -35,7 +35,7 @@ pub(crate) struct TaskAttribute {
     pub(crate) priority: Option<i16>,
     pub(crate) resources: Option<Resources>,
     pub(crate) idempotent: Option<bool>,
-    pub(crate) codec: Option<Codec>,
+    pub(crate) codec: Option<String>,
     pub(crate) wait: Option<Wait>,
     pub(crate) cache: Option<Cache>,
     /// Other tasks whose source is mixed into this task's digest.
@@ -56,13 +56,6 @@ pub(crate) enum Wait {
     All,
     /// For the executions in these parameters.
     Only(Vec<Ident>),
-}
-
-/// `codec = "..."`
-#[derive(Clone, Copy)]
-pub(crate) enum Codec {
-    Bincode,
-    Cbor,
 }
 
 impl TaskAttribute {
@@ -221,11 +214,11 @@ fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
     Ok(Wait::Only(names.into_iter().collect()))
 }
 
-fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<Codec> {
+/// `codec = "..."` has no effect, but for its place in the digest, and so in the keys of cached results.
+fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().as_str() {
-        "bincode" => Ok(Codec::Bincode),
-        "cbor" => Ok(Codec::Cbor),
+        "bincode" | "cbor" => Ok(name.value()),
         _ => Err(syn::Error::new(name.span(), "`codec` must be \"bincode\" or \"cbor\"")),
     }
 }
@@ -356,14 +349,6 @@ impl TaskAttribute {
     pub(crate) fn ignored(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         self.cache.as_ref().map_or(Ok(0), |cache| places(&cache.ignore, parameters))
     }
-
-    /// The codec as a constant `Option<Codec>`.
-    pub(crate) fn codec(&self, private: &Tokens) -> Tokens {
-        option(self.codec.map(|codec| match codec {
-            Codec::Bincode => quote!(#private::Codec::Bincode),
-            Codec::Cbor => quote!(#private::Codec::Cbor),
-        }))
-    }
 }
 
 /// A mask with a bit for each parameter in `names`.
@@ -420,7 +405,7 @@ mod tests {
         let resources = read.resources.as_ref().unwrap();
         assert_eq!((resources.cpus, resources.memory_bytes), (2, 2 << 30));
         assert_eq!(resources.custom, [("gpu".to_owned(), 1)]);
-        assert!(matches!(read.codec, Some(Codec::Cbor)));
+        assert_eq!(read.codec.as_deref(), Some("cbor"));
         let krate = read.krate();
         assert_eq!(quote!(#krate).to_string(), "crate :: inner");
     }

@@ -7,7 +7,7 @@ use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{Attribute, GenericParam, Generics, Ident, ItemFn, Type};
 
-use crate::attribute::{Codec, TaskAttribute};
+use crate::attribute::TaskAttribute;
 use crate::digest;
 use crate::signature::{self, Parameter};
 
@@ -85,16 +85,11 @@ impl Task<'_> {
                 quote!(::core::concat!(::core::module_path!(), "::", #own))
             }
         };
-        let codec_name = match attribute.codec {
-            None => "",
-            Some(Codec::Bincode) => "bincode",
-            Some(Codec::Cbor) => "cbor",
-        };
-        let digest = digest::constant(item, codec_name, private);
+        let digest =
+            digest::constant(item, attribute.codec.as_deref().unwrap_or_default(), private);
         let digest = attribute.digest_with(&digest, private);
         let policy = attribute.policy(private, output, *ignored);
         let begin = self.begin();
-        let codec = attribute.codec(private);
         // A generic function has many types, known only where it is used.
         let function = (!self.is_generic()).then(|| quote!(#private::type_id_of(&#name)));
         quote! {
@@ -109,7 +104,7 @@ impl Task<'_> {
                 digest: <#name as #private::Source>::DIGEST,
                 policy: #policy,
                 wait: #wait,
-                codec: #codec,
+                path: ::core::any::type_name::<#name>,
                 functions: &[#function],
                 begin: #begin,
             };

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Error, NotInExecutable, TaskError};
 use crate::indices::IndexRun;
-use crate::payload::{ArgumentError, Codec, EncodeError, decode_received};
+use crate::payload::{ArgumentError, Codec, EncodeError, decode};
 
 /// A call of [`Parallel`](crate::Parallel) failed. [`partial`](Self::partial) has the results that
 /// had finished.
@@ -81,14 +81,13 @@ impl RunError {
             for (row, index) in runs.iter().flat_map(|run| run.rows()) {
                 let Some(place) = results.get_mut(index) else { continue };
                 *place = segment.reading(|| match segment.value(row) {
-                    Some((DONE | FAILED, bytes)) => decode_received(codec, bytes).ok(),
-                    Some((FORWARDED, bytes)) => bytes
-                        .get(TASK_ID_BYTES..)
-                        .and_then(|bytes| decode_received(codec, bytes).ok()),
-                    Some((STORED, reference)) => segment
-                        .stored(reference)
-                        .ok()
-                        .and_then(|bytes| decode_received(codec, &bytes).ok()),
+                    Some((DONE | FAILED, bytes)) => decode(codec, bytes).ok(),
+                    Some((FORWARDED, bytes)) => {
+                        bytes.get(TASK_ID_BYTES..).and_then(|bytes| decode(codec, bytes).ok())
+                    }
+                    Some((STORED, reference)) => {
+                        segment.stored(reference).ok().and_then(|bytes| decode(codec, &bytes).ok())
+                    }
                     _ => None,
                 });
             }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::{Error, RunError, chain};
-use crate::payload::{Codec, decode_received};
+use crate::payload::{Codec, decode};
 
 /// Longest text of a task's arguments that a message shows, in bytes.
 const ARGUMENTS_BYTES_MAX: usize = 300;
@@ -222,7 +222,7 @@ impl FunctionError {
     /// Decodes the error, if `E` is its type.
     pub fn decode<E: DeserializeOwned>(&self) -> Option<E> {
         // The bytes hold an `Err`, so the `Ok` type does not matter.
-        decode_received::<Result<(), E>>(self.codec, &self.bytes).ok()?.err()
+        decode::<Result<(), E>>(self.codec, &self.bytes).ok()?.err()
     }
 }
 

@@ -54,7 +54,7 @@ fn long_arguments_are_truncated_at_a_character_boundary() {
 
 #[test]
 fn error_returned_by_a_task_keeps_its_type() {
-    for codec in [Codec::Bincode, Codec::Cbor] {
+    for codec in [Codec::Described, Codec::Bincode] {
         let mut bytes = Vec::new();
         encode(codec, &Err::<u64, _>(("disk".to_owned(), 5u8)), &mut bytes).unwrap();
         let error = task(TaskErrorKind::failed(bytes.into(), codec));

@@ -21,7 +21,7 @@ use super::send::send;
 use crate::cluster::Cluster;
 use crate::function::call::Call;
 use crate::function::entry;
-use crate::payload::{Arguments, Codec, decode_received};
+use crate::payload::{Arguments, Codec, decode};
 
 /// From this size on, the arguments of an unsent call are freed on another thread.
 const LONG_BYTES: usize = 16 << 20;
@@ -64,7 +64,7 @@ impl CacheHit {
     fn value<T: DeserializeOwned>(&self) -> Option<T> {
         let Outcome { tag, codec, bytes, arrays, .. } = &self.found;
         let codec = Codec::from_byte(*codec).filter(|_| *tag == DONE)?;
-        mapping::near(arrays, || decode_received(codec, bytes)).ok()
+        mapping::near(arrays, || decode(codec, bytes)).ok()
     }
 }
 

@@ -20,14 +20,13 @@ use super::{Execution, Untyped, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
 use crate::function::into_arg::IntoArg;
-use crate::function::registry::state_of;
-use crate::payload::{ArgWriter, Codec, EncodeError, needs_names};
+use crate::payload::{ArgWriter, EncodeError};
 use crate::task_ref::Slice;
 
 /// Builds an argument from outcomes. Each conversion has an entry in the program, by which executors find it.
 pub(crate) trait Conversion: 'static {
     /// The type of each outcome.
-    type Reads: DeserializeOwned + 'static;
+    type Reads: Serialize + DeserializeOwned + 'static;
     /// The type of the parameter.
     type Writes: Serialize + DeserializeOwned + 'static;
     /// Whether the single outcome's bytes can be used as the argument unchanged.
@@ -44,9 +43,7 @@ pub(crate) trait Conversion: 'static {
 struct Converts<C>(PhantomData<C>);
 
 impl<C: Conversion> Converts<C> {
-    const ENTRY: &'static Entry = &Entry::own::<C, C::Writes>(fill::convert::<C>, || {
-        needs_names::<C::Reads>() || needs_names::<C::Writes>()
-    });
+    const ENTRY: &'static Entry = &Entry::own::<C, C::Writes>(fill::convert::<C>);
 }
 
 /// The value of one outcome.
@@ -118,28 +115,13 @@ conversions! {
     [T, E] OkManyLent<T, E>: Result<T, E> => Slice<T>, false, |read| all_ok(read).map(Slice::from);
 }
 
-/// Whether a conversion's input or output needs a codec with field names. Computed once per conversion.
-fn needs_cbor<C: Conversion>() -> bool {
-    let entry = Converts::<C>::ENTRY;
-    let state = state_of(entry);
-    let codec = state.codec().unwrap_or_else(|| {
-        let codec = match needs_names::<C::Reads>() || needs_names::<C::Writes>() {
-            true => Codec::Cbor,
-            false => Codec::Bincode,
-        };
-        state.set_codec(codec);
-        codec
-    });
-    codec == Codec::Cbor
-}
-
 /// Writes the next argument, which `C` builds from the outcomes of `promises`.
 fn put<'a, C: Conversion>(
     writer: &mut ArgWriter<'_>,
     promises: impl Iterator<Item = &'a Arc<Promise>> + Clone,
     need: Need,
 ) -> Result<(), EncodeError> {
-    let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), cause);
+    let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
     match layers::of::<C::Reads>() {
         Layers::Value => {}
         // The parameter wants the inner execution. Pass a handle that follows the outer one, without waiting.
@@ -162,12 +144,6 @@ fn put<'a, C: Conversion>(
     if let Some(Ok(value)) = cache_hit::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
-    if writer.codec() == Codec::Bincode && needs_cbor::<C>() {
-        return Err(refused(
-            "bincode does not support this type: put `#[task(codec = \"cbor\")]` on the function \
-             that receives it",
-        ));
-    }
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
     let of = promises.map(|promise| {
@@ -183,14 +159,14 @@ macro_rules! of_one {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for &Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(&self.untyped.promise), Need::$need)
+                put::<$conversion>(writer, std::iter::once(self.untyped.to_pass_on()), Need::$need)
             }
         }
 
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(&self.untyped.promise), Need::$need)
+                put::<$conversion>(writer, std::iter::once(self.untyped.to_pass_on()), Need::$need)
             }
         }
     )*};
@@ -213,7 +189,7 @@ macro_rules! of_many {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for $from {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, self.iter().map(|one| &one.untyped.promise), Need::$need)
+                put::<$conversion>(writer, self.iter().map(|one| one.untyped.to_pass_on()), Need::$need)
             }
         }
     )*};

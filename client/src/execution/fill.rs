@@ -13,7 +13,7 @@ use super::Untyped;
 use super::convert::Conversion;
 use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
-use crate::payload::{Codec, decode, encode};
+use crate::payload::{Codec, decode_written, encode};
 
 /// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte, then the value.
 pub(crate) fn convert<C: Conversion>(
@@ -41,7 +41,7 @@ pub(crate) fn convert<C: Conversion>(
             out.extend_from_slice(bytes);
             return CallStatus::Done;
         }
-        match decode::<C::Reads>(theirs, bytes) {
+        match decode_written::<C::Reads>(theirs, bytes) {
             Ok(value) => read.push(value),
             Err(error) => return bad(error.to_string()),
         }

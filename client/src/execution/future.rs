@@ -2,6 +2,7 @@
 
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use allhands_executor::tasks::Awaiting;
@@ -34,18 +35,23 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
-        if missing(&of.untyped.promise).is_some() {
+        if missing(of.untyped.promise()).is_some() {
             match home::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
                 Err(error) => return Poll::Ready(Err(of.untyped.error_of(kind_of_task(error)))),
             }
         }
+        let before = Arc::as_ptr(of.untyped.promise());
         let result = of.poll_result(context.waker());
         if result.is_some() {
             *awaiting = None;
+        } else if before != Arc::as_ptr(of.untyped.promise()) {
+            // The call was repeated, so there is another outcome to await.
+            *awaiting = None;
+            return self.poll(context);
         } else if awaiting.is_none() {
-            *awaiting = home::awaiting([&of.untyped.promise].into_iter());
+            *awaiting = home::awaiting([of.untyped.promise()].into_iter());
         }
         result.map_or(Poll::Pending, Poll::Ready)
     }

@@ -26,11 +26,9 @@ impl Serialize for Bytes<'_> {
 
 impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        named::note(&self.untyped.promise);
-        serializer.serialize_newtype_struct(
-            NAME,
-            &Bytes(&write(self.untyped.promise.of(), self.untyped.promise.cluster())),
-        )
+        let promise = self.untyped.to_pass_on();
+        named::note(promise);
+        serializer.serialize_newtype_struct(NAME, &Bytes(&write(promise.of(), promise.cluster())))
     }
 }
 

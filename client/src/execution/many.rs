@@ -76,7 +76,7 @@ pub fn wait_timeout<R>(executions: &[Execution<R>], until: Until, timeout: Durat
 }
 
 fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Instant>) -> Waited {
-    let promises = executions.iter().map(|execution| &execution.untyped.promise);
+    let promises = executions.iter().map(|execution| execution.untyped.promise());
     // Request all outcomes before the first wait, so that they arrive together.
     promises.clone().for_each(Promise::ask);
     match until {
@@ -84,7 +84,8 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             // Wait for each in turn. Each wait also names the next few, so that their outcomes come along.
             for at in 0..executions.len() {
                 let near = || open(&executions[at..executions.len().min(at + TOGETHER)]);
-                let ended = |waker: &Waker| executions[at].untyped.promise.poll(waker).map(|_| ());
+                let ended =
+                    |waker: &Waker| executions[at].untyped.promise().poll(waker).map(|_| ());
                 match block(near, deadline, ended) {
                     Ok(Some(())) => {}
                     Ok(None) => break,
@@ -102,7 +103,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
                     while left > 0 {
                         let at = ended.next(waker)?;
                         left -= 1;
-                        let settled = executions[at].untyped.promise.settled();
+                        let settled = executions[at].untyped.promise().settled();
                         if until == Until::First || settled.is_some_and(Settled::is_error) {
                             break;
                         }
@@ -115,7 +116,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             }
         }
     }
-    let has_ended = |at: &usize| executions[*at].untyped.promise.settled().is_some();
+    let has_ended = |at: &usize| executions[*at].untyped.promise().settled().is_some();
     let (done, open) = (0..executions.len()).partition(has_ended);
     Waited { done, open }
 }
@@ -134,10 +135,10 @@ impl WaitCursor {
         if !std::mem::replace(&mut self.named_all, true) {
             return open(executions);
         }
-        let is_open = |execution: &&Execution<R>| execution.untyped.promise.settled().is_none();
+        let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
         self.from += executions[self.from..].iter().take_while(|one| !is_open(one)).count();
         let open = executions[self.from..].iter().filter(is_open).take(BLOCKED_ON_MAX);
-        open.map(|execution| execution.untyped.promise.of()).collect()
+        open.map(|execution| execution.untyped.promise().of()).collect()
     }
 }
 
@@ -201,7 +202,7 @@ impl EndedQueue {
 /// # Ok::<(), allhands::Error>(())
 /// ```
 pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
-    let ended = EndedQueue::of(executions.iter().map(|execution| &execution.untyped.promise));
+    let ended = EndedQueue::of(executions.iter().map(|execution| execution.untyped.promise()));
     let of = Arc::from(executions);
     let (cursor, left) = (WaitCursor::default(), Remaining::of(executions.len()));
     let display = None;
@@ -352,7 +353,7 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         match home::is_polled() {
             Ok(true) => {
                 if self.awaiting.is_none() {
-                    self.awaiting = home::awaiting(self.of.iter().map(|one| &one.untyped.promise));
+                    self.awaiting = home::awaiting(self.of.iter().map(|one| one.untyped.promise()));
                 }
                 Poll::Pending
             }
@@ -372,7 +373,7 @@ pub fn select<R: DeserializeOwned>(
     cancel_rest: bool,
 ) -> Option<(usize, Result<R, TaskError>)> {
     let first = *wait(executions, Until::First).done.first()?;
-    if cancel_rest && executions[first].untyped.promise.settled().is_some() {
+    if cancel_rest && executions[first].untyped.promise().settled().is_some() {
         let others = executions.iter().enumerate().filter(|(place, _)| *place != first);
         others.for_each(|(_, execution)| _ = execution.cancel());
     }

@@ -22,8 +22,8 @@ use super::home;
 use super::{Execution, Untyped, handle, layers};
 use crate::error::{TaskError, TaskErrorKind, error_of_end};
 use crate::function::entry::{self, Entry};
-use crate::payload::{Codec, Decode, Decoder, result_of, shape_digest};
-use crate::source::Digest;
+use crate::payload::released::shape::{self, Shape};
+use crate::payload::{Codec, Decode, Decoder, result_of};
 
 /// The bytes of an outcome.
 #[derive(Debug)]
@@ -155,8 +155,9 @@ pub(super) fn block<T>(
 
 /// Those of `executions` that have not ended.
 pub(super) fn open<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
-    let open = executions.iter().filter(|execution| execution.untyped.promise.settled().is_none());
-    open.map(|execution| execution.untyped.promise.of()).collect()
+    let open =
+        executions.iter().filter(|execution| execution.untyped.promise().settled().is_none());
+    open.map(|execution| execution.untyped.promise().of()).collect()
 }
 
 /// Whether two type names certainly denote different types. This is known only for standard types: the reading program
@@ -180,7 +181,7 @@ fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<St
     }
     // A returned execution is followed, and its result has another type.
     let is_known = *shape != 0 && !name.contains(EXECUTION);
-    (is_known && (expected.shape)().short() != *shape).then(|| {
+    (is_known && (expected.shape)().digest.short() != *shape).then(|| {
         format!(
             "the task returns `{name}`, but its result is read as `{wanted}`, which has a \
              different structure: the two types differ in names, fields or variants"
@@ -191,21 +192,26 @@ fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<St
 /// The type that an outcome is read as.
 struct Expected {
     name: &'static str,
-    shape: fn() -> Digest,
+    shape: fn() -> Shape,
     is_result: fn() -> bool,
+}
+
+impl Expected {
+    fn of<R: DeserializeOwned>() -> Self {
+        let name = std::any::type_name::<R>();
+        Self { name, shape: shape::of::<R>, is_result: layers::is_result::<R> }
+    }
 }
 
 impl<R: DeserializeOwned> Execution<R> {
     /// The result, if it has arrived. Otherwise registers `waker`.
     pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>> {
-        poll(&self.untyped.promise, waker).map(|read| self.read(read))
+        self.untyped.poll_read(waker).map(|read| self.read(read))
     }
 
     /// Decodes an outcome.
     pub(super) fn read(&self, read: Result<Read, TaskErrorKind>) -> Result<R, TaskError> {
-        let name = std::any::type_name::<R>();
-        let expected =
-            Expected { name, shape: shape_digest::<R>, is_result: layers::is_result::<R> };
+        let expected = Expected::of::<R>();
         let (read, value) =
             Decoder::new().lend(|decode| self.untyped.read(read, &expected, decode));
         result_of(read, value)
@@ -213,21 +219,45 @@ impl<R: DeserializeOwned> Execution<R> {
 }
 
 impl Untyped {
+    /// Returns the outcome with all its bytes, or registers `waker`.
+    fn poll_read(&self, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
+        let promise = self.promise();
+        match poll(promise, waker)? {
+            Ok(read) if Arc::ptr_eq(promise, &self.first) && self.repeat_if_stale(&read) => {
+                poll(self.promise(), waker)
+            }
+            read => Some(read),
+        }
+    }
+
+    /// Waits for the outcome, and gives its value to `decode`.
+    pub(crate) fn wait_decode(&self, decode: Decode<'_>) -> Result<(), TaskError> {
+        let read = self.wait_read(None).ok_or_else(|| self.overdue(Duration::MAX))?;
+        self.read(read, &Expected::of::<()>(), decode)
+    }
+
     /// Waits for the outcome. Returns `None` if `deadline` passes first.
     pub(super) fn wait_read(
         &self,
         deadline: Option<Instant>,
     ) -> Option<Result<Read, TaskErrorKind>> {
-        let open = || missing(&self.promise).into_iter().collect();
-        let read = block(open, deadline, |waker| poll(&self.promise, waker));
+        let open = || missing(self.promise()).into_iter().collect();
+        let read = block(open, deadline, |waker| self.poll_read(waker));
         read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
     }
 
     /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.
     pub(super) fn wait_end(&self, deadline: Option<Instant>) -> bool {
-        let ended = |waker: &Waker| self.promise.poll(waker).map(|_| ());
+        let ended = |waker: &Waker| self.promise().poll(waker).map(|_| ());
         let ended = block(
-            || self.promise.settled().is_none().then(|| self.promise.of()).into_iter().collect(),
+            || {
+                self.promise()
+                    .settled()
+                    .is_none()
+                    .then(|| self.promise().of())
+                    .into_iter()
+                    .collect()
+            },
             deadline,
             ended,
         );
@@ -243,7 +273,7 @@ impl Untyped {
     ) -> Result<(), TaskError> {
         let (tag, codec, value) = read.map_err(|kind| self.error_of(kind))?;
         // A followed chain of executions may have ended in an `Err` on the way.
-        if tag == FAILED && self.promise.of().follow && !(expected.is_result)() {
+        if tag == FAILED && self.promise().of().follow && !(expected.is_result)() {
             return Err(self.error_of(own_error(codec, value.bytes())));
         }
         let bytes = match tag {
@@ -251,15 +281,15 @@ impl Untyped {
             FORWARDED => value.bytes().get(TASK_ID_BYTES..),
             _ => return Err(self.failure(tag, value.bytes())),
         };
-        let returned = self.promise.returned_elsewhere().filter(|_| tag == DONE);
+        let returned = self.promise().returned_elsewhere().filter(|_| tag == DONE);
         if let Some(message) = returned.and_then(|returned| unlike(returned, expected)) {
             return Err(self.error_of(undecodable(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
-                let arrays = self.promise.arrays();
+                let arrays = self.promise().arrays();
                 let decode = || mapping::near(arrays, || decode(codec, bytes));
-                handle::reading(&self.promise, &self.keep_alive, decode)
+                handle::reading(self.promise(), &self.keep_alive, decode)
                     .map_err(|error| self.unlike(expected.name, &error))
             }
             _ => Err("it is damaged, or comes from another release of allhands".into()),
@@ -269,7 +299,7 @@ impl Untyped {
 
     /// The message for a result that does not decode as `R`. It names the function's return type, if that is known.
     fn unlike(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
-        match self.promise.returns() {
+        match self.promise().returns() {
             Some(returns) if returns != wanted => {
                 format!(
                     "the task returns `{returns}`, but its result is read as `{wanted}`: {error}"
@@ -295,7 +325,7 @@ impl Untyped {
                         .cluster()
                         .zip(worker)
                         .and_then(|(cluster, worker)| cluster.session().workers().name(worker));
-                    let stack = match self.promise.settled() {
+                    let stack = match self.promise().settled() {
                         Some(Settled::Outcome(outcome)) => outcome.error.clone(),
                         _ => None,
                     };
@@ -317,15 +347,15 @@ impl Untyped {
     }
 
     pub(super) fn error_of(&self, kind: TaskErrorKind) -> TaskError {
-        let label = entry::of_promise(&self.promise).map(Entry::label).unwrap_or_default();
+        let label = entry::of_promise(self.promise()).map(Entry::label).unwrap_or_default();
         let arguments = self.arguments_text().unwrap_or_default();
-        TaskError::new(0, label, arguments, kind).of_execution(self.promise.of().task)
+        TaskError::new(0, label, arguments, kind).of_execution(self.promise().of().task)
     }
 
     /// The arguments of a failed task, as text.
     fn arguments_text(&self) -> Option<String> {
         let Some(Settled::Outcome(Outcome { arguments: Some((segment, row)), .. })) =
-            self.promise.settled()
+            self.promise().settled()
         else {
             return None;
         };
@@ -334,7 +364,7 @@ impl Untyped {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(*row, &mut strings)?;
         let (_, stand_ins) = allhands_common::segment::split_argument_tag(tag);
-        Some(entry::of_promise(&self.promise)?.text(codec, &strings[..arity], stand_ins))
+        Some(entry::of_promise(self.promise())?.text(codec, &strings[..arity], stand_ins))
     }
 }
 
@@ -365,7 +395,7 @@ mod tests {
     #[test]
     fn error_for_a_mismatched_result_type_names_both_types() {
         let name = std::any::type_name::<before::Point>();
-        let shape = shape_digest::<before::Point>().short();
+        let shape = shape::of::<before::Point>().digest.short();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
         let promise = Promise::new(Beginning {
             of: Awaited { task, follow: true },

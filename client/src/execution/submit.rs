@@ -5,11 +5,13 @@ use serde::de::DeserializeOwned;
 
 use super::home::ClusterRef;
 use super::send::{fail, send};
+use super::stale::Recheck;
 use super::{Execution, Untyped, cache_hit};
 use crate::cluster::Cluster;
 use crate::error::{Reason, Result, unknown};
-use crate::function::call::Call;
+use crate::function::call::{Call, inherited_given};
 use crate::function::delayed::Delayed;
+use crate::payload::Codec;
 
 impl<R: DeserializeOwned> Delayed<R> {
     /// Submits the call, and returns its [`Execution`] without waiting for the result.
@@ -104,13 +106,21 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
     }
     let own = call.take_cluster();
     let on = on.or(own.as_ref());
+    if call.arguments.key().is_some() && call.codec() == Codec::Described {
+        let base = call.patch().and_then(|patch| patch.base.as_deref());
+        if let Some(given) = base.map_or_else(inherited_given, |base| base.given) {
+            call.add_to_key(&given);
+        }
+    }
     call.validate(on);
+    let recheck = Recheck::of(&call);
     if executor::is_executor() {
-        return Ok(Untyped::new(send(&call, None)?, ClusterRef::none()));
+        return Ok(Untyped { recheck, ..Untyped::new(send(&call, None)?, ClusterRef::none()) });
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    match cache_hit::recall(call, &cluster) {
-        Ok(hit) => Ok(hit),
-        Err(call) => Ok(Untyped::new(send(&call, Some(&cluster))?, ClusterRef::to(cluster))),
-    }
+    let submitted = match cache_hit::recall(call, &cluster) {
+        Ok(hit) => hit,
+        Err(call) => Untyped::new(send(&call, Some(&cluster))?, ClusterRef::to(cluster)),
+    };
+    Ok(Untyped { recheck, ..submitted })
 }

@@ -290,7 +290,7 @@ fn task_handle_still_yields_its_result_after_a_serde_round_trip() {
 fn pending_tasks_fail_when_the_cluster_session_ends() {
     let cluster = stuck();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
-    let own = Execution::<u64>::of(Untyped::of_promise(&one.untyped.promise));
+    let own = Execution::<u64>::of(Untyped::of_promise(one.untyped.promise()));
     drop((one, cluster));
     let text = own.result().unwrap_err().to_string();
     assert!(text.contains("cannot get the task's result"), "{text}");

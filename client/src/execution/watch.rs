@@ -26,9 +26,9 @@ struct State {
 impl Watch {
     /// Makes [`wait`](Self::wait) return `number` when `execution` has ended.
     pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
-        self.state().open.insert(number, Arc::clone(&execution.untyped.promise));
+        self.state().open.insert(number, Arc::clone(execution.untyped.promise()));
         let state = Arc::downgrade(&self.0);
-        execution.untyped.promise.tell(Waiter::Run(Box::new(move || {
+        execution.untyped.promise().tell(Waiter::Run(Box::new(move || {
             if let Some(watch) = state.upgrade().map(Self)
                 && watch.remove(number)
             {

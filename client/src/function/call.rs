@@ -3,14 +3,15 @@
 //! `Parallel`, `submit`, calls in tasks and Python all send this type. It has no type parameter, so the code that handles
 //! it is compiled once, in this crate, and not again in each program.
 
-mod first;
 mod key;
 mod patch;
 mod validation;
 
+pub(crate) use key::{Given, inherited_given};
 pub(crate) use patch::{ParallelOptions, Patch, check_group, check_resources, millis};
 pub(crate) use validation::{Validated, Validation};
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use allhands_calls::arrays::handles;
@@ -19,16 +20,19 @@ use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{BatchSpec, Policy};
+use allhands_common::settings::{CACHE_STEP, CacheStep};
 
-use self::first::Put;
 use crate::cluster::Cluster;
 use crate::error::NotInExecutable;
-use crate::function::entry::Entry;
+use crate::function::entry::{self, Entry};
 use crate::function::registry::{Cached, described, state_of};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
+/// Encodes all arguments of a call.
+pub(crate) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
+
 /// A call that has not been made.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Call {
     pub(crate) entry: &'static Entry,
     pub(crate) arguments: Arguments,
@@ -74,7 +78,7 @@ impl Call {
     /// A call whose arguments are still to be written.
     #[inline(always)]
     pub(crate) fn new(entry: &'static Entry) -> Self {
-        Self::of(entry, Arguments::new(state_of(entry).plain_codec().unwrap_or(Codec::Bincode)))
+        Self::of(entry, Arguments::new(state_of(entry).codec()))
     }
 
     /// A call with arguments that refer to no array and no execution.
@@ -104,7 +108,8 @@ impl Call {
 
     #[cold]
     fn refuse(&mut self, error: &EncodeError) {
-        self.extra.get_or_insert_default().error = Some(first::refused(self.entry, 0, error));
+        let error = refused(self.entry, self.arguments.arity() as u8, error);
+        self.extra.get_or_insert_default().error = Some(error);
     }
 
     /// Encodes the arguments in their final place: copying freshly written bytes would stall on the stores.
@@ -114,15 +119,31 @@ impl Call {
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
         is_given: bool,
     ) {
-        let is_plain = state_of(self.entry).plain_codec().is_some();
-        let ((), needs) = named::gather(|| {
-            if !is_plain || put(&mut ArgWriter::new(&mut self.arguments)).is_err() {
-                first::write(self, &put, is_given);
+        let ((), needs) = named::gather(|| match state_of(self.entry).cached() {
+            Some(cached) => self.write_with_key(cached, &put, is_given),
+            None => {
+                if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
+                    self.refuse(&error);
+                }
             }
         });
         let named = handles::take();
         if !needs.is_empty() || !named.is_empty() {
             self.refer_to(named, needs);
+        }
+    }
+
+    /// Encodes the arguments, and appends their key. With `is_given`, the encoding of long arguments may be postponed.
+    #[cold]
+    fn write_with_key(&mut self, cached: &Cached, put: Put<'_>, is_given: bool) {
+        let arguments = &mut self.arguments;
+        let mut writer =
+            if is_given { ArgWriter::of_given(arguments) } else { ArgWriter::new(arguments) };
+        if let Err(error) = put(&mut writer) {
+            return self.refuse(&error);
+        }
+        if let Err(error) = key::write(self.entry, cached, named::places(), put, arguments) {
+            self.extra.get_or_insert_default().error = Some(error);
         }
     }
 
@@ -166,15 +187,41 @@ impl Call {
             None => Some(key::of_encoded(self.entry, &cached, &self.arguments)?),
         };
         self.patch_mut().cached = Some(cached);
-        self.arguments
-            .set_key(key.map(change))
-            .map_err(|error| first::refused(self.entry, 0, &error))
+        self.arguments.set_key(key.map(change)).map_err(|error| refused(self.entry, 0, &error))
+    }
+
+    /// Adds to the key of a cached call what the program has `given` to it beside its arguments.
+    pub(crate) fn add_to_key(&mut self, given: &Given) {
+        if let Some(key) = self.arguments.key() {
+            self.set_digest(given.added_to(key));
+        }
+    }
+
+    fn cached(&self) -> Option<&Cached> {
+        let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
+        at_call.or_else(|| state_of(self.entry).cached())
     }
 
     /// The cache settings, if the result is cached.
     pub(crate) fn caching(&self) -> Option<&Caching> {
-        let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
-        at_call.or_else(|| state_of(self.entry).cached()).map(|cached| &cached.caching)
+        self.cached().map(|cached| &cached.caching)
+    }
+
+    /// Whether the call may get a cached result of a type that has changed since.
+    pub(crate) fn may_be_stale(&self) -> bool {
+        self.arguments.key().is_some()
+            && self.recalled().and(self.cached()).is_some_and(|cached| cached.may_be_stale)
+    }
+
+    /// A call that ends with the cached result of this one, or with no bytes if there is none. It needs no worker.
+    pub(crate) fn lookup(&self) -> Option<Self> {
+        let mut lookup = Self::of(entry::of_return(), Arguments::written(self.codec(), &[]).ok()?);
+        lookup.set_digest(self.arguments.key()?);
+        let env = [(CACHE_STEP.to_owned(), CacheStep::Find.value())];
+        let patch = lookup.patch_mut();
+        patch.cached = self.cached().cloned().map(Arc::new);
+        patch.base = Some(Arc::new(ParallelOptions::new(&Policy::default(), &env, None)));
+        Some(lookup)
     }
 
     /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
@@ -266,6 +313,11 @@ impl Call {
         let stand_ins = self.arguments.stand_ins();
         self.arguments.with_slices(|args| self.entry.text(self.codec(), args, stand_ins))
     }
+}
+
+/// The error for an argument that cannot be encoded.
+fn refused(entry: &'static Entry, position: u8, cause: &dyn Display) -> ArgumentError {
+    ArgumentError { function: entry.label(), position, cause: cause.to_string() }
 }
 
 /// Makes the call wait for the executions in those arguments whose bit is set in `waits`.

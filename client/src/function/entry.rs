@@ -14,6 +14,7 @@
 
 pub(crate) mod listed;
 mod own;
+mod result;
 
 use std::any::{Any, TypeId, type_name};
 use std::future::Future;
@@ -22,29 +23,21 @@ use std::mem::{align_of, offset_of, size_of};
 use std::ptr::NonNull;
 use std::sync::{Arc, LazyLock};
 
-use allhands_calls::arrays::handles;
 use allhands_calls::promise;
-use allhands_calls::promise::named;
 use allhands_common::function::FunctionName;
 use allhands_executor::program::{Begin, Callable};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use crate::error::NotInExecutable;
 use crate::function::judge::{self, Judge, RetryWhen};
 use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, Function, NoCapture, Ret};
-use crate::payload::{
-    ArgWriter, Codec, DecodeError, Encode, check_round_trip, encoder, error_text, kind_status,
-    needs_names, shape_digest, stand_ins_text,
-};
-use crate::source::Digest;
+use crate::payload::{ArgWriter, Codec, Echo, stand_ins_text};
 
-use allhands_executor::last_error;
 pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
 
 pub(crate) use own::{of_recurrence, of_return};
+pub(crate) use result::{ResultType, write as write_result};
 
 /// Limit on the name of a result type. Names of generic types can have any length, and are stored in the log.
 const RETURNS_BYTES_MAX: usize = 256;
@@ -53,8 +46,8 @@ const RETURNS_BYTES_MAX: usize = 256;
 /// It does not catch panics.
 pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 
-/// Checks that encoded arguments decode. Skips stand-ins, and writes the others again if there is a writer.
-type CheckFn = fn(Codec, &[&[u8]], u8, Option<&mut ArgWriter<'_>>) -> Result<(), BadArgument>;
+/// See [`Args::rewrite`].
+type RewriteFn = fn(Codec, &[&[u8]], u8, &mut ArgWriter<'_>) -> Result<(), BadArgument>;
 
 /// Formats encoded arguments, with the names of their parameters if known.
 pub type TextFn = fn(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
@@ -67,15 +60,15 @@ const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
 pub struct Entry {
     magic: [u8; 16],
     call: CallFn,
-    check: CheckFn,
-    result_needs_names: fn() -> bool,
-    result_shape: fn() -> Digest,
+    rewrite: RewriteFn,
+    /// The echo of each parameter's type.
+    pub(crate) echoes: &'static [Echo],
+    pub(crate) result: ResultType,
     text: TextFn,
     /// The names of the parameters. Empty without `#[task]`.
     names: &'static [&'static str],
     task: Option<&'static Task>,
     type_name: fn() -> &'static str,
-    result_type_name: fn() -> &'static str,
     type_id: TypeId,
     arity: u8,
 }
@@ -98,7 +91,7 @@ impl Entry {
 
     /// The name of the result type.
     pub fn result_type_name(&self) -> &'static str {
-        (self.result_type_name)()
+        (self.result.name)()
     }
 
     /// The name of the result type, cut to the length that a batch's spec allows.
@@ -122,25 +115,20 @@ impl Entry {
         self.task
     }
 
-    /// Checks that encoded arguments decode. Skips those whose bit is set in `stand_ins`, and writes the others `again`.
-    pub(crate) fn check(
+    /// Decodes arguments, and writes them `again`. Skips those whose bit is set in `skipped`.
+    pub(crate) fn rewrite(
         &self,
         codec: Codec,
         args: &[&[u8]],
-        stand_ins: u8,
-        again: Option<&mut ArgWriter<'_>>,
+        skipped: u8,
+        again: &mut ArgWriter<'_>,
     ) -> Result<(), BadArgument> {
-        (self.check)(codec, args, stand_ins, again)
+        (self.rewrite)(codec, args, skipped, again)
     }
 
-    /// Whether bincode cannot carry the result.
-    pub(crate) fn result_needs_names(&self) -> bool {
-        (self.result_needs_names)()
-    }
-
-    /// A digest of the result type's structure. It changes when the type does.
-    pub(crate) fn result_shape(&self) -> Digest {
-        (self.result_shape)()
+    /// The codec of its calls.
+    pub(crate) fn codec(&self) -> Codec {
+        if listed::name(self).is_some() { Codec::Bincode } else { Codec::Described }
     }
 
     /// The function's name between processes that run this program.
@@ -309,20 +297,20 @@ where
         &Entry {
             magic: MAGIC,
             call: Self::call,
-            check: A::check,
-            result_needs_names: needs_names::<<F::Ret as Ret<K>>::Value>,
-            result_shape: shape_digest::<<F::Ret as Ret<K>>::Value>,
+            rewrite: A::rewrite,
+            echoes: A::ECHOES,
+            result: ResultType::of::<<F::Ret as Ret<K>>::Value>(),
             text: A::text,
             names: M::PARAMETERS,
             task: M::TASK,
             type_name: type_name::<F>,
-            result_type_name: type_name::<<F::Ret as Ret<K>>::Value>,
             type_id: TypeId::of::<F>(),
             arity: A::ARITY,
         }
     };
 
     fn call(codec: Codec, args: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
+        let has_key = args.len() > usize::from(A::ARITY);
         let args = match A::take(codec, args) {
             Ok(args) => args,
             Err(BadArgument { position, message }) => {
@@ -335,43 +323,8 @@ where
         // than a copy; a captured proof about another process is the documented exception.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let value = function.invoke(args).into_value();
-        write(Self::ENTRY, codec, &value, out)
+        result::write(has_key.then_some(Self::ENTRY), codec, &value, out)
     }
-}
-
-/// Appends an encoded result to `out`.
-fn write<R>(entry: &'static Entry, codec: Codec, value: &R, out: &mut Vec<u8>) -> CallStatus
-where
-    R: Serialize + DeserializeOwned,
-{
-    let (start, encode) = (out.len(), &encoder(value));
-    if let Err(message) = append(entry, codec, encode, check_round_trip::<R>, out) {
-        return CallStatus::BadResult { message };
-    }
-    let status = kind_status(value);
-    if status == CallStatus::Failed {
-        last_error::note(|| error_text(codec, value, &out[start..]));
-    }
-    status
-}
-
-/// Appends a result to `out`, or nothing. The first result of a function is read back with `check`.
-fn append(
-    entry: &'static Entry,
-    codec: Codec,
-    encode: Encode<'_>,
-    check: fn(Codec, &[u8]) -> Result<(), DecodeError>,
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    let start = out.len();
-    // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
-    let appended = match named::during(0, || handles::during(|| encode(codec, out))) {
-        Ok(()) if state_of(entry).is_first_result() => {
-            check(codec, &out[start..]).map_err(|error| error.to_string())
-        }
-        encoded => encoded.map_err(|error| error.to_string()),
-    };
-    appended.inspect_err(|_| out.truncate(start))
 }
 
 /// Lets `#[task]` detect whether the future of an `async fn` is `Send`. If it is, `begin` resolves to the inherent
@@ -414,6 +367,7 @@ where
     }
 
     fn call(entry: &'static Entry, codec: Codec, args: &[&[u8]]) -> CallFuture {
+        let cached = (args.len() > usize::from(A::ARITY)).then_some(entry);
         let args = match A::take(codec, args) {
             Ok(args) => args,
             Err(BadArgument { position, message }) => {
@@ -429,7 +383,7 @@ where
         Box::pin(async move {
             let value = future.await.into_value();
             let mut out = Vec::new();
-            (write(entry, codec, &value, &mut out), out)
+            (result::write(cached, codec, &value, &mut out), out)
         })
     }
 }
@@ -448,14 +402,13 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         &Entry {
             magic: MAGIC,
             call: Self::call,
-            check: |_, _, _, _| Ok(()),
-            result_needs_names: || false,
-            result_shape: shape_digest::<bool>,
+            rewrite: |_, _, _, _| Ok(()),
+            echoes: &[],
+            result: ResultType::of::<bool>(),
             text: |_, _, _| String::new(),
             names: &[],
             task: None,
             type_name: type_name::<F>,
-            result_type_name: type_name::<bool>,
             type_id: TypeId::of::<F>(),
             arity: 2,
         }

@@ -15,7 +15,7 @@ use crate::task_ref::Slice;
 /// A value that can be passed for a parameter of type `T`.
 ///
 /// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first. `put` takes a reference
-/// because a call is encoded again if it turns out to need another codec.
+/// because a cached call is encoded again for its key.
 #[diagnostic::on_unimplemented(
     message = "cannot pass `{Self}` as a task argument of type `{T}`",
     label = "expected `{T}`, or an `&Execution<{T}>`",

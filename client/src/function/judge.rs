@@ -8,7 +8,6 @@ use std::fmt::Display;
 use std::hash::{Hash, Hasher};
 use std::ptr;
 
-use allhands_calls::arrays::handles;
 use allhands_common::function::FunctionName;
 use allhands_executor::judge::{PANICKED, RETURNED};
 use serde::Serialize;
@@ -16,8 +15,8 @@ use serde::de::DeserializeOwned;
 
 use crate::error::NotInExecutable;
 use crate::function::NoCapture;
-use crate::function::entry::{CallStatus, Entry};
-use crate::payload::{Codec, decode, encode, kind_status};
+use crate::function::entry::{CallStatus, Entry, write_result};
+use crate::payload::{Codec, decode};
 
 /// A predicate that decides whether a failed task is retried. See
 /// [`retry_when`](crate::Delayed::retry_when).
@@ -155,19 +154,7 @@ pub(crate) fn call_recurs<R: Recurs>(
         Ok(result) => result.value(),
         Err(error) => return bad(error.to_string()),
     };
-    let Some(value) = value else { return CallStatus::Again };
-    let start = out.len();
-    // Collect the executions and arrays that the value refers to, as for a task's result.
-    let encoded = allhands_calls::promise::named::during(0, || {
-        handles::during(|| encode(codec, &value, out))
-    });
-    match encoded {
-        Ok(()) => kind_status(&value),
-        Err(error) => {
-            out.truncate(start);
-            bad(error.to_string())
-        }
-    }
+    value.map_or(CallStatus::Again, |value| write_result(None, codec, &value, out))
 }
 
 /// The record of a retry predicate, or of the function that unwraps a recurrent task's result.

@@ -8,7 +8,7 @@ mod cached;
 mod state;
 
 pub(crate) use cached::Cached;
-pub(crate) use state::{FunctionState, described, state_of};
+pub(crate) use state::{described, state_of};
 
 use std::any::TypeId;
 use std::collections::HashMap;
@@ -19,7 +19,6 @@ use allhands_common::resources::Resources;
 
 use crate::function::entry::BeginFn;
 use crate::function::judge::Judge;
-use crate::payload::Codec;
 use crate::source::Digest;
 
 /// All `#[task]` functions of the program.
@@ -37,8 +36,8 @@ pub struct Task {
     pub policy: TaskPolicy,
     /// A bit for each argument whose executions must end before the task starts.
     pub wait: u8,
-    /// The codec, if the attribute sets one.
-    pub codec: Option<Codec>,
+    /// Its whole path, with the functions that it is inside of.
+    pub path: fn() -> &'static str,
     /// Types of the functions that this task applies to. Empty for a generic function.
     pub functions: &'static [TypeId],
     /// For an `async fn`: returns the function that starts a call, if the future is `Send`.

@@ -305,6 +305,7 @@ pub(super) fn conclude(
         _ = run.read(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
         stopped(run.inbox.rules().stop_after == Some(1), failures, error)
     } else {
+        arrived.iter().for_each(|it| run.recheck(it.part, it.range, &it.outcomes));
         arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));
         match read_in_order(run, &arrived, sink) {
             Ok(()) => return Ok(()),

@@ -221,7 +221,7 @@ pub(super) struct DoneSegments {
 
 impl DoneSegments {
     pub(super) fn new() -> Self {
-        let open = SegmentBuilder::new(Codec::Bincode.byte());
+        let open = SegmentBuilder::new(Codec::Described.byte());
         Self { open, first: 0, tasks: 0, named: Vec::new(), segments: Vec::new() }
     }
 

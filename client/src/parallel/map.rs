@@ -22,9 +22,7 @@ use crate::error::{Error, Reason, RunError};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret};
-use crate::payload::{
-    Codec, DecodeError, Encode, EncodeError, check_round_trip, decode, encode, needs_names,
-};
+use crate::payload::{Codec, DecodeError, Encode, EncodeError, decode_argument, encode, locks};
 use crate::shared::put::inline_on;
 use crate::shared::{Shared, put};
 
@@ -92,17 +90,9 @@ where
 
 /// Encodes a context: a codec byte, then the value.
 pub(super) fn encode_context<C: Arg>(context: &C) -> Result<Bytes, EncodeError> {
-    let write = |codec: Codec| {
-        let mut bytes = vec![codec.byte()];
-        handles::during(|| encode(codec, context, &mut bytes)).map(|()| bytes)
-    };
-    if !needs_names::<C>()
-        && let Ok(bytes) = write(Codec::Bincode)
-        && check_round_trip::<C>(Codec::Bincode, &bytes[1..]).is_ok()
-    {
-        return Ok(bytes.into());
-    }
-    write(Codec::Cbor).map(Bytes::from)
+    let mut bytes = vec![Codec::Described.byte()];
+    handles::during(|| locks::sending(|| encode(Codec::Described, context, &mut bytes)))?;
+    Ok(bytes.into())
 }
 
 /// The canonical form of a context, if the keys of a named run need it.
@@ -118,7 +108,7 @@ pub(super) fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8
 pub(super) fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = inline_on(cluster, || put(context))?;
     let mut bytes = vec![STORED];
-    let written = handles::during(|| encode(Codec::Bincode, &stored, &mut bytes));
+    let written = handles::during(|| encode(Codec::Described, &stored, &mut bytes));
     written.map_err(Error::data)?;
     Ok(bytes.into())
 }
@@ -190,10 +180,10 @@ fn read<C: Arg>(bytes: &[u8]) -> C {
 fn decode_context<C: Arg>(bytes: &[u8]) -> Option<Result<C, DecodeError>> {
     let (codec, bytes) = bytes.split_first()?;
     if *codec == STORED {
-        return match decode::<Shared<[u8]>>(Codec::Bincode, bytes) {
+        return match decode_argument::<Shared<[u8]>>(Codec::Described, bytes) {
             Ok(stored) => decode_context(&stored),
             Err(error) => Some(Err(error)),
         };
     }
-    Some(decode(Codec::from_byte(*codec)?, bytes))
+    Some(decode_argument(Codec::from_byte(*codec)?, bytes))
 }

@@ -28,6 +28,23 @@ impl Run {
         index: usize,
         decode: Decode<'_>,
     ) -> Result<(), TaskError> {
+        if self.cached.has_doubts()
+            && let Some(read) = self.read_repeated(index, decode)
+        {
+            return read.map_err(|kind| self.error(arrived, row, index, kind));
+        }
+        self.read_arrived(arrived, row, index, decode)
+    }
+
+    /// The same, even if the value is stale.
+    #[inline]
+    pub(super) fn read_arrived(
+        &self,
+        arrived: &Arrived,
+        row: u32,
+        index: usize,
+        decode: Decode<'_>,
+    ) -> Result<(), TaskError> {
         let outcomes = &arrived.outcomes;
         let read = match (outcomes.value(row), Codec::from_byte(outcomes.codec())) {
             (Some((DONE | FAILED, bytes)), Some(codec)) => {

@@ -8,7 +8,7 @@ use super::{OnError, Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::execution::Execution;
-use crate::function::call::ParallelOptions;
+use crate::function::call::{Given, ParallelOptions};
 use crate::function::delayed::{Delayed, call};
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
@@ -161,8 +161,11 @@ impl<M: OnError> Parallel<M> {
         let needs_default =
             cluster.is_none() && !files.is_empty() && !allhands_executor::is_executor();
         let default = needs_default.then(Cluster::from_env).transpose()?;
-        let env = self.options.variables(cluster.as_ref().or(default.as_ref()))?;
-        let base = ParallelOptions::new(policy, &env, Some(Arc::default()));
+        let mut env = self.options.variables(cluster.as_ref().or(default.as_ref()))?;
+        let given = Given::of(&self.options.env, files)?;
+        env.extend(given.as_ref().map(Given::variable));
+        let base =
+            ParallelOptions { given, ..ParallelOptions::new(policy, &env, Some(Arc::default())) };
         let is_plain = base.policy == Policy::default() && env.is_empty();
         Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
     }

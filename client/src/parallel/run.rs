@@ -25,6 +25,7 @@ use bytes::Bytes;
 
 use super::Options;
 use super::backend::Backend;
+use super::cached::CachedCalls;
 use super::groups::Groups;
 use super::resume::Keys;
 use crate::error::{Finished, Reason, RunError};
@@ -67,6 +68,7 @@ pub(crate) struct Run {
     planned: Option<plan::Plan>,
     /// Set in a named run.
     keys: Option<Box<Keys>>,
+    pub(super) cached: CachedCalls,
 }
 
 /// How a `Parallel` is to run.
@@ -82,7 +84,7 @@ pub(super) struct Plan<'a> {
 /// What a part has, unless its calls override it. Calls with other defaults go to other parts.
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
-    policy: Policy,
+    pub(super) policy: Policy,
     pub(super) env: Vec<(String, String)>,
     name: Option<String>,
     pub(super) shared: MapContext,
@@ -160,7 +162,9 @@ impl Run {
         if elsewhere {
             inbox.mail().slots = backend.slots();
         }
-        let own = options.variables(backend.cluster()).map_err(unreadable)?;
+        let mut cached = CachedCalls::of(options);
+        let mut own = options.variables(backend.cluster()).map_err(unreadable)?;
+        own.extend(cached.variable().map_err(unreadable)?);
         let env = surroundings::environment(elsewhere).into_iter().chain(own).collect();
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { policy, env, name, shared });
@@ -183,6 +187,7 @@ impl Run {
             groups,
             planned,
             keys,
+            cached,
         })
     }
 
@@ -234,6 +239,9 @@ impl Run {
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
     pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
+        if call.arguments.has_key() {
+            self.cached.give(call, self.given)?;
+        }
         if let Some(keys) = &mut self.keys {
             keys.give(call, &self.defaults.shared.label, self.given)?;
             if self.given == 0
@@ -482,15 +490,16 @@ impl Run {
 
     /// Releases the data of tasks whose outcomes are held in the inbox until the end.
     fn release_ended(&mut self) {
-        if self.keep_alives.is_empty() {
+        if self.keep_alives.is_empty() && !self.cached.has_doubts() {
             return;
         }
         let mail = self.inbox.mail();
         let come = mail.arrived.iter().skip(self.released);
-        let come: Vec<_> = come.map(|arrived| (arrived.part, arrived.range)).collect();
+        let come: Vec<_> = come.map(|it| (it.part, it.range, it.outcomes.clone())).collect();
         drop(mail);
         self.released += come.len();
-        for (part, range) in come {
+        for (part, range, outcomes) in come {
+            self.recheck(part, range, &outcomes);
             let indices = &self.parts[part as usize].indices;
             for (_, index) in indices.rows(range.start..range.end).iter().flat_map(|run| run.rows())
             {

@@ -176,6 +176,7 @@ impl Outcomes {
             std::mem::take(&mut mail.arrived)
         };
         for arrived in come {
+            self.run.recheck(arrived.part, arrived.range, &arrived.outcomes);
             let part = arrived.part as usize;
             if self.come.len() <= part {
                 self.come.resize_with(part + 1, RangeSet::new);

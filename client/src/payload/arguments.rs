@@ -13,19 +13,19 @@ use allhands_common::caching::CacheKey;
 use allhands_common::execution::{Filling, StandIn};
 use allhands_common::segment::ARITY_MAX;
 use allhands_store::room::room_for;
-use bincode::enc::write::Writer;
 use serde::Serialize;
 
 use super::Arg;
+use super::described::rows::{self, Row};
 use super::once::{self, Once};
-use super::{Codec, Encode, EncodeError, canonical, encode_bincode, encoder, row};
+use super::{Codec, Encode, EncodeError, canonical, encoder, locks};
 
 /// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
 
-/// Bytes of arguments stored inline: four numbers, or a short string. A larger buffer would have to be copied for every
-/// call, even one with a single number.
-const INLINE_BYTES_MAX: usize = 32;
+/// Bytes of arguments stored inline: seven numbers, a short string or a small struct. A larger buffer would have to be copied
+/// for every call, even one with a single number.
+const INLINE_BYTES_MAX: usize = 64;
 
 /// An argument of this size is not copied out of the buffer that it was written in: copying it costs
 /// more than allocating the next buffer.
@@ -102,16 +102,6 @@ impl Buffer {
     }
 }
 
-struct InPlace<'a>(&'a mut Buffer);
-
-impl Writer for InPlace<'_> {
-    #[inline(always)]
-    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
-        self.0.extend(bytes);
-        Ok(())
-    }
-}
-
 thread_local! {
     /// A scratch buffer for one argument, reused from call to call.
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -136,7 +126,7 @@ fn encode_in_scratch(
     let mut scratch = SCRATCH.take();
     scratch.clear();
     make_room(&mut scratch, size);
-    handles::during(|| named::during(place, || encode(codec, &mut scratch)))?;
+    handles::during(|| named::during(place, || locks::sending(|| encode(codec, &mut scratch))))?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;
@@ -190,6 +180,12 @@ impl Arguments {
         ArgWriter::new(self).end_argument(type_name::<CacheKey>())
     }
 
+    /// Whether the last byte string is a key, or stands for one.
+    #[inline]
+    pub(crate) const fn has_key(&self) -> bool {
+        self.has_key
+    }
+
     /// The key of the call, if it has one.
     pub(crate) fn key(&self) -> Option<CacheKey> {
         let last = self.string(self.count().checked_sub(1).filter(|_| self.has_key)?);
@@ -222,8 +218,9 @@ impl Arguments {
         (0..self.count()).map(|place| self.string(place))
     }
 
+    /// The byte string at index `place`.
     #[inline]
-    fn string(&self, place: usize) -> &[u8] {
+    pub(crate) fn string(&self, place: usize) -> &[u8] {
         if let Some(once) = self.once(place) {
             return once.bytes();
         }
@@ -251,12 +248,6 @@ impl Arguments {
     #[inline]
     pub(crate) fn once(&self, place: usize) -> Option<&Arc<Once>> {
         self.once.as_ref()?.get(place)?.as_ref()
-    }
-
-    /// The offset at which each byte string ends.
-    #[cfg(test)]
-    pub(crate) fn ends(&self) -> &[u32] {
-        &self.ends[..self.count()]
     }
 
     /// Calls `run` with the byte strings as a slice of slices, as a function's entry takes them.
@@ -303,10 +294,8 @@ impl<'a> ArgWriter<'a> {
 
     /// Moves `value` into the call, if the encoding of argument `place` was postponed.
     pub(crate) fn give<T: 'static>(&self, place: usize, mut value: T) {
-        if let Some(awaited) = self.arguments.once(place)
-            && let Some(row) = row::take(&mut value)
-        {
-            awaited.give(row);
+        if let Some(awaited) = self.arguments.once(place) {
+            awaited.give(&mut value);
         }
     }
 
@@ -326,23 +315,14 @@ impl<'a> ArgWriter<'a> {
     ///
     /// # Errors
     ///
-    /// The value refuses to be serialised, the codec cannot represent it, or the arguments of this
-    /// call have more than 4 GiB.
+    /// The value refuses to be serialised, is nested too deeply, or the arguments of this call have
+    /// more than 4 GiB.
     ///
     /// # Panics
     ///
     /// After eight arguments.
     #[inline(always)]
     pub fn put<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-        // A compile-time constant, except for slices. Small plain values are written directly into the inline buffer.
-        // Others are faster to write into a `Vec`, which needs no check for inline or heap on each write.
-        if const { !needs_drop::<T>() }
-            && size_of_val(value) <= INLINE_BYTES_MAX
-            && self.arguments.codec == Codec::Bincode
-        {
-            encode_bincode(value, InPlace(&mut self.arguments.buffer))?;
-            return self.end_argument(type_name::<T>());
-        }
         self.put_encoded(&encoder(value), size_of_val(value), type_name::<T>())
     }
 
@@ -377,6 +357,10 @@ impl<'a> ArgWriter<'a> {
         // Only such a type can be a `Vec` or an `Arc`.
         if const { needs_drop::<T>() && size_of::<T>() <= size_of::<Vec<u8>>() } {
             self.put_long(value, &encoder(value), type_name::<T>())
+        } else if self.arguments.codec == Codec::Described
+            && rows::write_number(value, |bytes| self.arguments.buffer.extend(bytes))
+        {
+            self.end_argument(type_name::<T>())
         } else {
             self.put(value)
         }
@@ -394,22 +378,17 @@ impl<'a> ArgWriter<'a> {
         {
             return self.put_once(once, encode);
         }
-        let row = row::bytes_of(value).filter(|(_, bytes)| bytes.len() >= ROOM_BYTES_MIN);
+        let row = Row::of_any(value).filter(|row| row.bytes.len() >= ROOM_BYTES_MIN);
         match (row, self.arguments.codec) {
-            (Some((number, bytes)), Codec::Canonical) => {
-                return self.put_canonical(|out| canonical::encode_row(number, bytes, out));
+            (Some(row), Codec::Canonical) => {
+                return self.put_canonical(|out| canonical::encode_row(row.number, row.bytes, out));
             }
-            (Some((_, bytes)), Codec::Bincode) if self.is_given && self.is_next_given => {
-                return self.put_behind(Arc::new(Once::awaited(row::written_length(bytes))));
+            (Some(row), Codec::Described) if self.is_given && self.is_next_given => {
+                return self.put_behind(Arc::new(Once::awaited(row.encoded_length())));
             }
-            (Some((_, bytes)), Codec::Bincode | Codec::Cbor) => {
-                let mut scratch = SCRATCH.take();
-                make_room(&mut scratch, bytes.len());
-                SCRATCH.set(scratch);
-            }
-            (None, _) => {}
+            _ => {}
         }
-        self.put_encoded(encode, 0, type_name)
+        self.put_encoded(encode, row.map_or(0, |row| row.bytes.len()), type_name)
     }
 
     /// Appends the next argument's canonical form, which `write` produces, unless the argument is ignored.
@@ -451,10 +430,6 @@ impl<'a> ArgWriter<'a> {
         self.end_argument(type_name::<Filling>())
     }
 
-    pub(crate) const fn codec(&self) -> Codec {
-        self.arguments.codec
-    }
-
     #[cold]
     fn put_once(&mut self, once: Arc<Once>, encode: Encode<'_>) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
@@ -466,7 +441,7 @@ impl<'a> ArgWriter<'a> {
     fn put_behind(&mut self, once: Arc<Once>) -> Result<(), EncodeError> {
         let place = usize::from(self.arguments.count);
         // A placeholder among the byte strings.
-        self.put(&())?;
+        self.put_written(&[])?;
         self.arguments.once.get_or_insert_default()[place] = Some(once);
         Ok(())
     }
@@ -476,70 +451,55 @@ impl<'a> ArgWriter<'a> {
 fn too_long(type_name: &'static str) -> EncodeError {
     EncodeError::new(
         type_name,
-        "the arguments of one call have more than 4 GiB: send large data once with `Shared`",
+        &"the arguments of one call have more than 4 GiB: send large data once with `Shared`",
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn written(codec: Codec) -> Arguments {
-        let mut arguments = Arguments::new(codec);
-        let mut writer = ArgWriter::new(&mut arguments);
-        writer.put(&7u64).unwrap();
-        writer.put(&()).unwrap();
-        writer.put("abc").unwrap();
-        arguments
-    }
+    use crate::payload::decode;
 
     #[test]
-    fn bincode_encodes_each_argument_as_a_separate_byte_string() {
-        let arguments = written(Codec::Bincode);
-        assert_eq!(arguments.ends(), [8, 8, 19]);
-        let strings: Vec<&[u8]> = arguments.iter().collect();
-        assert_eq!(strings, [&[7, 0, 0, 0, 0, 0, 0, 0][..], &[], b"\x03\0\0\0\0\0\0\0abc"]);
-        assert!(arguments.with_slices(|slices| slices == strings));
-        assert!(arguments.buffer.heap.is_empty(), "19 bytes fit in place");
-    }
-
-    #[test]
-    fn arguments_up_to_32_bytes_need_no_heap_allocation() {
+    fn seven_numbers_need_no_heap_allocation() {
         for numbers in 0..=8u64 {
-            let mut arguments = Arguments::new(Codec::Bincode);
+            let mut arguments = Arguments::new(Codec::Described);
             let mut writer = ArgWriter::new(&mut arguments);
-            (0..numbers).for_each(|number| writer.put(&number).unwrap());
-            assert_eq!(arguments.buffer.heap.is_empty(), numbers <= 4, "{numbers}");
-            let read: Vec<u64> = arguments
-                .iter()
-                .map(|bytes| u64::from_le_bytes(bytes.try_into().unwrap()))
-                .collect();
-            assert_eq!(read, (0..numbers).collect::<Vec<_>>());
+            (0..numbers).for_each(|number| writer.put_owned(&number).unwrap());
+            assert_eq!(arguments.buffer.heap.is_empty(), numbers <= 7, "{numbers}");
+            let read =
+                arguments.iter().map(|bytes| decode::<u64>(Codec::Described, bytes).unwrap());
+            assert_eq!(read.collect::<Vec<_>>(), (0..numbers).collect::<Vec<_>>());
         }
     }
 
     #[test]
     fn long_and_short_arguments_can_be_mixed() {
-        let long: Vec<u32> = (0..5_000).collect();
-        for codec in [Codec::Bincode, Codec::Cbor] {
-            let mut arguments = Arguments::new(codec);
-            let mut writer = ArgWriter::new(&mut arguments);
-            writer.put(&long).unwrap();
-            writer.put("short").unwrap();
-            writer.put(&7u8).unwrap();
-            writer.put(&long[..]).unwrap();
-            let read: Vec<&[u8]> = arguments.iter().collect();
-            assert_eq!(crate::payload::decode(codec, read[0]), Ok(long.clone()));
-            assert_eq!(crate::payload::decode(codec, read[1]), Ok("short".to_owned()));
-            assert_eq!(crate::payload::decode(codec, read[2]), Ok(7u8));
-            assert_eq!(crate::payload::decode(codec, read[3]), Ok(long.clone()));
-        }
+        let (long, codec): (Vec<u32>, _) = ((0..5_000).collect(), Codec::Described);
+        let mut arguments = Arguments::new(codec);
+        let mut writer = ArgWriter::new(&mut arguments);
+        writer.put(&long).unwrap();
+        writer.put("short").unwrap();
+        writer.put(&7u8).unwrap();
+        writer.put(&long[..]).unwrap();
+        let read: Vec<&[u8]> = arguments.iter().collect();
+        assert!(arguments.with_slices(|slices| slices == read));
+        assert_eq!(decode(codec, read[0]), Ok(long.clone()));
+        assert_eq!(decode(codec, read[1]), Ok("short".to_owned()));
+        assert_eq!(decode(codec, read[2]), Ok(7u8));
+        assert_eq!(decode(codec, read[3]), Ok(long));
     }
 
     #[test]
-    fn cbor_encodes_each_argument_as_a_separate_byte_string() {
-        let arguments = written(Codec::Cbor);
-        let strings: Vec<&[u8]> = arguments.iter().collect();
-        assert_eq!(strings, [&[7][..], &[0xf6], b"\x63abc"]);
+    fn postponed_vector_has_the_bytes_and_the_length_of_any_other() {
+        let vector = vec![1.5f64; ROOM_BYTES_MIN / 8];
+        let [mut plain, mut postponed] = [const { Arguments::new(Codec::Described) }; 2];
+        ArgWriter::new(&mut plain).put_owned(&vector).unwrap();
+        let mut writer = ArgWriter::of_given(&mut postponed);
+        writer.next_is_given(true);
+        writer.put_owned(&vector).unwrap();
+        writer.give(0, vector);
+        assert!(postponed.has_once() && postponed.bytes() == plain.bytes());
+        assert!(postponed.iter().eq(plain.iter()));
     }
 }

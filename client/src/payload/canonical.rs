@@ -2,7 +2,7 @@
 //!
 //! It is never decoded. Each value starts with its kind, so that equal values of different types differ. Numbers are
 //! little-endian, floats are written as their bits. Names of types, fields and variants are included, so that a changed
-//! type gives other keys. Maps and sets are written in the order of their entries' bytes.
+//! type gives other keys. Maps and sets whose type is known to have no order are written in the order of their entries' bytes.
 //!
 //! The form stays short for any value. Arrays of numbers ([`array`]) and long texts are replaced by the id that they
 //! would have as a [blob](allhands_common::blob). In other sequences, each 64 KiB are replaced by a hash.
@@ -16,6 +16,7 @@
 //! function = blake3-derive-key("allhands 2026 cached function",
 //!                text(namespace) | text(name) | text(version) | text(instance) | shape of the result, u128 LE)
 //! key      = blake3-derive-key("allhands 2026 cached call", function | value | value | ...)
+//! key      = blake3-derive-key("allhands 2026 call with more", key | more), for each of the things in `function/call/key.rs`
 //! text     = length u64 LE | bytes
 //! ```
 //!
@@ -24,8 +25,8 @@
 //! | namespace | `cache(namespace = "fx")`, `Memory::namespace`; else empty |
 //! | name | that of the `#[task]`; of another function its path |
 //! | version | the digest of the task's source, with those that `depends_on` names, as 32 hexadecimal digits; or `version = n`, as a decimal number, with `+` and such a digest where there is a `depends_on`; or, with `key = "program"` and for functions without `#[task]`, the program's blake3, `+` and the function's place in it |
-//! | instance | of a generic task the function's type, which says for which types it is; else empty |
-//! | shape of the result | a digest of the kinds, names, fields and variants that its `Deserialize` asks for: what was cached before the type was changed is not read as the new one |
+//! | instance | of a generic task the function's type, which says for which types it is; of a task with a namesake in the program its whole path; else empty |
+//! | shape of the result | the [digest](super::released::shape) that releases up to 0.1.1 have put there, so that their results are found; and the byte `01` where those cannot be trusted |
 //! | value | each argument, as below; one that `ignore` names is the byte `00` |
 //!
 //! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or the compiler. The
@@ -52,7 +53,8 @@
 //! | tuple struct, tuple variant | `1c`, `1d`, its name or names, elements, `ff` |
 //! | struct, struct variant | `1f`, `20`, its name or names, for each field `21`, its name, its value; `ff` |
 //! | set | `1a`, elements in the order of their bytes, `ff` |
-//! | map | `1e`, for each entry key and value, in the order of their bytes, `ff` |
+//! | map without an order | `1e`, for each entry key and value, in the order of their bytes, `ff` |
+//! | another map | from `collect_map`, a sequence of tuples; from `serialize_map`, `23`, keys and values, `ff` |
 //! | numbers in a row (`Vec<f64>`, `&[u8]`) | the tuple struct `array` of the name of their type, the number of bytes as a `u64`, and the blob id of the bytes |
 //! | `Shared<[T]>`, all of a blob, one axis, numbers | the same: it is what a `Vec` of them is |
 //! | another `Shared<[T]>` | the tuple struct `part of a blob` of the type's name (or an element's bytes as a `u64`), the blob id, the first byte as a `u64`, and the shape as numbers in a row |
@@ -62,7 +64,8 @@
 //! time, or not at all.
 
 pub(crate) mod array;
-mod unordered;
+mod maps;
+mod numbers;
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -70,13 +73,14 @@ use std::fmt::{self, Display};
 
 use allhands_common::blob::Manifest;
 use serde::ser::{
-    Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
+    Serialize, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
 use super::EncodeError;
+use super::described::with_stack;
 use array::Number;
-use unordered::{Entries, has_no_order};
+use maps::{Entries, UnknownMap, has_no_order};
 
 /// A longer text is replaced by its blob id.
 const TEXT_BYTES_MAX: usize = 1 << 10;
@@ -125,35 +129,65 @@ enum Kind {
     Field = 0x21,
     /// The hash of elements.
     Page = 0x22,
+    OrderedMap = 0x23,
     End = 0xff,
 }
 
 thread_local! {
-    static WRITING: Cell<bool> = const { Cell::new(false) };
+    /// While a canonical form is written: how many more levels the stack holds. Below zero once it needed more.
+    static LEVELS: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
 /// Whether this thread is writing a canonical form. A handle then serialises its content's identity, not its location.
 pub(crate) fn is_written() -> bool {
-    WRITING.get()
+    LEVELS.get().is_some()
 }
 
 /// Appends the canonical form of `value` to `out`.
 ///
 /// # Errors
-/// The value's `Serialize` fails.
+/// The value's `Serialize` fails, or it is nested too deeply.
+#[inline(never)]
 pub(super) fn encode<T: Serialize + ?Sized>(
     value: &T,
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    /// Restores the flag, even if a user's `Serialize` panics.
-    struct RestoreWriting(bool);
-    impl Drop for RestoreWriting {
+    encode_with(&|out| value.serialize(Canonical(out)), out)
+        .map_err(|why| EncodeError::new(type_name::<T>(), &why))
+}
+
+fn encode_with(
+    write: &dyn Fn(&mut Vec<u8>) -> Result<(), Refused>,
+    out: &mut Vec<u8>,
+) -> Result<(), Refused> {
+    /// Restores the levels, even if a user's `Serialize` panics.
+    struct Restore(Option<i64>);
+    impl Drop for Restore {
         fn drop(&mut self) {
-            WRITING.set(self.0);
+            LEVELS.set(self.0);
         }
     }
-    let _restore = RestoreWriting(WRITING.replace(true));
-    value.serialize(Canonical(out)).map_err(|Refused(why)| EncodeError::new(type_name::<T>(), why))
+    let (_restore, start, mut written) = (Restore(LEVELS.get()), out.len(), Ok(()));
+    let is_shallow = with_stack(&mut |levels| {
+        out.truncate(start);
+        LEVELS.set(Some(levels.into()));
+        written = write(out);
+        LEVELS.get() >= Some(0)
+    });
+    is_shallow.map_err(serde::ser::Error::custom).and(written)
+}
+
+/// Writes a value that is inside of another.
+#[inline]
+fn inner<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), Refused> {
+    let levels = LEVELS.get();
+    LEVELS.set(levels.map(|levels| levels - 1));
+    if levels.is_some_and(|levels| levels <= 0) {
+        return Err(Refused(String::new()));
+    }
+    value.serialize(Canonical(out))?;
+    LEVELS.set(levels);
+    Ok(())
 }
 
 /// Appends the canonical form of a vector of numbers, given as the name of their type and their bytes.
@@ -162,7 +196,7 @@ pub(super) fn encode_row(
     bytes: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    let refused = |Refused(why)| EncodeError::new(number, why);
+    let refused = |Refused(why)| EncodeError::new(number, &why);
     let number = Number::of(number).ok_or_else(|| refused(Refused("no number".into())))?;
     array::of_bytes(number, bytes)
         .and_then(|array| array.serialize(Canonical(out)))
@@ -242,7 +276,7 @@ impl<'a> Serializer for Canonical<'a> {
     type SerializeTuple = Compound<'a>;
     type SerializeTupleStruct = Compound<'a>;
     type SerializeTupleVariant = Compound<'a>;
-    type SerializeMap = Entries<'a>;
+    type SerializeMap = UnknownMap<'a>;
     type SerializeStruct = Compound<'a>;
     type SerializeStructVariant = Compound<'a>;
 
@@ -280,7 +314,7 @@ impl<'a> Serializer for Canonical<'a> {
 
     fn serialize_some<T: Serialize + ?Sized>(mut self, value: &T) -> Result<(), Refused> {
         self.kind(Kind::Some);
-        value.serialize(self)
+        inner(value, self.0)
     }
 
     fn serialize_unit(mut self) -> Result<(), Refused> {
@@ -313,7 +347,7 @@ impl<'a> Serializer for Canonical<'a> {
     ) -> Result<(), Refused> {
         self.kind(Kind::NewtypeStruct);
         self.name(name);
-        value.serialize(self)
+        inner(value, self.0)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -326,7 +360,7 @@ impl<'a> Serializer for Canonical<'a> {
         self.kind(Kind::NewtypeVariant);
         self.name(name);
         self.name(variant);
-        value.serialize(self)
+        inner(value, self.0)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Compound<'a>, Refused> {
@@ -351,10 +385,8 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(self.parts(Kind::TupleVariant, &[name, variant]))
     }
 
-    /// The map's type is not known here. It is treated as unordered, which most such maps are.
-    fn serialize_map(mut self, _: Option<usize>) -> Result<Entries<'a>, Refused> {
-        self.kind(Kind::Map);
-        Ok(Entries::new(self.0))
+    fn serialize_map(self, _: Option<usize>) -> Result<UnknownMap<'a>, Refused> {
+        Ok(UnknownMap::new(self.0))
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Refused> {
@@ -372,15 +404,14 @@ impl<'a> Serializer for Canonical<'a> {
     }
 
     /// The collection's type is known here, so sets and arrays of numbers get their own forms.
-    fn collect_seq<I>(mut self, iter: I) -> Result<(), Refused>
+    fn collect_seq<I>(self, iter: I) -> Result<(), Refused>
     where
         I: IntoIterator<Item: Serialize>,
     {
         if has_no_order(type_name::<I>()) {
-            self.kind(Kind::Set);
-            let mut entries = Entries::new(self.0);
+            let mut entries = Entries::new(Kind::Set, self.0);
             iter.into_iter().try_for_each(|element| entries.add(&element))?;
-            entries.finish();
+            entries.sort();
             return Ok(());
         }
         if let Some(number) = Number::of(type_name::<I::Item>()) {
@@ -401,9 +432,13 @@ impl<'a> Serializer for Canonical<'a> {
     {
         let pairs = iter.into_iter();
         if has_no_order(type_name::<I>()) {
-            let mut map = self.serialize_map(None)?;
-            pairs.into_iter().try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
-            return map.end();
+            let mut entries = Entries::new(Kind::Map, self.0);
+            for (key, value) in pairs {
+                entries.add_key(&key)?;
+                entries.add(&value)?;
+            }
+            entries.sort();
+            return Ok(());
         }
         let mut parts = self.parts(Kind::Sequence, &[]);
         pairs.into_iter().try_for_each(|pair| parts.add(&pair))?;
@@ -411,7 +446,7 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(())
     }
 
-    /// Matches the codecs of calls, so that the key covers the same data that is sent.
+    /// The compact form. Where it lacks something, `function/call/key.rs` adds the other.
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -426,7 +461,7 @@ struct Compound<'a> {
 
 impl Compound<'_> {
     fn add<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Refused> {
-        part.serialize(Canonical(self.out))?;
+        inner(part, self.out)?;
         self.page = fold(self.out, self.page);
         Ok(())
     }

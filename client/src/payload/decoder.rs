@@ -5,20 +5,22 @@ use std::fmt;
 
 use serde::de::DeserializeOwned;
 
-use super::{Codec, Decode, DecodeError, decode_received};
+use super::{Codec, Decode, DecodeError, decode};
 
 /// Reads results of type `R`, where no bound says that `R` can be read.
 pub(crate) struct Decoder<R>(pub(crate) fn(Codec, &[u8]) -> Result<R, DecodeError>);
 
 impl<R> Decoder<R> {
     /// The decoder of no calls, which have no results.
-    pub(crate) const NONE: Self = Self(|_, _| Err(DecodeError::unreadable(type_name::<R>())));
+    pub(crate) const NONE: Self = Self(|_, _| {
+        Err(DecodeError::new(type_name::<R>(), &"no call has this type; this is a bug in allhands"))
+    });
 
     pub(crate) const fn new() -> Self
     where
         R: DeserializeOwned,
     {
-        Self(decode_received::<R>)
+        Self(decode::<R>)
     }
 
     /// Lends `read` a [`Decode`]. Returns what `read` returns, and the value if it has decoded one.

@@ -1,7 +1,7 @@
 //! Long values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
 //!
 //! This applies only to arrays of numbers and to texts: they can be long, and cannot change while the `Arc` is held. A
-//! long [`row`](super::row) that was moved into a call is also kept here until it is encoded.
+//! long [row](rows) that was moved into a call is also kept here until it is encoded.
 
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -11,10 +11,9 @@ use allhands_calls::arrays::task::lent_at;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
 use allhands_store::room::room_for;
-use serde::de::DeserializeOwned;
 
-use super::row::Row;
-use super::{Codec, DecodeError, Encode, EncodeError, decode};
+use super::described::rows::{self, Row};
+use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};
 
 /// Shorter values are encoded each time: that is as fast as the lookup.
 const BYTES_MIN: usize = 64 << 10;
@@ -41,7 +40,7 @@ enum Value {
     /// A clone of the `Arc`. It keeps the address from being reused for another value.
     Arc(#[expect(dead_code, reason = "it is held")] Box<dyn Any + Send + Sync>),
     /// A vector of numbers that was moved here. It is encoded when its call is sent.
-    Row(Box<dyn Row>),
+    Row(Box<dyn Any + Send + Sync>),
 }
 
 impl Once {
@@ -52,19 +51,22 @@ impl Once {
         Self { bytes, length, canonical, digest, stored: Mutex::default(), value: OnceLock::new() }
     }
 
-    /// Fills the placeholder.
-    pub(super) fn give(&self, row: Box<dyn Row>) {
-        _ = self.value.set(Value::Row(row));
+    /// Fills the placeholder with the numbers of `vector`.
+    pub(super) fn give(&self, vector: &mut dyn Any) {
+        if let Some(row) = rows::take(vector) {
+            _ = self.value.set(Value::Row(row));
+        }
     }
 
     /// The value, encoded.
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.bytes.get_or_init(|| match self.value.get() {
-            Some(Value::Row(row)) => row.write(),
-            Some(Value::Arc(_)) | None => {
-                debug_assert!(false, "what is not written is here");
-                Vec::new()
-            }
+        self.bytes.get_or_init(|| {
+            let row = match self.value.get() {
+                Some(Value::Row(vector)) => Row::of_any(&**vector),
+                Some(Value::Arc(_)) | None => None,
+            };
+            debug_assert!(row.is_some(), "what is not written is here");
+            row.map(Row::encoded).unwrap_or_default()
         })
     }
 
@@ -215,27 +217,20 @@ static READ: Mutex<Vec<Read>> = Mutex::new(Vec::new());
 
 /// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry the blob share one value.
 #[inline]
-pub(crate) fn read<T: DeserializeOwned + 'static>(
-    codec: Codec,
-    bytes: &[u8],
-) -> Result<T, DecodeError> {
+pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     match lent_at(bytes) {
         Some(content) => read_lent(content, codec, bytes),
-        None => decode(codec, bytes),
+        None => decode_argument(codec, bytes),
     }
 }
 
 #[cold]
-fn read_lent<T: DeserializeOwned + 'static>(
-    content: Content,
-    codec: Codec,
-    bytes: &[u8],
-) -> Result<T, DecodeError> {
+fn read_lent<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     if let Some(value) = recall(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
     {
         return Ok(*value);
     }
-    let value = decode::<T>(codec, bytes)?;
+    let value = decode_argument::<T>(codec, bytes)?;
     remember(content, codec, &value);
     Ok(value)
 }
@@ -274,7 +269,7 @@ mod tests {
     use serde::Serialize;
 
     use super::*;
-    use crate::payload::{encode, encoder};
+    use crate::payload::{decode, encode, encoder};
 
     fn write<T: Serialize + 'static>(
         codec: Codec,
@@ -286,13 +281,13 @@ mod tests {
     #[test]
     fn clones_of_an_arc_argument_are_serialized_only_once() {
         let array = Arc::new(vec![7u64; 10_000]);
-        let first = write(Codec::Bincode, &array).unwrap().unwrap();
-        let again = write(Codec::Bincode, &Arc::clone(&array)).unwrap().unwrap();
+        let first = write(Codec::Described, &array).unwrap().unwrap();
+        let again = write(Codec::Described, &Arc::clone(&array)).unwrap().unwrap();
         assert!(Arc::ptr_eq(&first, &again));
-        assert_eq!(decode::<Vec<u64>>(Codec::Bincode, first.bytes()).unwrap(), *array);
-        let other = write(Codec::Cbor, &array).unwrap().unwrap();
+        assert_eq!(decode::<Vec<u64>>(Codec::Described, first.bytes()).unwrap(), *array);
+        let other = write(Codec::Bincode, &array).unwrap().unwrap();
         assert!(!Arc::ptr_eq(&first, &other));
-        let equal = write(Codec::Bincode, &Arc::new(vec![7u64; 10_000])).unwrap().unwrap();
+        let equal = write(Codec::Described, &Arc::new(vec![7u64; 10_000])).unwrap().unwrap();
         assert!(!Arc::ptr_eq(&first, &equal), "equal is not the same");
     }
 
@@ -300,7 +295,7 @@ mod tests {
     fn arc_argument_is_hashed_only_once_for_cache_keys() {
         let array = Arc::new(vec![7u64; 10_000]);
         assert!(write(Codec::Canonical, &array).unwrap().is_none(), "nothing was written");
-        let once = write(Codec::Cbor, &array).unwrap().unwrap();
+        let once = write(Codec::Bincode, &array).unwrap().unwrap();
         let for_key = write(Codec::Canonical, &array).unwrap().unwrap();
         assert!(Arc::ptr_eq(&once, &for_key));
         let (mut plain, mut first, mut again) = (Vec::new(), Vec::new(), Vec::new());
@@ -315,7 +310,7 @@ mod tests {
     #[test]
     fn arc_argument_is_stored_only_once_per_cluster() {
         let array = Arc::new(vec![7u8; BYTES_MIN]);
-        let once = write(Codec::Bincode, &array).unwrap().unwrap();
+        let once = write(Codec::Described, &array).unwrap().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let [one, other] = [1, 2].map(|name| ClusterId([name; 16]));
         let store = allhands_store::blobs::Store::open(dir.path(), one, 16 << 20).unwrap();
@@ -341,9 +336,9 @@ mod tests {
         for number in 0..50u64 {
             // As a rule the allocator gives the address that was just freed.
             let array: Arc<[u64]> = vec![number; 10_000].into();
-            let once = write(Codec::Bincode, &array).unwrap().unwrap();
+            let once = write(Codec::Described, &array).unwrap().unwrap();
             drop(array);
-            let read = decode::<Vec<u64>>(Codec::Bincode, once.bytes()).unwrap();
+            let read = decode::<Vec<u64>>(Codec::Described, once.bytes()).unwrap();
             assert_eq!(read[9_999], number);
             last = (number % 3 == 0).then_some(once);
         }
@@ -352,9 +347,9 @@ mod tests {
 
     #[test]
     fn serialized_argument_is_not_cached_if_it_is_small_or_mutable_or_not_in_an_arc() {
-        assert!(write(Codec::Bincode, &Arc::new(vec![1u8; 100])).unwrap().is_none());
+        assert!(write(Codec::Described, &Arc::new(vec![1u8; 100])).unwrap().is_none());
         let inner = Arc::new(Mutex::new(vec![1u8; 100_000]));
-        assert!(write(Codec::Bincode, &inner).unwrap().is_none());
-        assert!(write(Codec::Bincode, &vec![1u8; 100_000]).unwrap().is_none());
+        assert!(write(Codec::Described, &inner).unwrap().is_none());
+        assert!(write(Codec::Described, &vec![1u8; 100_000]).unwrap().is_none());
     }
 }

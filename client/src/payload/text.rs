@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_fmt::to_debug;
 
 use super::Arg;
-use super::{Codec, decode};
+use super::{Codec, decode, decode_argument};
 use crate::failure::Failure;
 
 /// Bytes shown of a value that cannot be read: enough to tell two calls apart.
@@ -37,7 +37,7 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
 pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> String {
     let bytes = args.get(position).copied().unwrap_or_default();
     text_of(bytes, &|| {
-        Some(shown(format_args!("{:?}", to_debug(&decode::<T>(codec, bytes).ok()?))))
+        Some(shown(format_args!("{:?}", to_debug(&decode_argument::<T>(codec, bytes).ok()?))))
     })
 }
 
@@ -155,9 +155,9 @@ mod tests {
         name: String,
     }
 
-    fn encoded(text: &str) -> Vec<u8> {
+    fn encoded(value: &impl Serialize) -> Vec<u8> {
         let mut bytes = Vec::new();
-        encode(Codec::Bincode, text, &mut bytes).unwrap();
+        encode(Codec::Described, value, &mut bytes).unwrap();
         bytes
     }
 
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn values_are_formatted_through_serde() {
-        let bytes = encoded("hé");
-        let text = |bytes: &[u8]| value_text::<Named>(Codec::Bincode, &[bytes], 0);
+        let bytes = encoded(&Named { name: "hé".into() });
+        let text = |bytes: &[u8]| value_text::<Named>(Codec::Described, &[bytes], 0);
         assert_eq!(text(&bytes), "Named { name: \"hé\" }");
         assert_eq!(text(&[1]), "<1 bytes: 01>");
     }
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn long_text_is_truncated_at_a_character_boundary() {
         let bytes = encoded(&"é".repeat(5_000));
-        let text = value_text::<String>(Codec::Bincode, &[&bytes], 0);
+        let text = value_text::<String>(Codec::Described, &[&bytes], 0);
         assert!(text.len() <= 203 && text.ends_with("é…"), "{text}");
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Shared, identity, size_of_element};
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::into_arg::IntoArg;
-use crate::payload::{Arg, ArgWriter, EncodeError, canonical, is_only_shown, shown_array};
+use crate::payload::{Arg, ArgWriter, EncodeError, canonical, give_up, is_only_shown, shown_array};
 
 /// The most axes of an array: more than any real use needs.
 const AXES_MAX: usize = 16;
@@ -66,7 +66,8 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
                 "a shared array is not downloaded just to print a task's arguments",
             ));
         }
-        let mapping = mapping::find(content, &bytes).map_err(D::Error::custom)?;
+        let mapping = mapping::find(content, &bytes).inspect_err(|_| give_up());
+        let mapping = mapping.map_err(D::Error::custom)?;
         Ok(Self::of(mapping, bytes, shape.into()))
     }
 }

@@ -86,7 +86,7 @@ fn error_says_why_a_file_cannot_be_opened_as_an_array() {
 fn serialized_array_handle_is_small_and_resolves_to_the_same_memory_map() {
     let (_file, all) = numbers(4000);
     let part = all.slice(1024..2048).reshape(&[32, 32]).unwrap();
-    for codec in [Codec::Bincode, Codec::Cbor] {
+    for codec in [Codec::Described, Codec::Bincode] {
         let mut bytes = Vec::new();
         encode(codec, &part, &mut bytes).unwrap();
         assert!(bytes.len() < 200, "{} bytes", bytes.len());

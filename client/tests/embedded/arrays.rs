@@ -228,7 +228,7 @@ fn error_shows_the_length_of_a_large_argument_instead_of_its_content() {
     let fail = |text: String| -> u8 { panic!("no use for {} bytes", text.len()) };
     let error =
         Parallel::new().on(&cluster).map(["x".repeat(3 << 20)], fail).unwrap_err().to_string();
-    assert!(error.contains("(a value of 3145736 bytes)"), "{error}");
+    assert!(error.contains("(a value of 3145733 bytes)"), "{error}");
     assert!(error.contains("no use for 3145728 bytes"), "{error}");
 }
 

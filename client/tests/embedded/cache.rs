@@ -469,7 +469,7 @@ fn cached_results_can_be_inspected_and_removed_singly_or_in_bulk() {
     let call = |n| square::delayed(n, &place.counts);
     assert_eq!(memory.find(&call(1)).unwrap(), None);
     Parallel::new().on(&cluster).run((0..5).map(call)).unwrap();
-    assert!(memory.find(&call(1)).unwrap().is_some_and(|found| found.bytes == 8));
+    assert!(memory.find(&call(1)).unwrap().is_some_and(|found| found.bytes == 9));
     assert!(memory.forget(&call(1)).unwrap() && !memory.forget(&call(1)).unwrap());
     assert_eq!(memory.find(&call(1)).unwrap(), None);
     let functions = memory.functions().unwrap();

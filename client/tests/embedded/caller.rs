@@ -21,7 +21,7 @@ use allhands_session::EmbeddedConfig;
 use allhands_session::thread::{Absence, Source, random_id, start};
 use bytes::Bytes;
 
-const CODEC: Codec = Codec::Cbor;
+const CODEC: Codec = Codec::Described;
 
 /// In capitals.
 const LOUD: FunctionName = FunctionName { module: 0, offset: 1 };

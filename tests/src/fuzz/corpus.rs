@@ -6,7 +6,7 @@ use allhands_common::blob::Manifest;
 use allhands_common::bulk::Carries;
 use allhands_common::frame::{Header, Kind};
 
-use super::{KINDS, files, is_message, joining, log, write};
+use super::{KINDS, files, is_message, joining, log, values, write};
 use crate::sim;
 use crate::talk::{Sent, Talk};
 
@@ -35,6 +35,7 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
         ("log", log::corpus()),
         ("segment_files", files::corpus_of_segment_files()),
         ("joining", joining::corpus()),
+        ("values", values::corpus()),
     ] {
         corpus.into_iter().for_each(|bytes| add(name, bytes));
     }

@@ -12,12 +12,14 @@ use allhands_common::id::{BatchId, TaskId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Codec {
-    /// bincode, little endian, fixed-size integers, no field names.
+    /// bincode with integers of fixed size. Python's extension uses it, and releases up to 0.1.1 stored Rust's values in it.
     Bincode = 1,
-    /// CBOR with field names, for types that bincode cannot represent.
+    /// CBOR, in which those releases stored the values that bincode cannot hold.
     Cbor = 2,
     /// The canonical form of a value, for the cache key of a call. It is never sent and cannot be decoded.
     Canonical = 3,
+    /// The encoding of Rust's values, which describes itself.
+    Described = 4,
 }
 
 impl Codec {
@@ -31,6 +33,7 @@ impl Codec {
         match byte {
             1 => Some(Self::Bincode),
             2 => Some(Self::Cbor),
+            4 => Some(Self::Described),
             _ => None,
         }
     }

@@ -103,13 +103,6 @@ pub fn places_of(named: &[NamedExecution]) -> u8 {
     named.iter().fold(0, |places, named| places | 1 << named.place)
 }
 
-/// Discards the records, before the value is written again.
-pub fn begin_anew() {
-    if is_needed() {
-        NAMED.take();
-    }
-}
-
 fn sorted(mut named: Vec<NamedExecution>) -> Vec<NamedExecution> {
     if named.len() > 1 {
         let key = |named: &NamedExecution| (named.promise.of().task, named.need, named.place);

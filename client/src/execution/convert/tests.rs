@@ -7,9 +7,9 @@ use super::*;
 use crate::Delayed;
 use crate::execution::tests::unknown;
 use crate::function::entry::{CallStatus, Entry};
-use crate::payload::{decode, encode};
+use crate::payload::{Codec, decode, encode};
 
-const CODECS: [Codec; 2] = [Codec::Bincode, Codec::Cbor];
+const CODECS: [Codec; 2] = [Codec::Described, Codec::Bincode];
 
 fn task(index: u32) -> TaskId {
     TaskId { batch: BatchId([7; 16]), index }
@@ -157,18 +157,11 @@ fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handl
     assert_eq!((call.call.arguments.stand_ins(), call.call.needs()[0].need), (0, Need::Handle));
     let bytes = call.call.arguments.iter().next().unwrap();
     let read: Execution<u8> = decode(call.call.codec(), bytes).unwrap();
-    assert_eq!(read.untyped.promise.of(), Awaited { task: task(1), follow: true });
+    assert_eq!(read.untyped.promise().of(), Awaited { task: task(1), follow: true });
     let fallible = unknown::<Result<Execution<u8>, u8>>(task(1));
     let error =
         given::<Result<Execution<u8>, u8>>(&fallible).call.take_error().unwrap().to_string();
     assert!(error.contains("pass `execution.result()?`"), "{error}");
-}
-
-#[test]
-fn call_uses_cbor_if_a_dependency_returns_a_type_that_bincode_cannot_decode() {
-    let call = given::<serde_json::Value>(&unknown::<serde_json::Value>(task(1)));
-    assert_eq!(call.call.codec(), Codec::Cbor);
-    assert_eq!(filling_of(&call).1.len(), 1, "what was written in vain is not named twice");
 }
 
 #[test]

@@ -1,11 +1,90 @@
-//! Computes the cache key of a call, by encoding its arguments again in canonical form.
+//! Computes the cache key of a call, by encoding its arguments again in canonical form. Two more things may be added to it:
+//! what the program gives to the call beside its arguments, and an argument that has more than its canonical form shows.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use allhands_common::caching::CacheKey;
+use allhands_executor as executor;
+use allhands_session::data_plane::trees::digest_files;
 
-use super::first::{Put, refused};
+use super::{Put, refused};
 use crate::function::entry::Entry;
-use crate::function::registry::Cached;
-use crate::payload::{ArgWriter, ArgumentError, Arguments};
+use crate::function::registry::{Cached, TASKS};
+use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, has_more_than_its_compact_form};
+
+/// Carries a [`Given`] to tasks, whose calls inherit what they were given.
+const GIVEN: &str = "ALLHANDS_GIVEN";
+
+/// A digest of what a program gives to a call beside its arguments: variables and named files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Given(blake3::Hash);
+
+/// What the tasks of this executor were given.
+pub(crate) fn inherited_given() -> Option<Given> {
+    static INHERITED: LazyLock<Option<Given>> =
+        LazyLock::new(|| std::env::var(GIVEN).ok()?.parse().ok().map(Given));
+    executor::is_executor().then(|| *INHERITED).flatten()
+}
+
+impl Given {
+    /// `None` if nothing is given. Reads the `files`.
+    pub(crate) fn of(env: &[(String, String)], files: &[PathBuf]) -> crate::Result<Option<Self>> {
+        let inherited = inherited_given();
+        if env.is_empty() && files.is_empty() {
+            return Ok(inherited);
+        }
+        // The last value of a variable counts, and their order does not.
+        let env: BTreeMap<_, _> = env.iter().map(|(name, value)| (name, value)).collect();
+        let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
+        let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
+        add(inherited.as_ref().map_or(&[], |given| given.0.as_bytes()));
+        add(&if files.is_empty() { [0; 16] } else { digest_files(files)? });
+        env.iter().flat_map(|(name, value)| [name, value]).for_each(|text| add(text.as_bytes()));
+        Ok(Some(Self(hasher.finalize())))
+    }
+
+    /// Whether a task of this program can make a cached call. Only the program itself has a `Memory`.
+    pub(crate) fn is_needed_by_tasks() -> bool {
+        TASKS.iter().any(|task| task.policy.caching.is_some())
+    }
+
+    /// The variable that gives this to the calls of tasks.
+    pub(crate) fn variable(&self) -> (String, String) {
+        (GIVEN.to_owned(), self.0.to_string())
+    }
+
+    pub(super) fn added_to(&self, key: CacheKey) -> CacheKey {
+        with_more(key, self.0.as_bytes())
+    }
+}
+
+fn with_more(key: CacheKey, more: &[u8]) -> CacheKey {
+    let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call with more");
+    CacheKey(hasher.update(&key.0).update(more).finalize().into())
+}
+
+/// `key`, with the encoding of each argument whose compact form lacks something. `ignored` has a bit for those that do not count.
+fn with_readable_forms(
+    key: CacheKey,
+    entry: &Entry,
+    arguments: &Arguments,
+    ignored: u8,
+) -> CacheKey {
+    let is_value = |place: usize| {
+        arguments.codec() == Codec::Described
+            && (ignored | arguments.stand_ins()) & 1 << place == 0
+            && arguments.once(place).is_none()
+    };
+    let values = entry.echoes.iter().enumerate().filter(|(place, _)| is_value(*place));
+    values.fold(key, |key, (place, echo)| match arguments.string(place) {
+        bytes if has_more_than_its_compact_form(bytes, *echo) => {
+            with_more(with_more(key, &[place as u8]), bytes)
+        }
+        _ => key,
+    })
+}
 
 /// Sets the cache key in `arguments`. `named` has a bit for each argument that refers to an execution. The value of
 /// such an argument is not known yet, so the call gets no key unless the cache ignores that argument.
@@ -23,7 +102,8 @@ pub(super) fn write(
         if let Err(error) = put(&mut writer) {
             return Err(refused(entry, writer.position(), &error));
         }
-        key = Some(cached.key(values.canonical()));
+        let of_values = cached.key(values.canonical());
+        key = Some(with_readable_forms(of_values, entry, arguments, cached.ignored));
     }
     let position = arguments.arity() as u8;
     arguments.set_key(key).map_err(|error| refused(entry, position, &error))
@@ -44,7 +124,8 @@ pub(super) fn of_encoded(
     }
     let mut values = Arguments::for_key(0);
     let mut writer = ArgWriter::new(&mut values);
-    let read = |args: &[&[u8]]| entry.check(arguments.codec(), args, skipped, Some(&mut writer));
+    let read = |args: &[&[u8]]| entry.rewrite(arguments.codec(), args, skipped, &mut writer);
     arguments.with_slices(read).map_err(|bad| refused(entry, bad.position, &bad.message))?;
-    Ok(cached.key(&[&[skipped], &canonical[..], values.canonical()].concat()))
+    let key = cached.key(&[&[skipped], &canonical[..], values.canonical()].concat());
+    Ok(with_readable_forms(key, entry, arguments, 0))
 }

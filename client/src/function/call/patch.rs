@@ -8,6 +8,7 @@ use allhands_common::function::FunctionName;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_BYTES_MAX, Policy};
 use allhands_common::resources::Resources;
 
+use super::Given;
 use crate::function::judge::Judge;
 use crate::function::registry::{Cached, TaskPolicy};
 
@@ -40,6 +41,8 @@ pub(crate) struct ParallelOptions {
     pub(crate) policy: Policy,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) call: Option<CallNumber>,
+    /// What goes into the keys of cached calls.
+    pub(crate) given: Option<Given>,
 }
 
 impl ParallelOptions {
@@ -48,7 +51,7 @@ impl ParallelOptions {
         let task_deadline_ms = policy.deadline_ms;
         let policy =
             Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
-        Self { policy, env: env.to_vec(), call }
+        Self { policy, env: env.to_vec(), call, given: None }
     }
 }
 

@@ -113,8 +113,9 @@ impl<R> Delayed<R> {
     where
         R: Recurs,
     {
-        let Self { call, .. } =
-            self.patched(|patch| patch.recurs = Some(entry::of_recurrence::<R>()));
+        let recurs = entry::of_recurrence::<R>();
+        recurs.0.result.note_echo();
+        let Self { call, .. } = self.patched(|patch| patch.recurs = Some(recurs));
         Delayed { call, decoder: Decoder::new() }
     }
 

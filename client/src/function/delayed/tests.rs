@@ -1,4 +1,4 @@
-//! Codecs that calls choose, errors that they keep, policies that they say.
+//! What calls encode, errors that they keep, policies that they say.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -21,23 +21,8 @@ fn run<R>(call: &Delayed<R>) -> R {
     (call.decoder.0)(call.call.codec(), &out).unwrap()
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Opt {
-    id: u8,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    note: Option<u8>,
-}
-
 fn add(a: u64, b: u64) -> u64 {
     a + b
-}
-
-fn keep(opt: Opt) -> u8 {
-    opt.id
-}
-
-fn json(text: String) -> serde_json::Value {
-    serde_json::json!({ "text": text })
 }
 
 #[derive(Debug, Deserialize)]
@@ -52,28 +37,8 @@ impl Serialize for Stubborn {
 fn stubborn(_: u8, _: Stubborn) {}
 
 #[test]
-fn numeric_arguments_are_encoded_with_bincode() {
-    let call = delayed(add)(2, 3);
-    assert_eq!(call.call.codec(), Codec::Bincode);
-    assert_eq!(call.call.arguments.ends(), [8, 16]);
-    assert_eq!(run(&call), 5);
-}
-
-#[test]
-fn function_switches_to_cbor_once_bincode_rejects_its_arguments() {
-    let first = delayed(keep)(Opt { id: 1, note: Some(1) });
-    assert_eq!((first.call.codec(), run(&first)), (Codec::Bincode, 1));
-    let second = delayed(keep)(Opt { id: 2, note: None });
-    assert_eq!((second.call.codec(), run(&second)), (Codec::Cbor, 2));
-    let third = delayed(keep)(Opt { id: 3, note: Some(3) });
-    assert_eq!((third.call.codec(), run(&third)), (Codec::Cbor, 3));
-}
-
-#[test]
-fn first_call_already_uses_cbor_if_bincode_cannot_decode_its_return_type() {
-    let call = delayed(json)("x".into());
-    assert_eq!(call.call.codec(), Codec::Cbor);
-    assert_eq!(run(&call), serde_json::json!({ "text": "x" }));
+fn call_is_run_from_its_bytes() {
+    assert_eq!(run(&delayed(add)(2, 3)), 5);
 }
 
 #[test]
@@ -93,16 +58,13 @@ fn delayed_call_saves_the_error_of_an_unserializable_argument_to_report_it_later
 }
 
 #[test]
-fn result_that_bincode_would_corrupt_is_an_error_on_the_worker() {
-    fn opt(id: u8) -> Opt {
-        Opt { id, note: None }
-    }
-    let call = delayed(opt)(1);
+fn result_that_cannot_be_encoded_is_an_error_on_the_worker() {
+    let call = delayed(|id: u8| (id, Stubborn))(1);
     let args: Vec<&[u8]> = call.call.arguments.iter().collect();
     let mut out = vec![7];
     let status = call.call.entry.call()(call.call.codec(), &args, &mut out);
     let CallStatus::BadResult { message } = status else { panic!("{status:?}") };
-    assert!(message.contains("field `note` of `Opt` is left out"), "{message}");
+    assert!(message.contains("will not"), "{message}");
     assert_eq!(out, [7], "what was written of it is taken back");
 }
 

@@ -3,29 +3,25 @@
 use std::any::{TypeId, type_name};
 use std::marker::PhantomData;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{CallFn, CallStatus, Entry, MAGIC, NotATask};
+use super::{CallFn, CallStatus, Entry, MAGIC, NotATask, ResultType};
 use crate::function::judge::{self, Judge, Recurs};
-use crate::payload::shape_digest;
 
 impl Entry {
     /// The record of a library function that `call` runs. `F` gives its display name, and `W` is its result type.
-    pub(crate) const fn own<F: 'static, W: DeserializeOwned + 'static>(
-        call: CallFn,
-        result_needs_names: fn() -> bool,
-    ) -> Self {
+    pub(crate) const fn own<F: 'static, W: Serialize + DeserializeOwned>(call: CallFn) -> Self {
         Self {
             magic: MAGIC,
             call,
-            check: |_, _, _, _| Ok(()),
-            result_needs_names,
-            result_shape: shape_digest::<W>,
+            rewrite: |_, _, _, _| Ok(()),
+            echoes: &[],
+            result: ResultType::of::<W>(),
             text: |_, _, _| String::new(),
             names: &[],
             task: None,
             type_name: type_name::<F>,
-            result_type_name: type_name::<W>,
             type_id: TypeId::of::<F>(),
             arity: 1,
         }
@@ -36,7 +32,7 @@ impl Entry {
 struct Recurrence<R>(PhantomData<R>);
 
 impl<R: Recurs> Recurrence<R> {
-    const ENTRY: &'static Entry = &Entry::own::<R, R::Value>(judge::call_recurs::<R>, || false);
+    const ENTRY: &'static Entry = &Entry::own::<R, R::Value>(judge::call_recurs::<R>);
 }
 
 /// The entry of the function that unwraps an `R`.
@@ -48,18 +44,17 @@ pub(crate) const fn of_recurrence<R: Recurs>() -> Judge {
 static RETURNS: Entry = Entry {
     magic: MAGIC,
     call: |_, args, out| {
-        args.iter().for_each(|bytes| out.extend_from_slice(bytes));
+        out.extend_from_slice(args.first().copied().unwrap_or_default());
         CallStatus::Done
     },
-    check: |_, _, _, _| Ok(()),
-    result_needs_names: || false,
-    result_shape: shape_digest::<()>,
+    rewrite: |_, _, _, _| Ok(()),
+    echoes: &[],
+    // No name, so that it is never compared with the type that a caller expects.
+    result: ResultType { name: || "", ..ResultType::of::<()>() },
     text: |_, _, _| String::new(),
     names: &[],
     task: None,
     type_name: || "a result that was cached",
-    // Empty, so that it is never compared with the type that a caller expects.
-    result_type_name: || "",
     type_id: TypeId::of::<NotATask>(),
     arity: 1,
 };

@@ -41,23 +41,7 @@ fn functions_with_identical_code_have_distinct_ids() {
 
 #[test]
 fn function_outside_the_executable_cannot_be_given_an_id() {
-    let twin = entry(twin_a);
-    let &Entry { call, check, result_needs_names, result_shape, .. } = twin;
-    let &Entry { type_name, result_type_name, .. } = twin;
-    let heap: &'static Entry = Box::leak(Box::new(Entry {
-        magic: MAGIC,
-        call,
-        check,
-        result_needs_names,
-        result_shape,
-        text: |_, _, _| String::new(),
-        names: &[],
-        task: None,
-        type_name,
-        result_type_name,
-        type_id: TypeId::of::<u8>(),
-        arity: 1,
-    }));
+    let heap: &'static Entry = Box::leak(Box::new(Entry { ..*entry(twin_a) }));
     let error = heap.name().unwrap_err().to_string();
     assert!(error.contains("twin_a` is not in the executable"), "{error}");
 }

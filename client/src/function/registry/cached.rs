@@ -15,23 +15,27 @@ use allhands_session::program;
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
 use crate::function::entry::Entry;
-use crate::function::registry::{Task, TaskCaching, Version};
+use crate::function::registry::state::{FunctionState, state_of};
+use crate::function::registry::{TASKS, Task, TaskCaching, Version};
+use crate::payload::Codec;
 
 /// The cache settings of a function.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cached {
     pub(crate) caching: Caching,
     /// A bit for each argument that is left out of the key.
     pub(crate) ignored: u8,
+    /// Whether a cached result must be checked against its type, because the key may outlast a change of that.
+    pub(crate) may_be_stale: bool,
     /// The function's hash, which is the first input of every key.
     function: [u8; 32],
 }
 
 impl Cached {
     /// The settings from `#[task(cache)]`, if the task has them.
-    pub(crate) fn of_task(task: &Task, entry: &'static Entry) -> Option<Self> {
-        let declared = task.policy.caching.as_ref()?;
-        Self::new(entry, Some(task), Some(declared), declared.namespace, declared.max_age_ms)
+    pub(super) fn of_task(state: &FunctionState, entry: &'static Entry) -> Option<Self> {
+        let declared = state.task()?.policy.caching.as_ref()?;
+        Self::new(entry, state, Some(declared), declared.namespace, declared.max_age_ms)
     }
 
     /// The settings that a caller gives for any function. Missing ones come from its `#[task]`.
@@ -40,12 +44,12 @@ impl Cached {
         namespace: Option<&str>,
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
-        let task = entry.task();
-        let declared = task.and_then(|task| task.policy.caching.as_ref());
+        let state = state_of(entry);
+        let declared = state.task().and_then(|task| task.policy.caching.as_ref());
         let namespace =
             namespace.or_else(|| declared.map(|declared| declared.namespace)).unwrap_or_default();
         let max_age_ms = max_age_ms.or_else(|| declared.and_then(|declared| declared.max_age_ms));
-        Self::new(entry, task, declared, namespace, max_age_ms)
+        Self::new(entry, state, declared, namespace, max_age_ms)
     }
 
     /// The settings of a function in the named run `run`, whose calls have `shared` in common. With a place in the `build`, the
@@ -66,18 +70,25 @@ impl Cached {
             function: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored: 0,
+            may_be_stale: false,
         })
     }
 
     /// Returns `None` if the function's version cannot be determined.
     fn new(
         entry: &'static Entry,
-        task: Option<&Task>,
+        state: &FunctionState,
         declared: Option<&TaskCaching>,
         namespace: &str,
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
-        let version = match (task, declared.map_or(Version::Source, |declared| declared.version)) {
+        let task = state.task();
+        let twins = task.map_or(Twins::None, Twins::of);
+        let chosen = match twins {
+            Twins::OfPath => Version::Program,
+            Twins::None | Twins::OfName => declared.map_or(Version::Source, |it| it.version),
+        };
+        let version = match (task, chosen) {
             (Some(task), Version::Source) => format!("{:032x}", task.digest.0),
             (_, Version::Number { number, depends_on: None }) => number.to_string(),
             (_, Version::Number { number, depends_on: Some(others) }) => {
@@ -95,14 +106,20 @@ impl Cached {
         // All instances of a generic function share one `#[task]`.
         let instance = match task {
             Some(task) if task.functions.is_empty() => entry.type_name(),
+            Some(task) if twins == Twins::OfName => (task.path)(),
             _ => "",
         };
         let mut hasher = hasher_of([namespace, &function, &version, instance]);
-        hasher.update(&entry.result_shape().to_bytes());
+        let shape = state.shape(entry);
+        hasher.update(&shape.digest.to_bytes());
+        if !shape.is_sound && state.codec() == Codec::Described {
+            hasher.update(&[1]);
+        }
         let namespace = namespace.to_owned();
         Some(Self {
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored: declared.map_or(0, |declared| declared.ignored),
+            may_be_stale: chosen != Version::Program && state.may_have_stale_results(entry),
             function: hasher.finalize().into(),
         })
     }
@@ -115,6 +132,33 @@ impl Cached {
         hasher.update(&self.function);
         hasher.update(arguments);
         CacheKey(hasher.finalize().into())
+    }
+}
+
+/// Whether the program has another task that would get the same keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Twins {
+    None,
+    /// One with the same name, such as a local function of another function. Their paths tell them apart.
+    OfName,
+    /// One with the same path too, such as one in another block. Only their places in this build tell them apart.
+    OfPath,
+}
+
+impl Twins {
+    fn of(task: &Task) -> Self {
+        let version = |task: &Task| match task.policy.caching.as_ref().map(|it| it.version) {
+            None | Some(Version::Source) => Err(task.digest),
+            Some(own) => Ok(own),
+        };
+        let is_twin = |other: &&Task| {
+            !std::ptr::eq(*other, task)
+                && other.name == task.name
+                && version(other) == version(task)
+        };
+        let kind =
+            |twin: &Task| if (twin.path)() == (task.path)() { Self::OfPath } else { Self::OfName };
+        TASKS.iter().filter(is_twin).map(kind).max().unwrap_or(Self::None)
     }
 }
 

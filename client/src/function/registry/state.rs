@@ -1,10 +1,9 @@
-//! This process's state for each function: its task, its codec, and where it was delayed. There is one record per
+//! This process's state for each function: its task, how it is cached, and where it was delayed. There is one record per
 //! entry. Records are never freed: functions are few and live as long as the program.
 
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::panic::Location;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{OnceLock, PoisonError, RwLock};
 
 use allhands_common::function::FunctionName;
@@ -14,6 +13,7 @@ use allhands_executor as executor;
 use crate::function::entry::Entry;
 use crate::function::registry::{Cached, Task, task_of};
 use crate::payload::Codec;
+use crate::payload::released::shape::Shape;
 
 /// This process's state for one function.
 #[derive(Debug)]
@@ -21,28 +21,18 @@ pub(crate) struct FunctionState {
     task: Option<&'static Task>,
     /// The settings from `#[task(cache)]`.
     cached: Option<Cached>,
-    /// The codec's byte; 0 until the first call has been read back.
-    codec: AtomicU8,
-    /// Like `codec`, but always 0 for a cached function. So the fast path needs no separate check for a cache key.
-    plain_codec: AtomicU8,
-    result_checked: AtomicBool,
-    /// The short digest of the result type, by which other programs check it.
-    shape: OnceLock<u64>,
+    codec: Codec,
+    shape: OnceLock<Shape>,
     place: OnceLock<&'static Location<'static>>,
 }
 
 impl FunctionState {
     fn new(entry: &'static Entry) -> Self {
         let task = entry.own_task().or_else(|| task_of(entry.type_id()));
-        Self {
-            task,
-            cached: task.and_then(|task| Cached::of_task(task, entry)),
-            codec: AtomicU8::new(0),
-            plain_codec: AtomicU8::new(0),
-            result_checked: AtomicBool::new(false),
-            shape: OnceLock::new(),
-            place: OnceLock::new(),
-        }
+        entry.result.note_echo();
+        let (codec, shape, place) = (entry.codec(), OnceLock::new(), OnceLock::new());
+        let state = Self { task, cached: None, codec, shape, place };
+        Self { cached: Cached::of_task(&state, entry), ..state }
     }
 
     /// The `#[task]` on the function.
@@ -55,30 +45,20 @@ impl FunctionState {
         self.cached.as_ref()
     }
 
-    /// The codec of its calls, once one has been read back.
-    pub(crate) fn codec(&self) -> Option<Codec> {
-        Codec::from_byte(self.codec.load(Ordering::Relaxed))
-    }
-
-    /// Like `codec`, but `None` for a cached function, whose calls need a key.
+    /// The codec of its calls.
     #[inline]
-    pub(crate) fn plain_codec(&self) -> Option<Codec> {
-        Codec::from_byte(self.plain_codec.load(Ordering::Relaxed))
+    pub(crate) const fn codec(&self) -> Codec {
+        self.codec
     }
 
-    /// Sets the codec for all later calls.
-    pub(crate) fn set_codec(&self, codec: Codec) {
-        self.codec.store(codec.byte(), Ordering::Relaxed);
-        if self.cached.is_none() {
-            self.plain_codec.store(codec.byte(), Ordering::Relaxed);
-        }
+    /// The shape of the result of `entry`, whose state this is.
+    pub(crate) fn shape(&self, entry: &Entry) -> Shape {
+        *self.shape.get_or_init(entry.result.shape)
     }
 
-    /// Returns `true` once per process, for the result that is checked by decoding it.
-    #[inline]
-    pub(crate) fn is_first_result(&self) -> bool {
-        !self.result_checked.load(Ordering::Relaxed)
-            && !self.result_checked.swap(true, Ordering::Relaxed)
+    /// Whether another build may have cached a result of another type under the same key. Only a task's keys outlast a build.
+    pub(crate) fn may_have_stale_results(&self, entry: &Entry) -> bool {
+        self.task.is_some() && self.codec == Codec::Described && !self.shape(entry).is_exact
     }
 
     /// Records the first place where `delayed` was called with the function.
@@ -97,11 +77,10 @@ impl FunctionState {
 
 /// Describes a function for a batch's spec.
 pub(crate) fn described(entry: &'static Entry, name: FunctionName, label: String) -> Function {
-    // No other program reads the results of a task's calls.
-    let shape = match executor::is_executor() {
-        true => 0,
-        false => *state_of(entry).shape.get_or_init(|| entry.result_shape().short()),
-    };
+    // Only bincode needs a shape to be read safely. No other program reads the results of a task's calls.
+    let state = state_of(entry);
+    let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
+    let shape = if needs_shape { state.shape(entry).digest.short() } else { 0 };
     Function { name, label, returns: entry.returns().to_owned(), shape }
 }
 

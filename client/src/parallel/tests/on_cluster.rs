@@ -430,7 +430,7 @@ fn oversized_call_is_reported_with_its_size() {
     let text = error.to_string();
     assert!(
         text.starts_with("cannot send the arguments of task 0, ")
-            && text.contains(": 5242888 bytes, the limit is"),
+            && text.contains(": 5242885 bytes, the limit is"),
         "{text}"
     );
     let text = "x".repeat(2 << 20);

@@ -10,7 +10,7 @@ use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
 use serde::ser::{Error as _, Serialize, SerializeTupleStruct, Serializer};
 
 use super::Refused;
-use crate::payload::numbers::{Fill, filler};
+use super::numbers::{Fill, filler};
 
 /// The most threads that hash one array.
 const THREADS_MAX: usize = 4;
@@ -47,11 +47,6 @@ impl Number {
             _ => return None,
         };
         Some(Self { name, bytes })
-    }
-
-    /// The size of one number.
-    pub(crate) const fn bytes(self) -> usize {
-        self.bytes
     }
 }
 

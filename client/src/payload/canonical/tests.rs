@@ -172,6 +172,24 @@ fn floats_are_hashed_by_their_bits() {
     assert_ne!(of(&vec![0.0f32]), of(&vec![-0.0f32]));
 }
 
+#[test]
+fn order_of_a_map_of_an_unknown_type_counts() {
+    struct Columns([&'static str; 2]);
+    impl Serialize for Columns {
+        fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+            use serde::ser::SerializeMap as _;
+            let mut map = to.serialize_map(None)?;
+            self.0.iter().try_for_each(|name| map.serialize_entry(name, &0u8))?;
+            map.end()
+        }
+    }
+    assert_ne!(of(&Columns(["x", "y"])), of(&Columns(["y", "x"])));
+    let earlier = of(&BTreeMap::from([("x", 0u8), ("y", 0)]));
+    assert_ne!(of(&Columns(["x", "y"])), earlier, "releases stored any order under that key");
+    let json = serde_json::json!({ "b": true, "aa": false });
+    assert_eq!(of(&json), of(&BTreeMap::from([("b", true), ("aa", false)])));
+}
+
 /// joblib's `test_dict_hash`, `test_set_hash`, `test_string`.
 #[test]
 fn map_and_set_order_does_not_affect_the_hash() {
@@ -198,7 +216,7 @@ fn map_and_set_order_does_not_affect_the_hash() {
 #[test]
 fn cache_key_ignores_element_order_only_for_hash_maps_and_hash_sets() {
     assert!(has_no_order("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
-    assert!(has_no_order("&hashbrown::set::HashSet<u8>") && has_no_order("HashSet"));
+    assert!(has_no_order("&hashbrown::set::HashSet<u8>") && !has_no_order("own::HashSet"));
     assert!(!has_no_order("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));
     assert!(!has_no_order("&hashlink::LinkedHashMap<u8, u8>") && !has_no_order("&[u8]"));
 }

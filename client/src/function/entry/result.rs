@@ -1,0 +1,87 @@
+//! A function's result: what is known of its type without naming it, and how an executor writes it.
+
+use std::any::{TypeId, type_name};
+
+use allhands_calls::arrays::handles;
+use allhands_calls::promise::named;
+use allhands_executor::last_error;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{CallStatus, Entry};
+use crate::function::registry::state_of;
+use crate::payload::released::shape::{self, Shape};
+use crate::payload::{
+    Codec, Echo, Encode, echo, encoder, error_text, fits, kind_status, note_echo,
+};
+
+/// The type of a function's result.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ResultType {
+    pub(crate) name: fn() -> &'static str,
+    pub(super) id: fn() -> TypeId,
+    pub(crate) shape: fn() -> Shape,
+    pub(crate) echo: Echo,
+    /// Whether a stored value is one of this type.
+    pub(crate) fits: fn(Codec, &[u8]) -> bool,
+}
+
+impl ResultType {
+    pub(super) const fn of<R: Serialize + DeserializeOwned>() -> Self {
+        Self {
+            name: type_name::<R>,
+            id: typeid::of::<R>,
+            shape: shape::of::<R>,
+            echo: echo::<R>,
+            fits: fits::<R>,
+        }
+    }
+
+    /// Lets those who only read the type use its echo.
+    pub(crate) fn note_echo(&self) {
+        note_echo((self.id)(), self.echo);
+    }
+}
+
+/// Appends an encoded result to `out`. `cached` is its function, if the call has a key.
+#[inline]
+pub(crate) fn write<R: Serialize>(
+    cached: Option<&'static Entry>,
+    codec: Codec,
+    value: &R,
+    out: &mut Vec<u8>,
+) -> CallStatus {
+    let start = out.len();
+    if let Err(message) = append(codec, &encoder(value), out) {
+        return CallStatus::BadResult { message };
+    }
+    let status = kind_status(value);
+    match (&status, cached) {
+        (CallStatus::Failed, _) => last_error::note(|| error_text(codec, value, &out[start..])),
+        (CallStatus::Done, Some(entry)) => make_it_fit(entry, start, out),
+        _ => {}
+    }
+    status
+}
+
+/// Appends a result to `out`, or nothing.
+#[inline]
+fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), String> {
+    let start = out.len();
+    // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
+    named::during(0, || handles::during(|| encode(codec, out))).map_err(|error| {
+        out.truncate(start);
+        error.to_string()
+    })
+}
+
+/// Replaces a result that will be checked by its echo. Else a field with `skip_deserializing` would look like a change of the type.
+#[cold]
+fn make_it_fit(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
+    if state_of(entry).may_have_stale_results(entry)
+        && let Some(again) = (entry.result.echo)(&out[start..], None)
+    {
+        out.truncate(start);
+        out.extend_from_slice(&again);
+    }
+}

@@ -1,0 +1,129 @@
+//! Maps and sets. Their order counts, unless their type is known to have none.
+
+use std::any::type_name;
+
+use serde::ser::{Serialize, SerializeMap};
+
+use super::{Canonical, Kind, Refused, fold, inner};
+
+/// Types whose order is arbitrary, or determined by their contents, and the crates in which these names mean that.
+const WITHOUT_ORDER: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
+const CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc", "imbl"];
+
+/// The size of serde_json's `Value` while its objects are sorted. With the feature `preserve_order` it is larger.
+const SORTED_JSON_BYTES: usize = 32;
+
+/// Whether the iteration order of this type carries no meaning. Unknown types count as ordered: at worst, a result is
+/// computed twice.
+pub(super) fn has_no_order(type_name: &str) -> bool {
+    let path = type_name.trim_start_matches('&').split('<').next().unwrap_or_default();
+    let (mut from_front, mut from_back) = (path.split("::"), path.rsplit("::"));
+    from_front.next().is_some_and(|krate| CRATES.contains(&krate))
+        && from_back.next().is_some_and(|name| WITHOUT_ORDER.contains(&name))
+}
+
+/// Collects the entries of a map or set.
+pub(super) struct Entries<'a> {
+    out: &'a mut Vec<u8>,
+    start: usize,
+    /// The offset at which each entry (key, then value) ends.
+    ends: Vec<usize>,
+}
+
+impl<'a> Entries<'a> {
+    pub(super) fn new(kind: Kind, out: &'a mut Vec<u8>) -> Self {
+        Canonical(out).kind(kind);
+        Self { start: out.len(), out, ends: Vec::new() }
+    }
+
+    pub(super) fn add_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refused> {
+        inner(key, self.out)
+    }
+
+    /// Adds an element of a set, or the value that completes an entry of a map.
+    pub(super) fn add<T: Serialize + ?Sized>(&mut self, element: &T) -> Result<(), Refused> {
+        inner(element, self.out)?;
+        self.ends.push(self.out.len());
+        Ok(())
+    }
+
+    /// Ends with the entries in the order of their bytes.
+    pub(super) fn sort(self) {
+        self.finish(|entries| {
+            entries.sort_unstable();
+            None
+        });
+    }
+
+    /// `arrange` may reorder the entries, or give the whole another kind.
+    fn finish(self, arrange: impl FnOnce(&mut [&[u8]]) -> Option<Kind>) {
+        let Self { out, start, ends } = self;
+        let bytes = out.split_off(start);
+        let mut begin = 0;
+        let mut entries: Vec<&[u8]> = Vec::with_capacity(ends.len());
+        for end in ends {
+            entries.push(&bytes[begin..end - start]);
+            begin = end - start;
+        }
+        if let Some(kind) = arrange(&mut entries) {
+            out[start - 1] = kind as u8;
+        }
+        let mut page = start;
+        for entry in entries {
+            out.extend_from_slice(entry);
+            page = fold(out, page);
+        }
+        Canonical(out).kind(Kind::End);
+    }
+}
+
+/// A map that is written entry by entry, so that its type is not known.
+///
+/// Releases up to 0.1.1 ignored the order of all such maps. Their keys stay where there is only one order: for a single entry,
+/// and for the sorted objects of serde_json.
+pub(super) struct UnknownMap<'a> {
+    entries: Entries<'a>,
+    is_json: bool,
+}
+
+impl<'a> UnknownMap<'a> {
+    pub(super) fn new(out: &'a mut Vec<u8>) -> Self {
+        Self { entries: Entries::new(Kind::Map, out), is_json: true }
+    }
+}
+
+/// The key of an entry, if it is a short text.
+fn text_key(entry: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = entry.strip_prefix(&[Kind::Text as u8])?.split_first_chunk()?;
+    let length = usize::try_from(u64::from_le_bytes(*length)).ok()?;
+    rest.get(..length).filter(|_| length <= super::TEXT_BYTES_MAX)
+}
+
+impl SerializeMap for UnknownMap<'_> {
+    type Ok = ();
+    type Error = Refused;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refused> {
+        self.entries.add_key(key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refused> {
+        self.is_json &= type_name::<T>() == "serde_json::value::Value"
+            && size_of_val(value) == SORTED_JSON_BYTES;
+        self.entries.add(value)
+    }
+
+    fn end(self) -> Result<(), Refused> {
+        self.entries.finish(|entries| {
+            let ascend = |one: &&[u8], next: &&[u8]| {
+                text_key(one).zip(text_key(next)).is_some_and(|(one, next)| one < next)
+            };
+            if entries.len() > 1 && !(self.is_json && entries.is_sorted_by(ascend)) {
+                return Some(Kind::OrderedMap);
+            }
+            entries.sort_unstable();
+            None
+        });
+        Ok(())
+    }
+}

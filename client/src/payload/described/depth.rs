@@ -1,0 +1,76 @@
+//! Bounds the nesting of values. serde recurses, so a deep value is written or read again on a stack of its own.
+
+use super::error::{Error, Result};
+
+/// The deepest value. Each struct, variant, collection, newtype and `Some` is a level.
+pub(super) const LEVELS_MAX: u32 = 32_768;
+
+/// The levels that the caller's own stack must hold: as many as serde_json asks of it.
+const SHALLOW: u32 = 128;
+
+/// Several times what a debug build takes for a level of a tagged enum. Only the part that is used takes memory.
+const LEVEL_BYTES: usize = 32 << 10;
+
+/// How many more levels a value may have.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Levels {
+    left: u32,
+    /// A type may swallow the error, or replace it by its own.
+    is_exceeded: bool,
+}
+
+impl Levels {
+    pub(super) const SHALLOW: Self = Self::of(SHALLOW);
+
+    const fn of(left: u32) -> Self {
+        Self { left, is_exceeded: false }
+    }
+
+    #[inline]
+    pub(super) fn enter(&mut self) -> Result<()> {
+        if self.left == 0 {
+            self.is_exceeded = true;
+            return Err(Error::too_deep());
+        }
+        self.left -= 1;
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) const fn leave(&mut self) {
+        self.left += 1;
+    }
+
+    #[inline]
+    pub(super) const fn is_exceeded(self) -> bool {
+        self.is_exceeded
+    }
+}
+
+/// Calls `attempt` with more levels, and a stack that holds them, until the value is not too deep.
+#[cold]
+pub(super) fn deeper(attempt: &mut dyn FnMut(Levels) -> Result<()>) -> Result<()> {
+    let mut with =
+        |levels| stacker::grow(levels as usize * LEVEL_BYTES, || attempt(Levels::of(levels)));
+    // Few values need the address space of the second stack.
+    match with(LEVELS_MAX / 16) {
+        Err(error) if error.is_too_deep() => with(LEVELS_MAX),
+        done => done,
+    }
+}
+
+/// Calls `attempt` with as many levels as the value needs.
+pub(super) fn enough(attempt: &mut dyn FnMut(Levels) -> Result<()>) -> Result<()> {
+    match attempt(Levels::SHALLOW) {
+        Err(error) if error.is_too_deep() => deeper(attempt),
+        done => done,
+    }
+}
+
+/// Runs another serializer over a value. `attempt` gets the levels that its stack holds, and returns `false` if it needs more.
+///
+/// # Errors
+/// The value is too deep.
+pub(crate) fn with_stack(attempt: &mut dyn FnMut(u32) -> bool) -> Result<()> {
+    enough(&mut |levels| if attempt(levels.left) { Ok(()) } else { Err(Error::too_deep()) })
+}

@@ -1,0 +1,294 @@
+//! Takes an encoding apart, without a type. No count is believed that the bytes could not hold.
+
+use smallvec::SmallVec;
+
+use super::depth::Levels;
+use super::error::{Error, Result};
+use super::{
+    BYTES, CHAR, ERR, FALSE, FAR_LAYOUT, GAP, LAYOUT, MAP, NAME_BYTES_MAX, NONE, OK, ROW, SEQUENCE,
+    SOME, STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW, TWO_FORMS, Tag, UNIT,
+    UNIT_VARIANT, VARIANT, width,
+};
+
+/// The tag that the reader gives to [`Parser::name`]. No bytes have it.
+pub(super) const NAME: Tag = Tag::MAX;
+
+/// Bytes that are read from the front.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cursor<'de>(pub(super) &'de [u8]);
+
+impl<'de> Cursor<'de> {
+    #[inline]
+    pub(super) fn take(&mut self, count: usize) -> Result<&'de [u8]> {
+        self.0.split_off(..count).ok_or_else(Error::damaged)
+    }
+
+    #[inline]
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let (array, rest) = self.0.split_first_chunk().ok_or_else(Error::damaged)?;
+        self.0 = rest;
+        Ok(*array)
+    }
+
+    #[inline]
+    fn number(&mut self) -> Result<usize> {
+        match self.array()? {
+            [small @ ..0x80] => Ok(small.into()),
+            [first] => self.large_number(first),
+        }
+    }
+
+    fn large_number(&mut self, first: u8) -> Result<usize> {
+        let mut number = usize::from(first & 0x7f);
+        for shift in (7..56).step_by(7) {
+            let [byte] = self.array()?;
+            number |= usize::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(number);
+            }
+        }
+        Err(Error::damaged())
+    }
+
+    /// The count of things that follow, each of at least one byte.
+    #[inline]
+    pub(super) fn count(&mut self) -> Result<usize> {
+        let count = self.number()?;
+        if count <= self.0.len() { Ok(count) } else { Err(Error::damaged()) }
+    }
+
+    /// A count, and so many bytes.
+    #[inline]
+    pub(super) fn string(&mut self) -> Result<&'de [u8]> {
+        let count = self.number()?;
+        self.take(count)
+    }
+}
+
+/// The names of a struct's fields, or the name of a variant.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Layout<'de> {
+    pub(super) kind: u8,
+    /// The count of fields, or the index of the variant.
+    pub(super) number: u32,
+    pub(super) names: Cursor<'de>,
+    /// A list of the reader's that was found to have just these names.
+    pub(super) same_as: Option<&'static [&'static str]>,
+}
+
+impl Layout<'_> {
+    const fn variant(number: u32, name: &'static [u8]) -> Self {
+        Self { kind: VARIANT, number, names: Cursor(name), same_as: None }
+    }
+
+    #[inline]
+    pub(super) const fn is_struct(&self) -> bool {
+        self.kind <= STRUCT_WITH_GAPS
+    }
+}
+
+/// The elements of a sequence or tuple that are still to come.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Items {
+    pub(super) count: usize,
+    /// In a row, the tag of all elements.
+    pub(super) of_row: Option<Tag>,
+    pub(super) is_tuple: bool,
+}
+
+/// One value, without the values inside of it.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Part<'de> {
+    /// A value without others inside: its tag, and its bytes without a count.
+    Leaf(Tag, &'de [u8]),
+    Some,
+    Items(Items),
+    Map(usize),
+    Named(Layout<'de>),
+    TwoForms,
+}
+
+impl Part<'_> {
+    /// How many values are directly inside.
+    pub(super) const fn inside(&self) -> usize {
+        match *self {
+            Self::Leaf(..) | Self::Named(Layout { kind: UNIT_VARIANT, .. }) => 0,
+            Self::Some | Self::Named(Layout { kind: VARIANT, .. }) => 1,
+            Self::Named(Layout { number, .. }) => number as usize,
+            Self::Items(items) => items.count,
+            Self::Map(count) => 2 * count,
+            Self::TwoForms => 2,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Parser<'de> {
+    /// What is left of the value, and the table until that is read.
+    pub(super) rest: Cursor<'de>,
+    pub(super) levels: Levels,
+    /// The name of a field or variant that is being read as a value.
+    pub(super) name: &'de [u8],
+    table: SmallVec<[Layout<'de>; 4]>,
+}
+
+impl<'de> Parser<'de> {
+    #[inline]
+    pub(super) fn new(bytes: &'de [u8], levels: Levels) -> Self {
+        Self { rest: Cursor(bytes), levels, name: &[], table: SmallVec::new() }
+    }
+
+    /// The tag of the next value.
+    #[inline]
+    pub(super) fn tag(&mut self) -> Result<Tag> {
+        match self.rest.array()? {
+            [tag] if Tag::from(tag) != FAR_LAYOUT => Ok(tag.into()),
+            _ => self.far_tag(),
+        }
+    }
+
+    #[cold]
+    fn far_tag(&mut self) -> Result<Tag> {
+        let tag = Tag::try_from(self.rest.number()? + LAYOUT as usize);
+        tag.ok().filter(|tag| *tag != NAME).ok_or_else(Error::damaged)
+    }
+
+    /// The tag of the next value inside `part`.
+    fn tag_in(&mut self, part: &Part<'_>) -> Result<Tag> {
+        match part {
+            Part::Items(Items { of_row: Some(tag), .. }) => Ok(*tag),
+            _ => self.tag(),
+        }
+    }
+
+    /// The layout that a tag from [`LAYOUT`] on stands for.
+    #[inline]
+    pub(super) fn layout(&mut self, tag: Tag) -> Result<&mut Layout<'de>> {
+        if self.table.is_empty() {
+            self.read_table()?;
+        }
+        self.table.get_mut((tag - LAYOUT) as usize).ok_or_else(Error::damaged)
+    }
+
+    fn read_table(&mut self) -> Result<()> {
+        let rest = &mut self.rest.0;
+        let mut bytes = usize::from(*rest.split_off_last().ok_or_else(Error::damaged)?);
+        if bytes == usize::from(u8::MAX) {
+            let (front, long) = rest.split_last_chunk().ok_or_else(Error::damaged)?;
+            (*rest, bytes) = (front, u32::from_le_bytes(*long) as usize);
+        }
+        let start = rest.len().checked_sub(bytes).ok_or_else(Error::damaged)?;
+        let mut table = Cursor(&rest[start..]);
+        *rest = &rest[..start];
+        while let Some(&kind) = table.0.split_off_first() {
+            let number = u32::try_from(table.number()?).map_err(|_| Error::damaged())?;
+            let count = match kind {
+                STRUCT | STRUCT_WITH_GAPS => number,
+                UNIT_VARIANT | VARIANT => 1,
+                _ => return Err(Error::damaged()),
+            };
+            let names = table;
+            for _ in 0..count {
+                if table.string()?.len() > NAME_BYTES_MAX {
+                    return Err(Error::damaged());
+                }
+            }
+            self.table.push(Layout { kind, number, names, same_as: None });
+        }
+        Ok(())
+    }
+
+    /// The layout of a struct or variant with this tag, if it is one.
+    #[inline]
+    pub(super) fn named(&mut self, tag: Tag) -> Result<Option<Layout<'de>>> {
+        Ok(match tag {
+            OK => Some(Layout::variant(0, b"\x02Ok")),
+            ERR => Some(Layout::variant(1, b"\x03Err")),
+            ..LAYOUT | NAME => None,
+            _ => Some(*self.layout(tag)?),
+        })
+    }
+
+    /// The elements of a sequence, tuple or row with this tag, if it is one.
+    #[inline]
+    pub(super) fn items(&mut self, tag: Tag) -> Result<Option<Items>> {
+        let (of_row, is_tuple) = match tag {
+            SEQUENCE | TUPLE => (None, tag == TUPLE),
+            _ if width(tag.wrapping_sub(ROW)).is_some() => (Some(tag - ROW), false),
+            _ if width(tag.wrapping_sub(TUPLE_ROW)).is_some() => (Some(tag - TUPLE_ROW), true),
+            _ => return Ok(None),
+        };
+        Ok(Some(Items { count: self.rest.count()?, of_row, is_tuple }))
+    }
+
+    /// The bytes of all `items`, if they are a row.
+    #[inline]
+    pub(super) fn row(&mut self, items: Items) -> Result<Option<&'de [u8]>> {
+        items.of_row.and_then(width).map(|width| self.rest.take(items.count * width)).transpose()
+    }
+
+    /// Reads the value with this tag, up to the values inside of it.
+    pub(super) fn part(&mut self, tag: Tag) -> Result<Part<'de>> {
+        Ok(match tag {
+            UNIT | FALSE | TRUE | NONE | GAP => Part::Leaf(tag, &[]),
+            CHAR => Part::Leaf(tag, self.rest.take(size_of::<char>())?),
+            TEXT | BYTES => Part::Leaf(tag, self.rest.string()?),
+            NAME => Part::Leaf(TEXT, self.name),
+            SOME => Part::Some,
+            MAP => Part::Map(self.rest.count()?),
+            TWO_FORMS => Part::TwoForms,
+            _ if let Some(width) = width(tag) => Part::Leaf(tag, self.rest.take(width)?),
+            _ if let Some(items) = self.items(tag)? => Part::Items(items),
+            _ => Part::Named(self.named(tag)?.ok_or_else(Error::damaged)?),
+        })
+    }
+
+    /// Reads the value with this tag, and shows `see` each of its parts but the numbers of rows.
+    pub(super) fn walk(&mut self, tag: Tag, see: &mut dyn FnMut(&Part<'de>)) -> Result<()> {
+        let part = self.part(tag)?;
+        see(&part);
+        if let Part::Items(items) = part
+            && self.row(items)?.is_some()
+        {
+            return Ok(());
+        }
+        self.inside(&part, &mut |parser, tag| parser.walk(tag, see))
+    }
+
+    /// Lets `read` read each value inside `part`.
+    pub(super) fn inside(
+        &mut self,
+        part: &Part<'_>,
+        read: &mut dyn FnMut(&mut Self, Tag) -> Result<()>,
+    ) -> Result<()> {
+        if part.inside() == 0 {
+            return Ok(());
+        }
+        self.levels.enter()?;
+        for _ in 0..part.inside() {
+            let tag = self.tag_in(part)?;
+            read(self, tag)?;
+        }
+        self.levels.leave();
+        Ok(())
+    }
+
+    /// Passes over the next value.
+    pub(super) fn skip(&mut self) -> Result<()> {
+        let tag = self.tag()?;
+        self.walk(tag, &mut |_| ())
+    }
+
+    /// Goes back to `earlier`. That may still end in the table, which has been cut off since.
+    pub(super) fn rewind(&mut self, earlier: Cursor<'de>) -> Result<()> {
+        let length = self.rest.0.as_ptr_range().end.addr() - earlier.0.as_ptr().addr();
+        self.rest = Cursor({ earlier }.take(length)?);
+        Ok(())
+    }
+
+    /// Checks that all bytes were read.
+    #[inline]
+    pub(super) fn finish(&self) -> Result<()> {
+        if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) }
+    }
+}

@@ -1,0 +1,451 @@
+//! The deserializer.
+//!
+//! Each program compiles it again for each of its types. So a method calls only the visitor's methods that suit what was asked
+//! for, and leaves the rest to code without type parameters.
+
+mod access;
+mod any;
+
+use std::cell::Cell;
+
+use serde::de::{DeserializeSeed, Deserializer, Expected, Visitor};
+
+use self::access::{Elements, Entries, Variant};
+use super::depth::Levels;
+use super::error::{Error, Result};
+use super::parse::{Cursor, Items, Layout, NAME, Parser};
+use super::reading::Reading;
+use super::{
+    BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE, SOME, STRUCT, TEXT,
+    TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows,
+};
+
+/// Why a value that was read without an error may still not be the one that was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Doubt {
+    None,
+    /// A part had two forms.
+    Form,
+    /// The type does not know a field or variant, and has another name in its place.
+    Renamed,
+}
+
+#[derive(Debug)]
+pub(super) struct Reader<'de> {
+    parser: Parser<'de>,
+    /// Whether to read as serde_json would.
+    as_json: bool,
+    /// Whether serde's buffers get the compact form too.
+    is_compact: bool,
+    /// Whether the key of a map is being read. serde_json has only texts there, so a text may be a number and a number a text.
+    is_key: bool,
+    doubt: Doubt,
+}
+
+impl<'de> Reader<'de> {
+    #[inline]
+    pub(super) fn new(bytes: &'de [u8], levels: Levels, reading: Reading) -> Self {
+        let (as_json, is_compact) = (reading == Reading::Json, reading == Reading::Compact);
+        Self {
+            parser: Parser::new(bytes, levels),
+            as_json,
+            is_compact,
+            is_key: false,
+            doubt: Doubt::None,
+        }
+    }
+
+    /// Ends the reading of a whole encoding, which has come to `done`.
+    #[inline]
+    pub(super) fn finish(&self, done: Result<()>) -> Result<Doubt> {
+        if self.parser.levels.is_exceeded() {
+            return Err(Error::too_deep());
+        }
+        done?;
+        self.parser.finish().map(|()| self.doubt)
+    }
+
+    /// Reads the next value.
+    #[inline]
+    pub(super) fn value<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        let tag = self.parser.tag()?;
+        self.tagged(tag, seed)
+    }
+
+    /// Reads the value whose tag was taken already.
+    #[inline]
+    fn tagged<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
+        let end = self.end_of_forms(tag)?;
+        let value = seed.deserialize(Value::new(self, tag));
+        self.go_to(end);
+        value
+    }
+
+    /// What follows the value with this tag, if it has two forms. Only one of them is read.
+    #[inline]
+    fn end_of_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
+        if tag == TWO_FORMS { self.look_past_forms().map(Some) } else { Ok(None) }
+    }
+
+    #[cold]
+    fn look_past_forms(&mut self) -> Result<Cursor<'de>> {
+        self.doubt = self.doubt.max(Doubt::Form);
+        let start = self.parser.rest;
+        self.parser.walk(TWO_FORMS, &mut |_| ())?;
+        let end = self.parser.rest;
+        self.parser.rewind(start)?;
+        Ok(end)
+    }
+
+    #[inline]
+    fn go_to(&mut self, end: Option<Cursor<'de>>) {
+        if let Some(end) = end {
+            self.parser.rest = end;
+        }
+    }
+
+    /// The tag of the `readable` or the compact one of two forms.
+    #[cold]
+    fn form(&mut self, mut tag: Tag, readable: bool) -> Result<Tag> {
+        while tag == TWO_FORMS {
+            if readable {
+                self.parser.skip()?;
+            }
+            tag = self.parser.tag()?;
+        }
+        Ok(tag)
+    }
+
+    /// Whether the struct with this tag has just these `fields`, in their order. Compares them once.
+    #[inline]
+    fn has_fields(&mut self, tag: Tag, fields: &'static [&'static str]) -> Result<bool> {
+        if !(LAYOUT..NAME).contains(&tag) {
+            return Ok(false);
+        }
+        match self.parser.layout(tag)?.same_as {
+            Some(known) if std::ptr::eq(known, fields) => Ok(true),
+            _ => self.compare_fields(tag, fields),
+        }
+    }
+
+    fn compare_fields(&mut self, tag: Tag, fields: &'static [&'static str]) -> Result<bool> {
+        let layout = self.parser.layout(tag)?;
+        let Layout { kind, number, names, .. } = *layout;
+        if kind != STRUCT || number as usize > fields.len() {
+            return Ok(false);
+        }
+        let mut written = names;
+        let mut is_next =
+            |field: &&str| written.string().is_ok_and(|name| name == field.as_bytes());
+        if number as usize == fields.len() && fields.iter().all(&mut is_next) {
+            layout.same_as = Some(fields).filter(|_| !self.as_json);
+            return Ok(!self.as_json);
+        }
+        let mut written = names;
+        for _ in 0..number {
+            let name = written.string()?;
+            if !fields.iter().any(|field| field.as_bytes() == name) {
+                self.doubt = Doubt::Renamed;
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// The deserializer of one value.
+struct Value<'a, 'de> {
+    reader: &'a mut Reader<'de>,
+    tag: Tag,
+    /// Whether the type has asked `is_human_readable`.
+    was_asked: Cell<bool>,
+}
+
+impl<'a, 'de> Value<'a, 'de> {
+    #[inline]
+    const fn new(reader: &'a mut Reader<'de>, tag: Tag) -> Self {
+        Self { reader, tag, was_asked: Cell::new(false) }
+    }
+
+    /// Goes to what a type means that asks for something other than an option.
+    #[inline]
+    fn peel(&mut self) -> Result<Tag> {
+        if matches!(self.tag, SOME | TWO_FORMS) {
+            self.tag = peeled(self.reader, self.tag)?;
+        }
+        Ok(self.tag)
+    }
+
+    /// The text of this value, if it is one.
+    #[inline]
+    fn text(&mut self) -> Result<Option<&'de str>> {
+        let bytes = match self.peel()? {
+            TEXT => self.reader.parser.rest.string()?,
+            NAME => self.reader.parser.name,
+            _ => return Ok(None),
+        };
+        utf8(bytes).map(Some)
+    }
+
+    /// The elements of this value, if it has some. Bytes are a sequence, as in serde_json.
+    #[inline]
+    fn items(&mut self) -> Result<Option<Items>> {
+        let tag = self.peel()?;
+        let parser = &mut self.reader.parser;
+        match tag {
+            BYTES => {
+                Ok(Some(Items { count: parser.rest.count()?, of_row: Some(U8), is_tuple: false }))
+            }
+            _ => parser.items(tag),
+        }
+    }
+
+    /// The error for a value that the visitor has no use for.
+    #[cold]
+    fn unexpected(self, expected: &dyn Expected) -> Error {
+        any::unexpected(&mut self.reader.parser, self.tag, expected)
+    }
+}
+
+/// serde_json writes `Some(x)` as `x`, so a type may write the one and read the other.
+#[cold]
+fn peeled(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
+    while matches!(tag, SOME | TWO_FORMS) {
+        tag = if tag == SOME { reader.parser.tag()? } else { reader.form(tag, reader.as_json)? };
+    }
+    Ok(tag)
+}
+
+#[inline]
+fn utf8(bytes: &[u8]) -> Result<&str> {
+    std::str::from_utf8(bytes).map_err(|_| Error::damaged())
+}
+
+macro_rules! numbers {
+    ($($method:ident, $visit:ident: $type:ident = $tag:ident;)*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+            if (self.tag == $tag || self.peel()? == $tag) && !self.reader.as_json {
+                return visitor.$visit($type::from_le_bytes(self.reader.parser.rest.array()?));
+            }
+            self.number(visitor)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Value<'_, 'de> {
+    type Error = Error;
+
+    numbers! {
+        deserialize_u8, visit_u8: u8 = U8;
+        deserialize_u16, visit_u16: u16 = U16;
+        deserialize_u32, visit_u32: u32 = U32;
+        deserialize_u64, visit_u64: u64 = U64;
+        deserialize_i8, visit_i8: i8 = I8;
+        deserialize_i16, visit_i16: i16 = I16;
+        deserialize_i32, visit_i32: i32 = I32;
+        deserialize_i64, visit_i64: i64 = I64;
+        deserialize_u128, visit_u128: u128 = U128;
+        deserialize_i128, visit_i128: i128 = I128;
+        deserialize_f32, visit_f32: f32 = F32;
+        deserialize_f64, visit_f64: f64 = F64;
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.any(visitor)
+    }
+
+    #[inline]
+    fn deserialize_bool<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.peel()? {
+            tag @ (FALSE | TRUE) => visitor.visit_bool(tag == TRUE),
+            _ => Err(self.unexpected(&visitor)),
+        }
+    }
+
+    #[inline]
+    fn deserialize_char<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.peel()? {
+            CHAR => visitor.visit_char(any::letter(self.reader.parser.rest.array()?)?),
+            _ => self.deserialize_str(visitor),
+        }
+    }
+
+    #[inline]
+    fn deserialize_str<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.text()? {
+            Some(text) => visitor.visit_borrowed_str(text),
+            None => visitor.visit_string(any::as_text(self.reader, self.tag)?),
+        }
+    }
+
+    #[inline]
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.deserialize_str(visitor)
+    }
+
+    #[inline]
+    fn deserialize_identifier<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.text()? {
+            Some(text) => visitor.visit_borrowed_str(text),
+            None => self.number(visitor),
+        }
+    }
+
+    #[inline]
+    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.peel()? {
+            BYTES if !self.reader.as_json => {
+                visitor.visit_borrowed_bytes(self.reader.parser.rest.string()?)
+            }
+            TEXT => visitor.visit_borrowed_bytes(self.reader.parser.rest.string()?),
+            _ => self.deserialize_seq(visitor),
+        }
+    }
+
+    #[inline]
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.deserialize_bytes(visitor)
+    }
+
+    #[inline]
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        if self.tag == TWO_FORMS {
+            self.tag = self.reader.form(self.tag, self.reader.as_json)?;
+        }
+        let tag = match self.tag {
+            NONE | UNIT => return visitor.visit_none(),
+            SOME => self.reader.parser.tag()?,
+            bare => bare,
+        };
+        self.reader.parser.levels.enter()?;
+        let end = self.reader.end_of_forms(tag)?;
+        let value = visitor.visit_some(Value::new(self.reader, tag));
+        self.reader.go_to(end);
+        self.reader.parser.levels.leave();
+        value
+    }
+
+    #[inline]
+    fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.peel()? {
+            UNIT | NONE => visitor.visit_unit(),
+            _ => Err(self.unexpected(&visitor)),
+        }
+    }
+
+    #[inline]
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_unit(visitor)
+    }
+
+    #[inline]
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value> {
+        // serde_json's `RawValue` writes a struct, asks for a newtype, and takes only a map.
+        if name == "$serde_json::private::RawValue" {
+            return self.deserialize_map(visitor);
+        }
+        self.reader.parser.levels.enter()?;
+        let inner = Value { reader: self.reader, tag: self.tag, was_asked: self.was_asked };
+        let value = visitor.visit_newtype_struct(inner);
+        self.reader.parser.levels.leave();
+        value
+    }
+
+    #[inline]
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let Some(mut items) = self.items()? else { return Err(self.unexpected(&visitor)) };
+        let mut row = None;
+        if items.of_row.is_some_and(rows::collects::<V, V::Value>) {
+            // The visitor builds an empty vector, which then gets the numbers.
+            row = self.reader.parser.row(items)?;
+            items.count = 0;
+        }
+        let mut value = Elements::visit(self.reader, items, visitor)?;
+        if let Some(bytes) = row {
+            rows::fill(&mut value, bytes);
+        }
+        Ok(value)
+    }
+
+    #[inline]
+    fn deserialize_tuple<V: Visitor<'de>>(mut self, _: usize, visitor: V) -> Result<V::Value> {
+        match self.items()? {
+            Some(items) => Elements::visit(self.reader, items, visitor),
+            None => Err(self.unexpected(&visitor)),
+        }
+    }
+
+    #[inline]
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        count: usize,
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_tuple(count, visitor)
+    }
+
+    #[inline]
+    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let tag = self.peel()?;
+        let (count, names) = match tag {
+            MAP => (self.reader.parser.rest.count()?, None),
+            _ => match self.reader.parser.named(tag)?.and_then(Entries::of) {
+                Some((count, names)) => (count, Some(names)),
+                None => return Err(self.unexpected(&visitor)),
+            },
+        };
+        Entries::visit(self.reader, count, names, visitor)
+    }
+
+    #[inline]
+    fn deserialize_struct<V: Visitor<'de>>(
+        mut self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        let tag = self.peel()?;
+        let items = match self.reader.has_fields(tag, fields)? {
+            true => Some(Items { count: fields.len(), of_row: None, is_tuple: true }),
+            false => self.items()?,
+        };
+        match items {
+            Some(items) => Elements::visit(self.reader, items, visitor),
+            None => self.deserialize_map(visitor),
+        }
+    }
+
+    #[inline]
+    fn deserialize_enum<V: Visitor<'de>>(
+        mut self,
+        _: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        let tag = self.peel()?;
+        match Variant::of(self.reader, tag, variants)? {
+            Some(variant) => visitor.visit_enum(variant),
+            None => Err(self.unexpected(&visitor)),
+        }
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.reader.parser.walk(self.tag, &mut |_| ())?;
+        visitor.visit_unit()
+    }
+
+    #[inline]
+    fn is_human_readable(&self) -> bool {
+        self.was_asked.set(true);
+        self.reader.as_json
+    }
+}

@@ -1,0 +1,220 @@
+//! Gives a visitor the values inside of a sequence, a map, a struct or a variant.
+
+use std::marker::PhantomData;
+
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+
+use super::{Doubt, Reader, Value};
+use crate::payload::described::error::{Error, Result};
+use crate::payload::described::parse::{Cursor, Items, Layout, NAME};
+use crate::payload::described::{GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT, VARIANT};
+
+#[cold]
+fn left_over(count: usize) -> Error {
+    Error::of(&format_args!("the value has {count} more elements or fields than the type reads"))
+}
+
+pub(super) struct Elements<'a, 'de> {
+    reader: &'a mut Reader<'de>,
+    items: Items,
+}
+
+impl<'a, 'de> Elements<'a, 'de> {
+    #[inline]
+    pub(super) fn visit<V: Visitor<'de>>(
+        reader: &'a mut Reader<'de>,
+        items: Items,
+        visitor: V,
+    ) -> Result<V::Value> {
+        reader.parser.levels.enter()?;
+        let mut elements = Self { reader, items };
+        let value = visitor.visit_seq(&mut elements)?;
+        elements.reader.parser.levels.leave();
+        match elements.items.count {
+            0 => Ok(value),
+            left => Err(left_over(left)),
+        }
+    }
+}
+
+impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        let Some(left) = self.items.count.checked_sub(1) else { return Ok(None) };
+        self.items.count = left;
+        let tag = match self.items.of_row {
+            Some(tag) => tag,
+            None => self.reader.parser.tag()?,
+        };
+        self.reader.tagged(tag, seed).map(Some)
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.items.count)
+    }
+}
+
+pub(super) struct Entries<'a, 'de> {
+    reader: &'a mut Reader<'de>,
+    left: usize,
+    /// The keys, if they are names of fields.
+    names: Option<Cursor<'de>>,
+}
+
+impl<'a, 'de> Entries<'a, 'de> {
+    /// The count and names of a struct's fields. A variant with content is a map of one entry, as in serde_json.
+    pub(super) const fn of(layout: Layout<'de>) -> Option<(usize, Cursor<'de>)> {
+        match layout.kind {
+            UNIT_VARIANT => None,
+            VARIANT => Some((1, layout.names)),
+            _ => Some((layout.number as usize, layout.names)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn visit<V: Visitor<'de>>(
+        reader: &'a mut Reader<'de>,
+        left: usize,
+        names: Option<Cursor<'de>>,
+        visitor: V,
+    ) -> Result<V::Value> {
+        reader.parser.levels.enter()?;
+        let mut entries = Self { reader, left, names };
+        let value = visitor.visit_map(&mut entries)?;
+        entries.finish().map(|()| value)
+    }
+
+    /// The tag of the next key.
+    fn key(&mut self) -> Result<Option<Tag>> {
+        let parser = &mut self.reader.parser;
+        while let Some(left) = self.left.checked_sub(1) {
+            self.left = left;
+            let Some(names) = &mut self.names else { return parser.tag().map(Some) };
+            parser.name = names.string()?;
+            match parser.rest.0.strip_prefix(&[GAP as u8]) {
+                Some(rest) => parser.rest.0 = rest,
+                None => return Ok(Some(NAME)),
+            }
+        }
+        Ok(None)
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        self.reader.parser.levels.leave();
+        self.key()?.map_or(Ok(()), |_| Err(left_over(self.left + 1)))
+    }
+}
+
+impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        let Some(tag) = self.key()? else { return Ok(None) };
+        self.reader.is_key = true;
+        let key = self.reader.tagged(tag, seed);
+        self.reader.is_key = false;
+        key.map(Some)
+    }
+
+    #[inline]
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        self.reader.value(seed)
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.left)
+    }
+}
+
+pub(super) struct Variant<'a, 'de> {
+    reader: &'a mut Reader<'de>,
+    has_content: bool,
+}
+
+impl<'a, 'de> Variant<'a, 'de> {
+    /// The variant with this tag, if it is one. As in serde_json, a text or a map of one entry will do.
+    pub(super) fn of(
+        reader: &'a mut Reader<'de>,
+        tag: Tag,
+        variants: &[&str],
+    ) -> Result<Option<Self>> {
+        let parser = &mut reader.parser;
+        let (name, has_content) = match (tag, parser.named(tag)?) {
+            (_, Some(mut layout)) if !layout.is_struct() || layout.number == 1 => {
+                let name = layout.names.string()?;
+                // `#[serde(other)]` would take an unknown name without a word.
+                let is_it = |known: &&str| known.as_bytes() == name;
+                let in_its_place = variants.get(layout.number as usize);
+                if in_its_place.is_some_and(|known| !is_it(known)) && !variants.iter().any(is_it) {
+                    reader.doubt = Doubt::Renamed;
+                }
+                (name, layout.kind != UNIT_VARIANT)
+            }
+            (NAME, _) => (parser.name, false),
+            (TEXT, _) => (parser.rest.string()?, false),
+            (MAP, _) if let Some(rest) = parser.rest.0.strip_prefix(&[1, TEXT as u8]) => {
+                parser.rest.0 = rest;
+                (parser.rest.string()?, true)
+            }
+            _ => return Ok(None),
+        };
+        parser.name = name;
+        Ok(Some(Self { reader, has_content }))
+    }
+
+    #[inline]
+    fn content_tag(&mut self) -> Result<Tag> {
+        if self.has_content { self.reader.parser.tag() } else { Ok(UNIT) }
+    }
+}
+
+impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    #[inline]
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
+        Ok((self.reader.tagged(NAME, seed)?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn unit_variant(self) -> Result<()> {
+        if self.has_content { self.newtype_variant_seed(PhantomData) } else { Ok(()) }
+    }
+
+    #[inline]
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<S::Value> {
+        let tag = self.content_tag()?;
+        self.reader.parser.levels.enter()?;
+        let value = self.reader.tagged(tag, seed);
+        self.reader.parser.levels.leave();
+        value
+    }
+
+    #[inline]
+    fn tuple_variant<V: Visitor<'de>>(mut self, count: usize, visitor: V) -> Result<V::Value> {
+        let tag = self.content_tag()?;
+        Value::new(self.reader, tag).deserialize_tuple(count, visitor)
+    }
+
+    #[inline]
+    fn struct_variant<V: Visitor<'de>>(
+        mut self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        let tag = self.content_tag()?;
+        Value::new(self.reader, tag).deserialize_struct("", fields, visitor)
+    }
+}

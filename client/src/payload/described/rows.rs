@@ -1,0 +1,173 @@
+//! Moves vectors and slices of numbers ("rows") by one copy, wherever they are in a value.
+//!
+//! serde passes them number by number, and stable Rust cannot specialise. But a collection's type is known where it is written
+//! and read, so its `TypeId` tells the rows from the rest.
+#![expect(unsafe_code, reason = "casts a generic type to the type that it was found to be")]
+
+use std::any::{Any, TypeId, type_name};
+
+use allhands_store::room::room_for;
+use bytemuck::Pod;
+
+use super::{F32, F64, I8, I16, I32, I64, I128, ROW, Tag, U8, U16, U32, U64, U128, put_count};
+
+const _: () = assert!(cfg!(target_endian = "little"), "numbers are copied as they are in memory");
+
+/// Expands `$then!(type, tag)` for each type of number.
+macro_rules! each_number {
+    ($then:ident) => {
+        each_number!($then: u8 U8, f64 F64, f32 F32, u64 U64, usize U64, i64 I64, isize I64, u32 U32, i32 I32,
+            u16 U16, i16 I16, i8 I8, u128 U128, i128 I128)
+    };
+    ($then:ident: $($number:ident $tag:ident),*) => {{ $($then!($number, $tag);)* }};
+}
+
+/// The most bytes of a tag and a count.
+const HEAD_BYTES_MAX: usize = 11;
+
+/// The numbers of a vector or slice.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Row<'a> {
+    tag: Tag,
+    count: usize,
+    /// The name of their type.
+    pub(crate) number: &'static str,
+    pub(crate) bytes: &'a [u8],
+}
+
+impl<'a> Row<'a> {
+    /// The numbers of `collection`, if it is a vector of them, or a reference to such a vector or slice.
+    #[inline]
+    pub(super) fn of<C>(collection: &'a C) -> Option<Self> {
+        // SAFETY: the address and the id are those of the `C` that is borrowed for `'a`.
+        unsafe { Self::at(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
+    }
+
+    /// The same for a value whose type is erased.
+    pub(crate) fn of_any(value: &'a dyn Any) -> Option<Self> {
+        // SAFETY: the address and the id are those of the value that is borrowed for `'a`.
+        unsafe { Self::at(std::ptr::from_ref(value).cast(), value.type_id()) }
+    }
+
+    /// # Safety
+    /// `value` is borrowed for `'a`, and has the type `kind` but for its lifetimes.
+    #[inline]
+    unsafe fn at(value: *const (), kind: TypeId) -> Option<Self> {
+        macro_rules! find {
+            ($number:ident, $tag:ident) => {
+                find!($number, $tag: &Vec<$number>, &[$number], Vec<$number>)
+            };
+            ($number:ident, $tag:ident: $($collection:ty),*) => {$(
+                if kind == TypeId::of::<$collection>() {
+                    // SAFETY: that is its type. Its only lifetime is that of a shared reference, which outlives `'a`.
+                    let numbers: &'a $collection = unsafe { &*value.cast() };
+                    let (count, bytes) = (numbers.len(), bytemuck::cast_slice(numbers));
+                    return Some(Self { tag: $tag, count, number: stringify!($number), bytes });
+                }
+            )*};
+        }
+        each_number!(find);
+        None
+    }
+
+    pub(super) fn write(self, out: &mut Vec<u8>) {
+        out.reserve(HEAD_BYTES_MAX + self.bytes.len());
+        out.push((self.tag + ROW) as u8);
+        put_count(out, self.count);
+        out.extend_from_slice(self.bytes);
+    }
+
+    /// The encoding of a value that is only this row.
+    pub(crate) fn encoded(self) -> Vec<u8> {
+        let mut out = room_for(HEAD_BYTES_MAX + self.bytes.len());
+        self.write(&mut out);
+        out
+    }
+
+    /// The length of [`encoded`](Self::encoded).
+    pub(crate) fn encoded_length(self) -> usize {
+        1 + (self.count.max(1).ilog2() as usize / 7 + 1) + self.bytes.len()
+    }
+}
+
+/// Takes the numbers out of `value`, if it is a vector of them.
+pub(crate) fn take(value: &mut dyn Any) -> Option<Box<dyn Any + Send + Sync>> {
+    macro_rules! find {
+        ($number:ident, $tag:ident) => {
+            if let Some(vector) = value.downcast_mut::<Vec<$number>>() {
+                return Some(Box::new(std::mem::take(vector)));
+            }
+        };
+    }
+    each_number!(find);
+    None
+}
+
+/// Gives `write` the encoding of `value`, if it is a number. Returns whether it is. An optimised build decides that in advance.
+#[inline(always)]
+pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
+    macro_rules! find {
+        ($number:ident, $tag:ident) => {
+            if let Some(number) = value.downcast_ref::<$number>() {
+                let mut bytes = [$tag as u8; 1 + size_of::<$number>()];
+                bytes[1..].copy_from_slice(&number.to_le_bytes());
+                write(&bytes);
+                return true;
+            }
+        };
+    }
+    each_number!(find);
+    false
+}
+
+/// Whether `V` is serde's own visitor for a vector `T` of the numbers with this tag. Another visitor may do more than collect.
+#[inline]
+pub(super) fn collects<V, T>(tag: Tag) -> bool {
+    is_vector(typeid::of::<T>(), tag) && is_of_serde(type_name::<V>())
+}
+
+#[inline]
+fn is_vector(kind: TypeId, tag: Tag) -> bool {
+    macro_rules! find {
+        ($number:ident, $tag:ident) => {
+            if kind == TypeId::of::<Vec<$number>>() {
+                return tag == $tag;
+            }
+        };
+    }
+    each_number!(find);
+    false
+}
+
+#[inline]
+fn is_of_serde(visitor: &str) -> bool {
+    visitor.starts_with("serde_core::") || visitor.starts_with("serde::")
+}
+
+/// Sets `vector`, for which [`collects`] holds, to the numbers in `bytes`.
+#[inline]
+pub(super) fn fill<T>(vector: &mut T, bytes: &[u8]) {
+    // SAFETY: the address and the id are those of the `T` that is borrowed mutably.
+    unsafe { fill_at(std::ptr::from_mut(vector).cast(), typeid::of::<T>(), bytes) }
+}
+
+/// # Safety
+/// `vector` is borrowed mutably, and has the type `kind` but for its lifetimes.
+unsafe fn fill_at(vector: *mut (), kind: TypeId, bytes: &[u8]) {
+    macro_rules! find {
+        ($number:ident, $tag:ident) => {
+            if kind == TypeId::of::<Vec<$number>>() {
+                // SAFETY: that is its type, which has no lifetimes.
+                let vector: &mut Vec<$number> = unsafe { &mut *vector.cast() };
+                *vector = numbers(bytes);
+                return;
+            }
+        };
+    }
+    each_number!(find);
+}
+
+/// The bytes need not be aligned. The loop compiles to a copy, and writes each page once.
+fn numbers<N: Pod>(bytes: &[u8]) -> Vec<N> {
+    bytes.chunks_exact(size_of::<N>()).map(bytemuck::pod_read_unaligned).collect()
+}

@@ -1,0 +1,530 @@
+//! The serializer.
+
+use std::any::type_name;
+use std::cell::Cell;
+
+use serde::ser::{
+    Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
+    SerializeTupleStruct, SerializeTupleVariant, Serializer,
+};
+
+use super::depth::{self, Levels};
+use super::error::{Error, Result};
+use super::names::{Names, Path};
+use super::rows::Row;
+use super::{
+    BYTES, CHAR, ERR, F32, F64, FALSE, FAR_LAYOUT, GAP, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE,
+    OK, ROW, SEQUENCE, SOME, STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW, TWO_FORMS,
+    Tag, U8, U16, U32, U64, U128, UNIT, UNIT_VARIANT, VARIANT, put_count, width,
+};
+use crate::payload::locks;
+
+/// Fewer elements keep their tags: most short tuples mix types.
+const ROW_MIN: usize = 8;
+
+/// Appends `value` to `out`. After an error, `out` ends in garbage.
+#[inline]
+pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<()> {
+    encode_with(&|writer| writer.value(value), out)
+}
+
+type Write<'a> = &'a dyn Fn(&mut Writer<'_>) -> Result<()>;
+
+#[inline]
+fn encode_with(write: Write<'_>, out: &mut Vec<u8>) -> Result<()> {
+    let start = out.len();
+    match attempt(write, out, Levels::SHALLOW) {
+        Err(error) if error.is_too_deep() => depth::deeper(&mut |levels| {
+            out.truncate(start);
+            attempt(write, out, levels)
+        }),
+        written => written,
+    }
+}
+
+#[inline]
+fn attempt(write: Write<'_>, out: &mut Vec<u8>, levels: Levels) -> Result<()> {
+    let (names, was_asked) = (Names::new(), Cell::new(false));
+    let mut writer = Writer { out, names, levels, is_readable: false, was_asked };
+    let written = write(&mut writer);
+    if writer.levels.is_exceeded() {
+        return Err(Error::too_deep());
+    }
+    written?;
+    writer.names.write(writer.out)
+}
+
+struct Writer<'a> {
+    out: &'a mut Vec<u8>,
+    names: Names,
+    levels: Levels,
+    /// The answer to `is_human_readable`.
+    is_readable: bool,
+    /// Whether the `Serialize` that runs has asked, and was told `false`.
+    was_asked: Cell<bool>,
+}
+
+impl<'w> Writer<'w> {
+    #[inline]
+    fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        locks::look_at(type_name::<T>());
+        let (start, levels) = (self.out.len(), self.levels);
+        let outer = self.was_asked.replace(false);
+        let written = value.serialize(&mut *self);
+        match self.was_asked.replace(outer) {
+            false => written,
+            true => self.add_readable((start, levels), written, &|writer| value.serialize(writer)),
+        }
+    }
+
+    /// Adds the readable form to the compact one, which was `written` from `start` on. Tagged enums and flattened structs read
+    /// their content from a buffer that claims to be readable, and a writer cannot see that it is inside of one.
+    #[cold]
+    fn add_readable(
+        &mut self,
+        (start, levels): (usize, Levels),
+        written: Result<()>,
+        write: Write<'_>,
+    ) -> Result<()> {
+        if self.levels.is_exceeded() {
+            return written;
+        }
+        if written.is_err() {
+            self.out.truncate(start);
+        }
+        let middle = self.out.len();
+        (self.levels, self.is_readable) = (levels, true);
+        let readable = write(self);
+        self.is_readable = false;
+        if self.levels.is_exceeded() {
+            return readable;
+        }
+        self.levels = levels;
+        match (written, readable) {
+            (Ok(()), Ok(())) if self.out[start..middle] != self.out[middle..] => {
+                self.out.insert(start, TWO_FORMS as u8);
+            }
+            (Ok(()), _) => self.out.truncate(middle),
+            (Err(_), Ok(())) => {}
+            (Err(error), Err(_)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn inner<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.levels.enter()?;
+        self.value(value)?;
+        self.levels.leave();
+        Ok(())
+    }
+
+    #[inline]
+    fn tag(&mut self, tag: Tag) {
+        self.out.push(tag as u8);
+    }
+
+    #[inline]
+    fn string(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
+        self.tag(tag);
+        put_count(self.out, bytes.len());
+        self.out.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Sets the byte at `start` to the tag of a layout.
+    #[inline]
+    fn set_layout(&mut self, start: usize, layout: u32) {
+        match u8::try_from(LAYOUT + layout) {
+            Ok(tag) => self.out[start] = tag,
+            Err(_) => {
+                self.out[start] = FAR_LAYOUT as u8;
+                self.replace_count(start + 1..start + 1, layout as usize);
+            }
+        }
+    }
+
+    #[cold]
+    fn replace_count(&mut self, place: std::ops::Range<usize>, count: usize) {
+        match u8::try_from(count) {
+            Ok(count) if count < 0x80 && place.len() == 1 => self.out[place.start] = count,
+            _ => {
+                let mut bytes = Vec::new();
+                put_count(&mut bytes, count);
+                self.out.splice(place, bytes);
+            }
+        }
+    }
+
+    fn variant(&mut self, kind: u8, index: u32, name: &'static str) {
+        let path = self.names.step(Path::EMPTY, name);
+        let layout = self.names.layout(kind, index, path);
+        self.tag(LAYOUT);
+        self.set_layout(self.out.len() - 1, layout);
+    }
+
+    /// Begins a sequence, tuple or map. A type's word for its length is not trusted.
+    #[inline]
+    fn elements(&mut self, tag: Tag, claimed: usize) -> Result<Elements<'_, 'w>> {
+        self.levels.enter()?;
+        let start = self.out.len();
+        self.tag(tag);
+        put_count(self.out, claimed);
+        Ok(Elements { first: self.out.len(), writer: self, start, claimed, count: 0 })
+    }
+
+    #[inline]
+    fn fields(&mut self) -> Result<Fields<'_, 'w>> {
+        self.levels.enter()?;
+        let start = self.out.len();
+        self.tag(LAYOUT);
+        Ok(Fields { writer: self, start, path: Path::EMPTY, count: 0, kind: STRUCT })
+    }
+}
+
+macro_rules! numbers {
+    ($($method:ident: $type:ty => $tag:ident,)*) => {$(
+        #[inline]
+        fn $method(self, number: $type) -> Result<()> {
+            let mut bytes = [$tag as u8; 1 + size_of::<$type>()];
+            bytes[1..].copy_from_slice(&number.to_le_bytes());
+            self.out.extend_from_slice(&bytes);
+            Ok(())
+        }
+    )*};
+}
+
+impl<'a, 'w> Serializer for &'a mut Writer<'w> {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Elements<'a, 'w>;
+    type SerializeTuple = Elements<'a, 'w>;
+    type SerializeTupleStruct = Elements<'a, 'w>;
+    type SerializeTupleVariant = Elements<'a, 'w>;
+    type SerializeMap = Elements<'a, 'w>;
+    type SerializeStruct = Fields<'a, 'w>;
+    type SerializeStructVariant = Fields<'a, 'w>;
+
+    numbers! {
+        serialize_u8: u8 => U8, serialize_u16: u16 => U16, serialize_u32: u32 => U32,
+        serialize_u64: u64 => U64, serialize_u128: u128 => U128,
+        serialize_i8: i8 => I8, serialize_i16: i16 => I16, serialize_i32: i32 => I32,
+        serialize_i64: i64 => I64, serialize_i128: i128 => I128,
+        serialize_f32: f32 => F32, serialize_f64: f64 => F64,
+    }
+
+    #[inline]
+    fn serialize_bool(self, value: bool) -> Result<()> {
+        self.tag(if value { TRUE } else { FALSE });
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_char(self, value: char) -> Result<()> {
+        self.tag(CHAR);
+        self.out.extend_from_slice(&u32::from(value).to_le_bytes());
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_str(self, text: &str) -> Result<()> {
+        self.string(TEXT, text.as_bytes())
+    }
+
+    #[inline]
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<()> {
+        self.string(BYTES, bytes)
+    }
+
+    #[inline]
+    fn serialize_none(self) -> Result<()> {
+        self.tag(NONE);
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
+        self.tag(SOME);
+        self.inner(value)
+    }
+
+    #[inline]
+    fn serialize_unit(self) -> Result<()> {
+        self.tag(UNIT);
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_unit_struct(self, _: &'static str) -> Result<()> {
+        self.serialize_unit()
+    }
+
+    #[inline]
+    fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Result<()> {
+        self.variant(UNIT_VARIANT, index, name);
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> Result<()> {
+        self.inner(value)
+    }
+
+    #[inline]
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+        value: &T,
+    ) -> Result<()> {
+        match (index, name) {
+            (0, "Ok") => self.tag(OK),
+            (1, "Err") => self.tag(ERR),
+            _ => self.variant(VARIANT, index, name),
+        }
+        self.inner(value)
+    }
+
+    #[inline]
+    fn serialize_seq(self, count: Option<usize>) -> Result<Elements<'a, 'w>> {
+        self.elements(SEQUENCE, count.unwrap_or(0))
+    }
+
+    #[inline]
+    fn serialize_tuple(self, count: usize) -> Result<Elements<'a, 'w>> {
+        self.elements(TUPLE, count)
+    }
+
+    #[inline]
+    fn serialize_tuple_struct(self, _: &'static str, count: usize) -> Result<Elements<'a, 'w>> {
+        self.elements(TUPLE, count)
+    }
+
+    #[inline]
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+        count: usize,
+    ) -> Result<Elements<'a, 'w>> {
+        self.variant(VARIANT, index, name);
+        self.elements(TUPLE, count)
+    }
+
+    #[inline]
+    fn serialize_map(self, count: Option<usize>) -> Result<Elements<'a, 'w>> {
+        self.elements(MAP, count.unwrap_or(0))
+    }
+
+    #[inline]
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Fields<'a, 'w>> {
+        self.fields()
+    }
+
+    #[inline]
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+        _: usize,
+    ) -> Result<Fields<'a, 'w>> {
+        self.variant(VARIANT, index, name);
+        self.fields()
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, collection: I) -> Result<()> {
+        if let Some(row) = Row::of(&collection) {
+            row.write(self.out);
+            return Ok(());
+        }
+        let all = collection.into_iter();
+        let mut elements = self.elements(SEQUENCE, all.size_hint().0)?;
+        for element in all {
+            elements.add(&element)?;
+        }
+        elements.finish_as_row()
+    }
+
+    #[inline]
+    fn is_human_readable(&self) -> bool {
+        if !self.is_readable {
+            self.was_asked.set(true);
+        }
+        self.is_readable
+    }
+}
+
+/// Writes the elements of a sequence or tuple, or the entries of a map.
+struct Elements<'a, 'w> {
+    writer: &'a mut Writer<'w>,
+    /// The offsets of the tag and of the first element.
+    start: usize,
+    first: usize,
+    claimed: usize,
+    count: usize,
+}
+
+impl Elements<'_, '_> {
+    #[inline]
+    fn add<T: Serialize + ?Sized>(&mut self, element: &T) -> Result<()> {
+        self.count += 1;
+        self.writer.value(element)
+    }
+
+    #[inline]
+    fn finish(self) -> Result<()> {
+        if self.count != self.claimed {
+            self.writer.replace_count(self.start + 1..self.first, self.count);
+        }
+        self.writer.levels.leave();
+        Ok(())
+    }
+
+    #[inline]
+    fn finish_as_row(self) -> Result<()> {
+        if self.count >= ROW_MIN {
+            make_row(self.writer.out, self.start, self.first, self.count);
+        }
+        self.finish()
+    }
+}
+
+/// Removes the tags of the `count` elements from `first` on, if they are numbers of one type.
+fn make_row(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
+    fn pack<const WIDTH: usize>(elements: &mut [u8], count: usize) {
+        for at in 0..count {
+            let from = at * (1 + WIDTH) + 1;
+            elements.copy_within(from..from + WIDTH, at * WIDTH);
+        }
+    }
+    let elements = &mut out[first..];
+    let tag = elements[0];
+    let Some(width) = width(tag.into()) else { return };
+    if elements.len() != count * (1 + width)
+        || elements.iter().step_by(1 + width).any(|other| *other != tag)
+    {
+        return;
+    }
+    match width {
+        1 => pack::<1>(elements, count),
+        2 => pack::<2>(elements, count),
+        4 => pack::<4>(elements, count),
+        8 => pack::<8>(elements, count),
+        _ => pack::<16>(elements, count),
+    }
+    out.truncate(first + count * width);
+    out[start] = tag + if Tag::from(out[start]) == TUPLE { TUPLE_ROW } else { ROW } as u8;
+}
+
+macro_rules! elements {
+    ($($kind:ident.$method:ident,)*) => {$(
+        impl $kind for Elements<'_, '_> {
+            type Ok = ();
+            type Error = Error;
+
+            #[inline]
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+                self.add(value)
+            }
+
+            #[inline]
+            fn end(self) -> Result<()> {
+                self.finish_as_row()
+            }
+        }
+    )*};
+}
+
+elements! {
+    SerializeSeq.serialize_element,
+    SerializeTuple.serialize_element,
+    SerializeTupleStruct.serialize_field,
+    SerializeTupleVariant.serialize_field,
+}
+
+impl SerializeMap for Elements<'_, '_> {
+    type Ok = ();
+    type Error = Error;
+
+    #[inline]
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
+        self.add(key)
+    }
+
+    #[inline]
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.writer.value(value)
+    }
+
+    #[inline]
+    fn end(self) -> Result<()> {
+        self.finish()
+    }
+}
+
+/// Writes the fields of a struct.
+struct Fields<'a, 'w> {
+    writer: &'a mut Writer<'w>,
+    /// The offset of the tag, which is known only at the end.
+    start: usize,
+    path: Path,
+    count: u32,
+    kind: u8,
+}
+
+impl Fields<'_, '_> {
+    #[inline]
+    fn name(&mut self, name: &'static str) {
+        self.path = self.writer.names.step(self.path, name);
+        self.count += 1;
+    }
+
+    #[inline]
+    fn finish(self) -> Result<()> {
+        let layout = self.writer.names.layout(self.kind, self.count, self.path);
+        self.writer.set_layout(self.start, layout);
+        self.writer.levels.leave();
+        Ok(())
+    }
+}
+
+macro_rules! fields {
+    ($($kind:ident,)*) => {$(
+        impl $kind for Fields<'_, '_> {
+            type Ok = ();
+            type Error = Error;
+
+            #[inline]
+            fn serialize_field<T: Serialize + ?Sized>(
+                &mut self,
+                name: &'static str,
+                value: &T,
+            ) -> Result<()> {
+                self.name(name);
+                self.writer.value(value)
+            }
+
+            #[inline]
+            fn skip_field(&mut self, name: &'static str) -> Result<()> {
+                self.name(name);
+                self.kind = STRUCT_WITH_GAPS;
+                self.writer.tag(GAP);
+                Ok(())
+            }
+
+            #[inline]
+            fn end(self) -> Result<()> {
+                self.finish()
+            }
+        }
+    )*};
+}
+
+fields! { SerializeStruct, SerializeStructVariant, }

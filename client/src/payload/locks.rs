@@ -1,0 +1,115 @@
+//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only its content, so each task changes a copy.
+
+use std::cell::Cell;
+use std::sync::Once;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use allhands_session::notice::notice;
+
+/// The modules of the types with interior mutability that have serde's traits.
+const MODULES: [&str; 11] = [
+    "core::cell::",
+    "core::sync::atomic::",
+    "std::sync::",
+    "atomic::",
+    "atomic_float::",
+    "atomic_refcell::",
+    "arc_swap::",
+    "dashmap::",
+    "lock_api::",
+    "portable_atomic::",
+    "spin::",
+];
+
+/// What serde writes as its content, without a word to the serializer.
+const POINTERS: [&str; 7] = [
+    "&mut ",
+    "&",
+    "alloc::boxed::Box<",
+    "alloc::rc::Rc<",
+    "alloc::rc::Weak<",
+    "alloc::sync::Arc<",
+    "alloc::sync::Weak<",
+];
+
+/// The addresses of names of types that need no further look.
+static HARMLESS: [AtomicUsize; 512] = [const { AtomicUsize::new(0) }; 512];
+
+thread_local! {
+    static IS_SENDING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `write`, which writes an argument or a context.
+#[inline]
+pub(crate) fn sending<R>(write: impl FnOnce() -> R) -> R {
+    /// Restores the flag, even if a user's `Serialize` panics.
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            IS_SENDING.set(self.0);
+        }
+    }
+    let _restore = Restore(IS_SENDING.replace(true));
+    write()
+}
+
+/// Looks at the type of a value that is being written. This runs for every field, so it costs one comparison.
+#[inline]
+pub(super) fn look_at(type_name: &'static str) {
+    // Numbers have no path.
+    if type_name.len() > "usize".len() {
+        // One name may be the beginning of another.
+        let mark = type_name.as_ptr().addr() ^ type_name.len() << 48;
+        let slot = &HARMLESS[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
+        if slot.load(Ordering::Relaxed) != mark && is_harmless(type_name) {
+            slot.store(mark, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cold]
+fn is_harmless(type_name: &str) -> bool {
+    static WARNING: Once = Once::new();
+    if is_mutable(type_name) && !WARNING.is_completed() {
+        if !IS_SENDING.get() {
+            return false;
+        }
+        WARNING.call_once(|| {
+            notice(format_args!(
+                "a task gets a copy of `{}`, so what it changes in a lock, a cell or an atomic \
+                 never reaches the caller: return the values instead, or combine them with `reduce`",
+                type_name.trim_start_matches('&')
+            ));
+        });
+    }
+    true
+}
+
+fn is_mutable(mut name: &str) -> bool {
+    while let Some(inner) = POINTERS.iter().find_map(|pointer| name.strip_prefix(pointer)) {
+        name = inner;
+    }
+    MODULES.iter().any(|module| name.starts_with(module))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::any::type_name;
+    use std::cell::RefCell;
+    use std::marker::PhantomData;
+    use std::sync::atomic::AtomicBool;
+    use std::sync::{Arc, Mutex, RwLock};
+
+    use super::is_mutable;
+
+    struct Cell;
+
+    #[test]
+    fn locks_cells_and_atomics_are_recognised_behind_pointers() {
+        assert!(is_mutable(type_name::<&Arc<Mutex<Vec<u8>>>>()));
+        assert!(is_mutable(type_name::<Box<RwLock<u8>>>()));
+        assert!(is_mutable(type_name::<RefCell<u8>>()) && is_mutable(type_name::<AtomicBool>()));
+        assert!(!is_mutable(type_name::<Arc<Cell>>()), "a type of the user's");
+        assert!(!is_mutable(type_name::<PhantomData<Mutex<u8>>>()));
+    }
+}

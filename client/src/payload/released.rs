@@ -1,0 +1,117 @@
+//! The codecs of releases up to 0.1.1, whose cached results and detached jobs are still read: bincode, and CBOR for the values
+//! that bincode cannot hold. The few types of Python's extension use bincode still.
+
+pub(crate) mod shape;
+
+use std::any::type_name;
+
+use bincode::config::{Configuration, Fixint, LittleEndian, standard};
+use bincode::enc::write::Writer;
+use bincode::serde::decode_from_slice;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Codec, DecodeError, EncodeError};
+
+const CONFIG: Configuration<LittleEndian, Fixint> = standard().with_fixed_int_encoding();
+
+/// bincode allocates the length that the bytes claim for a string, unless it has a limit. That is a constant, so there are two
+/// classes. A limit is four times its class, because bincode counts a `char` as four bytes.
+const SHORT_BYTES_MAX: usize = 16 << 20;
+const LONG_BYTES_MAX: usize = u32::MAX as usize;
+
+struct Growing<'a>(&'a mut Vec<u8>);
+
+impl Writer for Growing<'_> {
+    #[inline(always)]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+/// Appends `value` in bincode. No call has another of these codecs.
+#[inline(never)]
+pub(super) fn encode<T: Serialize + ?Sized>(
+    codec: Codec,
+    value: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), EncodeError> {
+    debug_assert_eq!(codec, Codec::Bincode);
+    bincode::serde::encode_into_writer(value, Growing(out), CONFIG)
+        .map_err(|cause| not_written(type_name::<T>(), cause))
+}
+
+#[inline(never)]
+pub(super) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
+    if codec == Codec::Bincode {
+        return decode_bincode(bytes);
+    }
+    let mut rest = bytes;
+    let value = ciborium::from_reader(&mut rest);
+    let value = value.map_err(|cause| not_cbor(type_name::<T>(), cause))?;
+    all_read(type_name::<T>(), rest.len()).map(|()| value)
+}
+
+#[inline(never)]
+pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let read = match bytes.len() {
+        ..=SHORT_BYTES_MAX => {
+            decode_from_slice(bytes, CONFIG.with_limit::<{ 4 * SHORT_BYTES_MAX }>())
+        }
+        _ => decode_from_slice(bytes, CONFIG.with_limit::<{ 4 * LONG_BYTES_MAX }>()),
+    };
+    let (value, used) = read.map_err(|cause| not_bincode(type_name::<T>(), cause))?;
+    all_read(type_name::<T>(), bytes.len() - used).map(|()| value)
+}
+
+/// Whether the value is written as the same bytes again, in any order: a `HashMap` has a new one each time that it is read.
+pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
+    let (Ok(value), mut again) = (decode::<T>(codec, bytes), Vec::new()) else { return false };
+    let is_written = match codec {
+        Codec::Cbor => ciborium::into_writer(&value, &mut again).is_ok(),
+        _ => encode(codec, &value, &mut again).is_ok(),
+    };
+    is_written && counts(bytes) == counts(&again)
+}
+
+fn counts(bytes: &[u8]) -> [usize; 256] {
+    let mut counts = [0; 256];
+    bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+    counts
+}
+
+fn all_read(type_name: &'static str, left: usize) -> Result<(), DecodeError> {
+    match left {
+        0 => Ok(()),
+        _ => Err(DecodeError::new(type_name, &format_args!("{left} bytes are left over"))),
+    }
+}
+
+// The errors of both libraries print themselves as debug values.
+
+#[cold]
+fn not_written(type_name: &'static str, cause: bincode::error::EncodeError) -> EncodeError {
+    match cause {
+        bincode::error::EncodeError::OtherString(text) => EncodeError::new(type_name, &text),
+        other => EncodeError::new(type_name, &other),
+    }
+}
+
+#[cold]
+fn not_bincode(type_name: &'static str, cause: bincode::error::DecodeError) -> DecodeError {
+    use bincode::error::DecodeError as Bincode;
+    match cause {
+        Bincode::OtherString(text) => DecodeError::new(type_name, &text),
+        Bincode::UnexpectedEnd { .. } => DecodeError::new(type_name, &"unexpected end of data"),
+        other => DecodeError::new(type_name, &other),
+    }
+}
+
+#[cold]
+fn not_cbor(type_name: &'static str, cause: ciborium::de::Error<std::io::Error>) -> DecodeError {
+    match cause {
+        ciborium::de::Error::Semantic(_, text) => DecodeError::new(type_name, &text),
+        other => DecodeError::new(type_name, &other),
+    }
+}

@@ -1,0 +1,454 @@
+//! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in cache keys and in detached jobs.
+//!
+//! It is needed to find and check what they have stored, and must stay as it is. They ran the type's `Deserialize` against made-up
+//! values (zero, "", one element, each variant in turn), and noted what it asked for. A type may refuse those, as a date does,
+//! and hide its further parts. So this also finds out how far the digest can be trusted.
+
+use std::any::type_name;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::panic::{self, AssertUnwindSafe, catch_unwind};
+
+use serde::de::value::U32Deserializer;
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess,
+    SeqAccess, VariantAccess, Visitor,
+};
+
+use crate::source::Digest;
+
+/// Levels of nesting that are walked: a recursive type has no end.
+const DEPTH_MAX: u8 = 12;
+/// The most values in one walk. This ends the walk of a wide recursive type.
+const STEPS_MAX: u32 = 4096;
+/// The most walks of one type. Each walk takes the next variant of every enum.
+const WALKS_MAX: u32 = 64;
+
+/// What is known of a type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Shape {
+    pub(crate) digest: Digest,
+    /// Whether a result that those releases have stored under this digest is read rightly, or found not to fit.
+    pub(crate) is_sound: bool,
+    /// Whether the digest changes with every change of the type, so that a result under it need not be checked.
+    pub(crate) is_exact: bool,
+}
+
+/// The shape of `T`.
+#[cold]
+pub(crate) fn of<T: DeserializeOwned>() -> Shape {
+    look(&|probe| T::deserialize(probe).err())
+}
+
+fn look(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
+    let mut seen = Seen::default();
+    let (mut walks, mut walk, mut is_accepted) = (1, 0, true);
+    let _quiet = Quiet::begin();
+    while walk < walks {
+        let mut state = Walk { variant: walk, steps: 0, variants: 1, seen: &mut seen };
+        let probe = Probe { walk: &mut state, depth: 0, part: None };
+        match catch_unwind(AssertUnwindSafe(|| deserialize(probe))) {
+            Ok(None) => {}
+            // Such results are in CBOR, which names its fields.
+            Ok(Some(Stop::NeedsNames)) => {
+                let is_sound = !seen.has_null_in_option;
+                return Shape { digest: Digest(seen.digest), is_sound, is_exact: false };
+            }
+            Ok(Some(Stop::GivenUp)) | Err(_) => is_accepted = false,
+        }
+        walks = walks.max(state.variants).min(WALKS_MAX);
+        walk += 1;
+    }
+    let is_sound = seen.parts.is_subset(&seen.reached);
+    // The numbers of variants that `skip_deserializing` has shifted show only in a real value.
+    let is_exact = is_sound && is_accepted && !seen.has_enum;
+    Shape { digest: Digest(seen.digest), is_sound, is_exact }
+}
+
+thread_local! {
+    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Keeps panics over made-up values from the program's panic hook.
+struct Quiet(bool);
+
+impl Quiet {
+    fn begin() -> Self {
+        // The program may have set another hook since the last time. A thread that unwinds must not.
+        if !std::thread::panicking() {
+            let before = panic::take_hook();
+            panic::set_hook(Box::new(move |info| {
+                if !IS_QUIET.get() {
+                    before(info);
+                }
+            }));
+        }
+        Self(IS_QUIET.replace(true))
+    }
+}
+
+impl Drop for Quiet {
+    fn drop(&mut self) {
+        IS_QUIET.set(self.0);
+    }
+}
+
+/// A field, element or variant: the visitor of the whole, and its number there.
+type Part = (&'static str, usize);
+
+/// What all walks have seen.
+#[derive(Default)]
+struct Seen {
+    digest: u128,
+    /// The parts that the type has, and those that are in the digest.
+    parts: BTreeSet<Part>,
+    reached: BTreeSet<Part>,
+    /// Whether it has an enum other than `Result`.
+    has_enum: bool,
+    /// Whether it has an option of something that CBOR may write as it writes `None`.
+    has_null_in_option: bool,
+}
+
+struct Walk<'a> {
+    /// Which variant enums take in this walk.
+    variant: u32,
+    steps: u32,
+    /// The largest number of variants in an enum so far.
+    variants: u32,
+    seen: &'a mut Seen,
+}
+
+/// Why a walk ended early.
+#[derive(Debug, PartialEq)]
+enum Stop {
+    NeedsNames,
+    /// Too deep, too long, or the type refuses the made-up values.
+    GivenUp,
+}
+
+impl fmt::Display for Stop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "cannot discover the type's fields by deserializing dummy data: the type rejects the \
+             data, or is too complex",
+        )
+    }
+}
+
+impl std::error::Error for Stop {}
+
+impl serde::de::Error for Stop {
+    fn custom<T: fmt::Display>(_: T) -> Self {
+        Self::GivenUp
+    }
+}
+
+struct Probe<'a, 'w> {
+    walk: &'a mut Walk<'w>,
+    depth: u8,
+    /// What this value is of the one around it.
+    part: Option<Part>,
+}
+
+impl<'a, 'w> Probe<'a, 'w> {
+    /// Mixes a requested value into the digest: its kind, its name, and the names of its fields or variants.
+    fn saw(&mut self, kind: &str, name: &str, parts: &[&str]) {
+        let seen = &mut *self.walk.seen;
+        let own = Digest(seen.digest).bytes(kind.as_bytes()).bytes(name.as_bytes());
+        seen.digest = parts.iter().fold(own, |seen, part| seen.bytes(part.as_bytes())).0;
+        seen.reached.extend(self.part);
+    }
+
+    /// Notes that the value of the visitor `of` has `count` parts.
+    fn has_parts(&mut self, of: &'static str, count: usize) {
+        self.walk.seen.parts.extend((0..count).map(|number| (of, number)));
+    }
+
+    /// Notes that this value may be written as CBOR's null.
+    fn may_be_null(&mut self) {
+        let is_in_option = self.part.is_some_and(|(of, _)| of.contains("OptionVisitor<"));
+        self.walk.seen.has_null_in_option |= is_in_option;
+    }
+
+    /// Goes to the only part of the value of the visitor `of`.
+    fn enter(mut self, of: &'static str) -> Self {
+        self.has_parts(of, 1);
+        Self { depth: self.depth + 1, part: Some((of, 0)), ..self }
+    }
+
+    /// Begins a tuple of `count` elements, for a visitor `of` that has `parts`.
+    fn elements(
+        mut self,
+        of: &'static str,
+        parts: usize,
+        count: usize,
+    ) -> Result<Elements<'a, 'w>, Stop> {
+        self.has_parts(of, parts);
+        self.step()?;
+        self.saw("parts", "", &vec![""; count.min(usize::from(u8::MAX))]);
+        Ok(Elements { walk: self.walk, depth: self.depth + 1, left: count, next: (of, 0) })
+    }
+
+    fn step(&mut self) -> Result<(), Stop> {
+        self.walk.steps += 1;
+        if self.walk.steps > STEPS_MAX || self.depth > DEPTH_MAX {
+            return Err(Stop::GivenUp);
+        }
+        Ok(())
+    }
+
+    /// Whether to leave out optional values here, to end a recursion.
+    fn is_deep(&self) -> bool {
+        self.depth + 4 > DEPTH_MAX
+    }
+}
+
+macro_rules! answers {
+    ($($method:ident => $visit:ident($value:expr);)*) => {$(
+        fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
+            self.step()?;
+            self.saw(stringify!($visit), "", &[]);
+            visitor.$visit($value)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Probe<'_, '_> {
+    type Error = Stop;
+
+    answers! {
+        deserialize_bool => visit_bool(false);
+        deserialize_i8 => visit_i8(0);
+        deserialize_i16 => visit_i16(0);
+        deserialize_i32 => visit_i32(0);
+        deserialize_i64 => visit_i64(0);
+        deserialize_i128 => visit_i128(0);
+        deserialize_u8 => visit_u8(0);
+        deserialize_u16 => visit_u16(0);
+        deserialize_u32 => visit_u32(0);
+        deserialize_u64 => visit_u64(0);
+        deserialize_u128 => visit_u128(0);
+        deserialize_f32 => visit_f32(0.0);
+        deserialize_f64 => visit_f64(0.0);
+        deserialize_char => visit_char('0');
+        deserialize_str => visit_str("");
+        deserialize_string => visit_string(String::new());
+        deserialize_bytes => visit_bytes(&[]);
+        deserialize_byte_buf => visit_byte_buf(Vec::new());
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(mut self, _: V) -> Result<V::Value, Stop> {
+        if self.part.is_some_and(|(of, _)| of.contains("serde_json::value::Value>")) {
+            self.may_be_null();
+        }
+        Err(Stop::NeedsNames)
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
+        Err(Stop::NeedsNames)
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
+        Err(Stop::NeedsNames)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
+        self.step()?;
+        self.saw("option", "", &[]);
+        self.may_be_null();
+        let is_deep = self.is_deep();
+        let inner = self.enter(type_name::<V>());
+        if is_deep { visitor.visit_none() } else { visitor.visit_some(inner) }
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
+        self.saw("unit", "", &[]);
+        self.may_be_null();
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.saw("unit struct", name, &[]);
+        self.may_be_null();
+        visitor.visit_unit()
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.step()?;
+        self.saw("newtype struct", name, &[]);
+        visitor.visit_newtype_struct(self.enter(type_name::<V>()))
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
+        self.saw("sequence", "", &[]);
+        let count = usize::from(!self.is_deep());
+        visitor.visit_seq(self.elements(type_name::<V>(), 1, count)?)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
+        let (of, Self { walk, depth, part }) = (type_name::<V>(), self);
+        let elements = Probe { walk: &mut *walk, depth, part }.elements(of, len, len)?;
+        let value = visitor.visit_seq(elements)?;
+        // Aliases are among a struct's fields, and nobody asks for them.
+        walk.seen.reached.extend((0..len).map(|number| (of, number)));
+        Ok(value)
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.saw("tuple struct", name, &[]);
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
+        self.step()?;
+        self.saw("map", "", &[]);
+        let (of, left) = (type_name::<V>(), usize::from(!self.is_deep()));
+        self.has_parts(of, 2);
+        visitor.visit_map(Elements { walk: self.walk, depth: self.depth + 1, left, next: (of, 0) })
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.saw("struct", name, fields);
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.step()?;
+        self.saw("enum", name, variants);
+        self.has_parts(type_name::<V>(), variants.len());
+        self.walk.seen.has_enum |= name != "Result";
+        let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
+        self.walk.variants = self.walk.variants.max(count);
+        // All enums use the same index, so the number of walks is that of the largest enum.
+        let variant = self.walk.variant % count.max(1);
+        let part = Some((type_name::<V>(), variant as usize));
+        visitor.visit_enum(Choice { probe: Self { depth: self.depth + 1, part, ..self }, variant })
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// Elements of a sequence, fields of a struct, entries of a map.
+struct Elements<'a, 'w> {
+    walk: &'a mut Walk<'w>,
+    depth: u8,
+    left: usize,
+    next: Part,
+}
+
+impl<'w> Elements<'_, 'w> {
+    fn next(&mut self) -> Option<Probe<'_, 'w>> {
+        self.left = self.left.checked_sub(1)?;
+        Some(self.probe())
+    }
+
+    fn probe(&mut self) -> Probe<'_, 'w> {
+        let part = Some(self.next);
+        self.next.1 += 1;
+        Probe { walk: self.walk, depth: self.depth, part }
+    }
+}
+
+impl<'de> SeqAccess<'de> for Elements<'_, '_> {
+    type Error = Stop;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Stop> {
+        self.next().map(|probe| seed.deserialize(probe)).transpose()
+    }
+}
+
+impl<'de> MapAccess<'de> for Elements<'_, '_> {
+    type Error = Stop;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Stop> {
+        self.next().map(|probe| seed.deserialize(probe)).transpose()
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Stop> {
+        seed.deserialize(self.probe())
+    }
+}
+
+struct Choice<'a, 'w> {
+    probe: Probe<'a, 'w>,
+    variant: u32,
+}
+
+impl<'de, 'a, 'w> EnumAccess<'de> for Choice<'a, 'w> {
+    type Error = Stop;
+    type Variant = Probe<'a, 'w>;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        self,
+        seed: V,
+    ) -> Result<(V::Value, Self::Variant), Stop> {
+        let index: U32Deserializer<Stop> = self.variant.into_deserializer();
+        let variant = seed.deserialize(index);
+        if variant.is_err() {
+            // The list of variants has their aliases too.
+            self.probe.walk.seen.reached.extend(self.probe.part);
+        }
+        Ok((variant?, self.probe))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Probe<'_, '_> {
+    type Error = Stop;
+
+    fn unit_variant(self) -> Result<(), Stop> {
+        self.walk.seen.reached.extend(self.part);
+        Ok(())
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Stop> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        mut self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.saw("struct variant", "", fields);
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+}
+
+#[cfg(test)]
+mod tests;

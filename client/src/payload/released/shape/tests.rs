@@ -1,0 +1,73 @@
+//! Which shapes can be trusted.
+
+#![expect(dead_code, reason = "only the types are looked at")]
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use chrono::NaiveDate;
+use serde::Deserialize;
+
+use super::*;
+
+/// Whether the shape is sound, and whether it is exact.
+fn trust<T: DeserializeOwned>() -> (bool, bool) {
+    let shape = of::<T>();
+    (shape.is_sound, shape.is_exact)
+}
+
+#[derive(Deserialize)]
+struct List {
+    #[serde(alias = "number")]
+    value: u8,
+    next: Option<Box<Self>>,
+}
+
+#[derive(Deserialize)]
+enum Finding {
+    Nothing,
+    At(u32),
+}
+
+#[test]
+fn type_that_was_seen_whole_is_exact() {
+    assert_eq!(trust::<Result<Vec<(String, f64)>, String>>(), (true, true));
+    assert_eq!(trust::<(HashMap<String, Option<Option<char>>>, Duration, ())>(), (true, true));
+    assert_eq!(trust::<List>(), (true, true));
+}
+
+#[test]
+fn results_with_an_enum_a_refused_last_part_or_names_are_kept_but_checked() {
+    assert_eq!(trust::<Vec<Finding>>(), (true, false));
+    assert_eq!(trust::<(u32, NaiveDate)>(), (true, false));
+    assert_eq!(trust::<serde_json::Value>(), (true, false));
+}
+
+#[test]
+fn type_with_a_hidden_part_or_a_null_that_cbor_loses_is_not_sound() {
+    assert_eq!(trust::<(NaiveDate, u32)>(), (false, false));
+    assert_eq!(trust::<HashMap<NaiveDate, u32>>(), (false, false));
+    assert_eq!(trust::<Result<Finding, String>>(), (false, false));
+    assert_eq!(trust::<Option<serde_json::Value>>(), (false, false));
+}
+
+#[test]
+fn digest_changes_with_the_order_and_the_types_of_fields() {
+    macro_rules! digest_of {
+        ($($field:ident: $type:ty),*) => {{
+            #[derive(Deserialize)]
+            struct T { $($field: $type),* }
+            of::<Vec<T>>().digest
+        }};
+    }
+    let digests = [
+        digest_of!(a: u32, b: u32),
+        digest_of!(b: u32, a: u32),
+        digest_of!(a: u32, b: i32),
+        digest_of!(a: u32, b: Option<u32>),
+        digest_of!(a: u32, b: u32, c: u32),
+    ];
+    for (place, digest) in digests.iter().enumerate() {
+        assert!(!digests[..place].contains(digest), "number {place} repeats an earlier one");
+    }
+}
