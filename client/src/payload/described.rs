@@ -4,7 +4,7 @@
 //! encoding  value | table, if the value has a struct or a variant other than `Ok` and `Err`
 //! value     tag u8 | what the tag says
 //! table     layout... | their length: u8, or from 255 bytes on u32 and `ff`
-//! layout    kind u8 | count of fields, or index of the variant | name...
+//! layout    kind u8 | count of fields, or index of the variant | count of bytes | name...
 //! name      count of bytes | UTF-8
 //! ```
 //! Numbers are little-endian, and counts are LEB128. A newtype is written as its content. A struct or variant has the number of

@@ -34,7 +34,7 @@ fn digest_of(parser: &mut Parser<'_>, tag: Tag) -> Result<u64> {
         Part::Leaf(tag, bytes) => (tag, bytes).hash(&mut hasher),
         Part::Named(mut layout) => {
             for _ in 0..if layout.is_struct() { layout.number } else { 1 } {
-                layout.names.string()?.hash(&mut hasher);
+                layout.names.name()?.hash(&mut hasher);
             }
         }
         Part::Items(items) if !items.is_tuple => entry_size = 1,

@@ -1,150 +1,166 @@
 //! Builds the table of layouts while a value is written.
 //!
-//! serde names a struct's fields only as it writes them. So the layouts form a tree with a step for each name, and a struct
-//! that was seen before costs one comparison of addresses for each field.
+//! serde names a struct's fields only as it writes them. So the layouts form a tree with a step for each name. A thread keeps
+//! that tree from value to value, and a struct that it has seen before costs one comparison of addresses for each field.
 
-use smallvec::SmallVec;
+use std::cell::Cell;
+use std::collections::HashMap;
+
+use rustc_hash::FxBuildHasher;
 
 use super::error::{Error, Result};
 use super::{NAME_BYTES_MAX, put_count};
 
+/// The largest tree that a thread keeps. Only a type that leaks its names has more than its program's source.
+const STEPS_MAX: usize = 1 << 16;
+
 /// A place in the tree: the names of a struct so far.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Path(u32);
 
 impl Path {
     pub(super) const EMPTY: Self = Self(0);
 }
 
-/// Marks a missing link. The root is nobody's child or sibling.
-const NO_STEP: u32 = 0;
-
-#[derive(Debug, Clone, Copy)]
-struct Step {
-    name: &'static str,
-    parent: u32,
-    child: u32,
-    sibling: u32,
-    /// The latest layout that ends here, counted from 1.
-    layout: u32,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Layout {
-    kind: u8,
-    number: u32,
-    path: Path,
-    /// An earlier layout with the same names, counted from 1.
-    twin: u32,
-}
-
-/// The layouts of one value. A few small structs need no allocation.
 #[derive(Debug)]
+struct Step {
+    /// The path before this step, and the name that it adds.
+    from: (Path, &'static str),
+    /// The step that followed last time.
+    next: Option<(&'static str, Path)>,
+    /// The layout that ended here last time: its kind, its count or index, and its place in [`Names::layouts`].
+    end: Option<(u8, u32, u32)>,
+}
+
+#[derive(Debug)]
+struct Layout {
+    /// Its entry in a table.
+    bytes: Vec<u8>,
+    /// The last value that had it, and its number in that value's table.
+    used: (u64, u32),
+}
+
+/// The layouts that a thread has written, and the table of the current value.
+#[derive(Debug, Default)]
 pub(super) struct Names {
-    steps: SmallVec<[Step; 16]>,
-    layouts: SmallVec<[Layout; 4]>,
+    steps: Vec<Step>,
+    step_after: HashMap<(Path, &'static str), Path, FxBuildHasher>,
+    layouts: Vec<Layout>,
+    layout_at: HashMap<(Path, u8, u32), u32, FxBuildHasher>,
+    /// Counts the values.
+    value: u64,
+    table: Vec<u8>,
+    in_table: u32,
+}
+
+thread_local! {
+    static KEPT: Cell<Option<Box<Names>>> = const { Cell::new(None) };
 }
 
 impl Names {
+    /// Those of this thread, with an empty table. A value that is written meanwhile gets new ones.
     #[inline]
-    pub(super) fn new() -> Self {
-        Self { steps: SmallVec::new(), layouts: SmallVec::new() }
+    pub(super) fn take() -> Box<Self> {
+        let mut names = KEPT.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::new);
+        names.table.clear();
+        (names.value, names.in_table) = (names.value + 1, 0);
+        names
+    }
+
+    #[cold]
+    fn new() -> Box<Self> {
+        let root = Step { from: (Path::EMPTY, ""), next: None, end: None };
+        Box::new(Self { steps: vec![root], ..Self::default() })
+    }
+
+    /// Appends the table, if there are layouts, and keeps the tree for the thread's next value.
+    #[inline]
+    pub(super) fn finish(self: Box<Self>, out: &mut Vec<u8>) {
+        if !self.table.is_empty() {
+            out.extend_from_slice(&self.table);
+            let bytes = self.table.len();
+            if bytes >= usize::from(u8::MAX) {
+                out.extend_from_slice(&(bytes as u32).to_le_bytes());
+            }
+            out.push(u8::try_from(bytes).unwrap_or(u8::MAX));
+        }
+        if self.steps.len() <= STEPS_MAX {
+            // The thread may be ending.
+            _ = KEPT.try_with(|kept| kept.set(Some(self)));
+        }
     }
 
     /// `path` with one more name.
     #[inline]
     pub(super) fn step(&mut self, path: Path, name: &'static str) -> Path {
-        let steps = &self.steps[..];
-        if let Some(&Step { child, .. }) = steps.get(path.0 as usize)
-            && child != NO_STEP
-            && std::ptr::eq(steps[child as usize].name, name)
-        {
-            return Path(child);
+        match self.steps[path.0 as usize].next {
+            Some((last, next)) if std::ptr::eq(last, name) => next,
+            _ => self.find_step(path, name),
         }
-        self.find_or_add(path, name)
     }
 
-    fn find_or_add(&mut self, Path(parent): Path, name: &'static str) -> Path {
-        let new = Step { name, parent, child: NO_STEP, sibling: NO_STEP, layout: 0 };
-        if self.steps.is_empty() {
-            self.steps.push(new);
-        }
-        let steps = &mut self.steps[..];
-        let first = steps[parent as usize].child;
-        let mut at = first;
-        while at != NO_STEP {
-            let step = &steps[at as usize];
-            if std::ptr::eq(step.name, name) || step.name == name {
-                return Path(at);
-            }
-            at = step.sibling;
-        }
-        let added = steps.len() as u32;
-        steps[parent as usize].child = added;
-        self.steps.push(Step { sibling: first, ..new });
-        Path(added)
+    #[inline(never)]
+    fn find_step(&mut self, path: Path, name: &'static str) -> Path {
+        let next = *self.step_after.entry((path, name)).or_insert_with(|| {
+            self.steps.push(Step { from: (path, name), next: None, end: None });
+            Path(self.steps.len() as u32 - 1)
+        });
+        self.steps[path.0 as usize].next = Some((name, next));
+        next
     }
 
-    /// The number of the layout with the names in `path`. `number` is their count, or the index of a variant.
+    /// The number in the table of the layout with the names in `path`. `number` is their count, or the index of a variant.
     #[inline]
-    pub(super) fn layout(&mut self, kind: u8, number: u32, path: Path) -> u32 {
-        let latest = self.steps.get(path.0 as usize).map_or(0, |step| step.layout);
-        let mut at = latest;
-        while let Some(index) = at.checked_sub(1) {
-            let layout = &self.layouts[index as usize];
-            if layout.kind == kind && layout.number == number {
-                return index;
+    pub(super) fn layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
+        let place = match self.steps[path.0 as usize].end {
+            Some((of, with, place)) if (of, with) == (kind, number) => place,
+            _ => self.find_layout(kind, number, path)?,
+        };
+        let layout = &mut self.layouts[place as usize];
+        if layout.used.0 != self.value {
+            layout.used = (self.value, self.in_table);
+            self.in_table += 1;
+            self.table.extend_from_slice(&layout.bytes);
+        }
+        Ok(layout.used.1)
+    }
+
+    #[inline(never)]
+    fn find_layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
+        let place = match self.layout_at.get(&(path, kind, number)) {
+            Some(place) => *place,
+            None => {
+                let (place, bytes) = (self.layouts.len() as u32, self.entry(kind, number, path)?);
+                self.layouts.push(Layout { bytes, used: (0, 0) });
+                self.layout_at.insert((path, kind, number), place);
+                place
             }
-            at = layout.twin;
-        }
-        self.add_layout(Layout { kind, number, path, twin: latest })
+        };
+        self.steps[path.0 as usize].end = Some((kind, number, place));
+        Ok(place)
     }
 
-    fn add_layout(&mut self, layout: Layout) -> u32 {
-        if self.steps.is_empty() {
-            // A struct without fields ends at the root.
-            self.find_or_add(Path::EMPTY, "");
+    /// A layout's entry in a table.
+    fn entry(&self, kind: u8, number: u32, mut path: Path) -> Result<Vec<u8>> {
+        let mut backwards = Vec::new();
+        while path != Path::EMPTY {
+            let (before, name) = self.steps[path.0 as usize].from;
+            backwards.push(name);
+            path = before;
         }
-        self.layouts.push(layout);
-        let count = self.layouts.len() as u32;
-        self.steps[layout.path.0 as usize].layout = count;
-        count - 1
-    }
-
-    /// Appends the table, if there are layouts.
-    #[inline]
-    pub(super) fn write(&self, out: &mut Vec<u8>) -> Result<()> {
-        if self.layouts.is_empty() { Ok(()) } else { self.write_table(out) }
-    }
-
-    fn write_table(&self, out: &mut Vec<u8>) -> Result<()> {
-        let start = out.len();
-        for layout in &self.layouts {
-            out.push(layout.kind);
-            put_count(out, layout.number as usize);
-            write_names(&self.steps, layout.path.0, out)?;
+        let (mut names, mut entry) = (Vec::new(), vec![kind]);
+        for name in backwards.into_iter().rev() {
+            if name.len() > NAME_BYTES_MAX {
+                let what =
+                    format_args!("a field or variant has a name of over {NAME_BYTES_MAX} bytes");
+                return Err(Error::of(&what));
+            }
+            put_count(&mut names, name.len());
+            names.extend_from_slice(name.as_bytes());
         }
-        let bytes = out.len() - start;
-        if bytes >= usize::from(u8::MAX) {
-            out.extend_from_slice(&(bytes as u32).to_le_bytes());
-        }
-        out.push(u8::try_from(bytes).unwrap_or(u8::MAX));
-        Ok(())
+        put_count(&mut entry, number as usize);
+        put_count(&mut entry, names.len());
+        entry.append(&mut names);
+        Ok(entry)
     }
-}
-
-/// Appends the names from the root to the step `last`.
-fn write_names(steps: &[Step], last: u32, out: &mut Vec<u8>) -> Result<()> {
-    let Step { name, parent, .. } = steps[last as usize];
-    if last == NO_STEP {
-        return Ok(());
-    }
-    write_names(steps, parent, out)?;
-    if name.len() > NAME_BYTES_MAX {
-        let what = format_args!("the name of a field or variant has over {NAME_BYTES_MAX} bytes");
-        return Err(Error::of(&what));
-    }
-    put_count(out, name.len());
-    out.extend_from_slice(name.as_bytes());
-    Ok(())
 }

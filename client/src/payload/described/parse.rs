@@ -6,8 +6,8 @@ use super::depth::Levels;
 use super::error::{Error, Result};
 use super::{
     BYTES, CHAR, ERR, FALSE, FAR_LAYOUT, GAP, LAYOUT, MAP, NAME_BYTES_MAX, NONE, OK, ROW, SEQUENCE,
-    SOME, STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW, TWO_FORMS, Tag, UNIT,
-    UNIT_VARIANT, VARIANT, width,
+    SOME, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW, TWO_FORMS, Tag, UNIT, UNIT_VARIANT,
+    VARIANT, width,
 };
 
 /// The tag that the reader gives to [`Parser::name`]. No bytes have it.
@@ -30,7 +30,7 @@ impl<'de> Cursor<'de> {
         Ok(*array)
     }
 
-    #[inline]
+    #[inline(always)]
     fn number(&mut self) -> Result<usize> {
         match self.array()? {
             [small @ ..0x80] => Ok(small.into()),
@@ -38,6 +38,7 @@ impl<'de> Cursor<'de> {
         }
     }
 
+    #[inline(never)]
     fn large_number(&mut self, first: u8) -> Result<usize> {
         let mut number = usize::from(first & 0x7f);
         for shift in (7..56).step_by(7) {
@@ -62,6 +63,13 @@ impl<'de> Cursor<'de> {
     pub(super) fn string(&mut self) -> Result<&'de [u8]> {
         let count = self.number()?;
         self.take(count)
+    }
+
+    /// The next name of a layout.
+    #[inline]
+    pub(super) fn name(&mut self) -> Result<&'de [u8]> {
+        let name = self.string()?;
+        if name.len() <= NAME_BYTES_MAX { Ok(name) } else { Err(Error::damaged()) }
     }
 }
 
@@ -182,16 +190,9 @@ impl<'de> Parser<'de> {
         *rest = &rest[..start];
         while let Some(&kind) = table.0.split_off_first() {
             let number = u32::try_from(table.number()?).map_err(|_| Error::damaged())?;
-            let count = match kind {
-                STRUCT | STRUCT_WITH_GAPS => number,
-                UNIT_VARIANT | VARIANT => 1,
-                _ => return Err(Error::damaged()),
-            };
-            let names = table;
-            for _ in 0..count {
-                if table.string()?.len() > NAME_BYTES_MAX {
-                    return Err(Error::damaged());
-                }
+            let names = Cursor(table.string()?);
+            if kind > VARIANT || kind <= STRUCT_WITH_GAPS && number as usize > names.0.len() {
+                return Err(Error::damaged());
             }
             self.table.push(Layout { kind, number, names, same_as: None });
         }
@@ -288,7 +289,11 @@ impl<'de> Parser<'de> {
 
     /// Checks that all bytes were read.
     #[inline]
-    pub(super) fn finish(&self) -> Result<()> {
+    pub(super) fn finish(&mut self) -> Result<()> {
+        if !self.rest.0.is_empty() && self.table.is_empty() {
+            // The writer may have taken back the only part that has a layout.
+            self.layout(LAYOUT)?;
+        }
         if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) }
     }
 }

@@ -6,7 +6,7 @@
 mod access;
 mod any;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use serde::de::{DeserializeSeed, Deserializer, Expected, Visitor};
 
@@ -17,7 +17,7 @@ use super::parse::{Cursor, Items, Layout, NAME, Parser};
 use super::reading::Reading;
 use super::{
     BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE, SOME, STRUCT, TEXT,
-    TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows,
+    TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows, width,
 };
 
 /// Why a value that was read without an error may still not be the one that was written.
@@ -35,6 +35,8 @@ pub(super) struct Reader<'de> {
     parser: Parser<'de>,
     /// Whether to read as serde_json would.
     as_json: bool,
+    /// Whether all get the readable form.
+    is_readable: bool,
     /// Whether serde's buffers get the compact form too.
     is_compact: bool,
     /// Whether the key of a map is being read. serde_json has only texts there, so a text may be a number and a number a text.
@@ -46,9 +48,11 @@ impl<'de> Reader<'de> {
     #[inline]
     pub(super) fn new(bytes: &'de [u8], levels: Levels, reading: Reading) -> Self {
         let (as_json, is_compact) = (reading == Reading::Json, reading == Reading::Compact);
+        let is_readable = as_json || reading == Reading::Readable;
         Self {
             parser: Parser::new(bytes, levels),
             as_json,
+            is_readable,
             is_compact,
             is_key: false,
             doubt: Doubt::None,
@@ -57,7 +61,7 @@ impl<'de> Reader<'de> {
 
     /// Ends the reading of a whole encoding, which has come to `done`.
     #[inline]
-    pub(super) fn finish(&self, done: Result<()>) -> Result<Doubt> {
+    pub(super) fn finish(&mut self, done: Result<()>) -> Result<Doubt> {
         if self.parser.levels.is_exceeded() {
             return Err(Error::too_deep());
         }
@@ -73,7 +77,7 @@ impl<'de> Reader<'de> {
     }
 
     /// Reads the value whose tag was taken already.
-    #[inline]
+    #[inline(always)]
     fn tagged<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
         let end = self.end_of_forms(tag)?;
         let value = seed.deserialize(Value::new(self, tag));
@@ -134,22 +138,50 @@ impl<'de> Reader<'de> {
         if kind != STRUCT || number as usize > fields.len() {
             return Ok(false);
         }
-        let mut written = names;
-        let mut is_next =
-            |field: &&str| written.string().is_ok_and(|name| name == field.as_bytes());
-        if number as usize == fields.len() && fields.iter().all(&mut is_next) {
+        if number as usize == fields.len() && are_names_of(names, fields) {
             layout.same_as = Some(fields).filter(|_| !self.as_json);
             return Ok(!self.as_json);
         }
         let mut written = names;
         for _ in 0..number {
-            let name = written.string()?;
+            let name = written.name()?;
             if !fields.iter().any(|field| field.as_bytes() == name) {
                 self.doubt = Doubt::Renamed;
             }
         }
         Ok(false)
     }
+}
+
+/// A list of fields, with the names of a layout that were found to be the same.
+type Match = (&'static [&'static str], Vec<u8>);
+
+thread_local! {
+    /// This thread's latest matches. A million small values have the same few.
+    static MATCHES: RefCell<[Match; 16]> = const { RefCell::new([const { (&[], Vec::new()) }; 16]) };
+}
+
+/// Whether `names` are just `fields`, in their order.
+fn are_names_of(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
+    let compare = || {
+        let mut rest = names;
+        fields.iter().all(|field| rest.name().is_ok_and(|name| name == field.as_bytes()))
+    };
+    let recall = |matches: &RefCell<[Match; 16]>| {
+        let place = fields.as_ptr().addr() / size_of::<&str>() % 16;
+        let (known, bytes) = &mut matches.borrow_mut()[place];
+        if std::ptr::eq(*known, fields) && bytes == names.0 {
+            return true;
+        }
+        let is_same = compare();
+        if is_same {
+            *known = fields;
+            names.0.clone_into(bytes);
+        }
+        is_same
+    };
+    // The thread may be ending.
+    MATCHES.try_with(recall).unwrap_or_else(|_| compare())
 }
 
 /// The deserializer of one value.
@@ -210,7 +242,11 @@ impl<'a, 'de> Value<'a, 'de> {
 #[cold]
 fn peeled(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
     while matches!(tag, SOME | TWO_FORMS) {
-        tag = if tag == SOME { reader.parser.tag()? } else { reader.form(tag, reader.as_json)? };
+        tag = if tag == SOME {
+            reader.parser.tag()?
+        } else {
+            reader.form(tag, reader.is_readable)?
+        };
     }
     Ok(tag)
 }
@@ -287,7 +323,9 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     fn deserialize_identifier<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         match self.text()? {
             Some(text) => visitor.visit_borrowed_str(text),
-            None => self.number(visitor),
+            None if width(self.tag).is_some() => self.number(visitor),
+            // The tag of an adjacently tagged enum is written as a variant.
+            None => visitor.visit_string(any::as_text(self.reader, self.tag)?),
         }
     }
 
@@ -310,7 +348,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         if self.tag == TWO_FORMS {
-            self.tag = self.reader.form(self.tag, self.reader.as_json)?;
+            self.tag = self.reader.form(self.tag, self.reader.is_readable)?;
         }
         let tag = match self.tag {
             NONE | UNIT => return visitor.visit_none(),
@@ -446,6 +484,6 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     #[inline]
     fn is_human_readable(&self) -> bool {
         self.was_asked.set(true);
-        self.reader.as_json
+        self.reader.is_readable
     }
 }

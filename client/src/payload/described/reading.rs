@@ -29,6 +29,8 @@ pub enum Reading {
     Usual,
     /// The same, but all get the compact form.
     Compact,
+    /// The same, but all get the readable form.
+    Readable,
     /// As serde_json would: structs as maps, in the readable form, with one kind of nothing.
     Json,
     /// By bincode, so by places.
@@ -161,14 +163,15 @@ fn settle(
         echo.and_then(|echo| echo(bytes, Some(*reading)))
             .is_some_and(|again| is_same(bytes, &again))
     };
-    let all = [Reading::Usual, Reading::Json, Reading::Compact, Reading::Bincode];
+    let all =
+        [Reading::Usual, Reading::Readable, Reading::Compact, Reading::Json, Reading::Bincode];
     let doubt = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(Reading::Usual), _) => return Ok(()),
         (Some(other), _) => return read_as(bytes, other, read).map(drop),
         // The type itself loses something, as with `skip_deserializing`. Names are the safe way then.
         (None, Ok(doubt)) => doubt,
-        (None, Err(error)) => read_as(bytes, Reading::Json, read)
-            .or_else(|_| read_as(bytes, Reading::Compact, read))
+        (None, Err(error)) => read_as(bytes, Reading::Compact, read)
+            .or_else(|_| read_as(bytes, Reading::Json, read))
             .map_err(|_| error)?,
     };
     match doubt {

@@ -48,13 +48,13 @@ fn encoding_matches_golden_bytes() {
     assert_eq!(bytes(&(7u16, "ab", Some(()))), b"\x09\x03\x11\x07\0\x06\x02ab\x04\0");
     assert_eq!(bytes(&Ok::<_, ()>(vec![1u16, 2])), b"\x0b\x21\x02\x01\0\x02\0");
     let shapes = [Shape::Dot, Shape::At(Point { x: 1, y: None }), Shape::Dot];
-    let table = b"\x02\0\x03Dot\x03\x01\x02At\x01\x02\x01x\x01y\x11";
+    let table = b"\x02\0\x04\x03Dot\x03\x01\x03\x02At\x01\x02\x04\x01x\x01y\x14";
     assert_eq!(bytes(&shapes[..]), [&b"\x08\x03\x40\x41\x42\x10\x01\x0d\x40"[..], table].concat());
 }
 
 #[test]
 fn names_are_written_once_and_numbers_without_tags() {
-    assert_eq!(bytes(&vec![Point { x: 1, y: Some(true) }; 100]).len(), 2 + 100 * 5 + 7);
+    assert_eq!(bytes(&vec![Point { x: 1, y: Some(true) }; 100]).len(), 2 + 100 * 5 + 8);
     assert_eq!(bytes(&(0..100u32).collect::<VecDeque<_>>()).len(), 2 + 400);
     assert_eq!(bytes(&[1.5f64; 20]).len(), 2 + 160);
     arrives(((0..100u32).collect::<HashSet<_>>(), [1.5f64; 20], vec![vec![7i16; 300], vec![]]));
@@ -107,6 +107,19 @@ fn type_with_two_forms_arrives_in_the_one_that_loses_nothing() {
     arrives(Tagged::Only { inner: size });
     assert!(has_more_than_its_compact_form(&bytes(&scoped), echo::<SocketAddr>));
     assert!(!has_more_than_its_compact_form(&bytes(&size), echo::<ByteSize>));
+}
+
+#[test]
+fn tagged_enums_need_no_second_reading() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "t", content = "c")]
+    enum Adjacent {
+        Unit,
+        Struct { inner: Tagged<Option<Option<IpAddr>>> },
+    }
+    let only = |inner| Adjacent::Struct { inner: Tagged::Only { inner: Some(inner) } };
+    let written = bytes(&[Adjacent::Unit, only(None), only(Some([10, 0, 0, 1].into()))]);
+    assert_eq!(echo::<[Adjacent; 3]>(&written, Some(reading::Reading::Usual)), Some(written));
 }
 
 #[test]

@@ -44,19 +44,20 @@ fn encode_with(write: Write<'_>, out: &mut Vec<u8>) -> Result<()> {
 
 #[inline]
 fn attempt(write: Write<'_>, out: &mut Vec<u8>, levels: Levels) -> Result<()> {
-    let (names, was_asked) = (Names::new(), Cell::new(false));
+    let (names, was_asked) = (Names::take(), Cell::new(false));
     let mut writer = Writer { out, names, levels, is_readable: false, was_asked };
     let written = write(&mut writer);
     if writer.levels.is_exceeded() {
         return Err(Error::too_deep());
     }
     written?;
-    writer.names.write(writer.out)
+    writer.names.finish(writer.out);
+    Ok(())
 }
 
 struct Writer<'a> {
     out: &'a mut Vec<u8>,
-    names: Names,
+    names: Box<Names>,
     levels: Levels,
     /// The answer to `is_human_readable`.
     is_readable: bool,
@@ -65,7 +66,7 @@ struct Writer<'a> {
 }
 
 impl<'w> Writer<'w> {
-    #[inline]
+    #[inline(always)]
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         locks::look_at(type_name::<T>());
         let (start, levels) = (self.out.len(), self.levels);
@@ -156,11 +157,12 @@ impl<'w> Writer<'w> {
         }
     }
 
-    fn variant(&mut self, kind: u8, index: u32, name: &'static str) {
+    fn variant(&mut self, kind: u8, index: u32, name: &'static str) -> Result<()> {
         let path = self.names.step(Path::EMPTY, name);
-        let layout = self.names.layout(kind, index, path);
+        let layout = self.names.layout(kind, index, path)?;
         self.tag(LAYOUT);
         self.set_layout(self.out.len() - 1, layout);
+        Ok(())
     }
 
     /// Begins a sequence, tuple or map. A type's word for its length is not trusted.
@@ -261,8 +263,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
 
     #[inline]
     fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Result<()> {
-        self.variant(UNIT_VARIANT, index, name);
-        Ok(())
+        self.variant(UNIT_VARIANT, index, name)
     }
 
     #[inline]
@@ -285,7 +286,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         match (index, name) {
             (0, "Ok") => self.tag(OK),
             (1, "Err") => self.tag(ERR),
-            _ => self.variant(VARIANT, index, name),
+            _ => self.variant(VARIANT, index, name)?,
         }
         self.inner(value)
     }
@@ -313,7 +314,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         name: &'static str,
         count: usize,
     ) -> Result<Elements<'a, 'w>> {
-        self.variant(VARIANT, index, name);
+        self.variant(VARIANT, index, name)?;
         self.elements(TUPLE, count)
     }
 
@@ -335,7 +336,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         name: &'static str,
         _: usize,
     ) -> Result<Fields<'a, 'w>> {
-        self.variant(VARIANT, index, name);
+        self.variant(VARIANT, index, name)?;
         self.fields()
     }
 
@@ -488,7 +489,7 @@ impl Fields<'_, '_> {
 
     #[inline]
     fn finish(self) -> Result<()> {
-        let layout = self.writer.names.layout(self.kind, self.count, self.path);
+        let layout = self.writer.names.layout(self.kind, self.count, self.path)?;
         self.writer.set_layout(self.start, layout);
         self.writer.levels.leave();
         Ok(())

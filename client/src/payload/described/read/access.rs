@@ -95,7 +95,7 @@ impl<'a, 'de> Entries<'a, 'de> {
         while let Some(left) = self.left.checked_sub(1) {
             self.left = left;
             let Some(names) = &mut self.names else { return parser.tag().map(Some) };
-            parser.name = names.string()?;
+            parser.name = names.name()?;
             match parser.rest.0.strip_prefix(&[GAP as u8]) {
                 Some(rest) => parser.rest.0 = rest,
                 None => return Ok(Some(NAME)),
@@ -148,7 +148,7 @@ impl<'a, 'de> Variant<'a, 'de> {
         let parser = &mut reader.parser;
         let (name, has_content) = match (tag, parser.named(tag)?) {
             (_, Some(mut layout)) if !layout.is_struct() || layout.number == 1 => {
-                let name = layout.names.string()?;
+                let name = layout.names.name()?;
                 // `#[serde(other)]` would take an unknown name without a word.
                 let is_it = |known: &&str| known.as_bytes() == name;
                 let in_its_place = variants.get(layout.number as usize);

@@ -69,7 +69,7 @@ pub(super) fn as_text(reader: &mut Reader<'_>, tag: Tag) -> Result<String> {
     let text = match part {
         Part::Leaf(CHAR, bytes) => Some(letter(Cursor(bytes).array()?)?.to_string()),
         Part::Named(mut layout) if layout.kind == UNIT_VARIANT => {
-            Some(utf8(layout.names.string()?)?.to_owned())
+            Some(utf8(layout.names.name()?)?.to_owned())
         }
         Part::Leaf(tag, bytes) if reader.as_json && reader.is_key => match Number::of(tag, bytes) {
             Some(Number::Unsigned(number)) => Some(number.to_string()),
@@ -122,7 +122,7 @@ impl<'de> Value<'_, 'de> {
         if as_json {
             self.peel()?;
         } else if self.tag == TWO_FORMS {
-            self.tag = self.reader.form(self.tag, !is_compact)?;
+            self.tag = self.reader.form(self.tag, self.reader.is_readable || !is_compact)?;
         }
         match self.tag {
             UNIT => visitor.visit_unit(),
