@@ -296,6 +296,8 @@ impl Service {
                 }
             }
             Request::Count { owner, now_ms, responder } => {
+                // A resumed run asks this before it makes its first call.
+                self.recover_spools(None);
                 self.finish();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
                 let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);

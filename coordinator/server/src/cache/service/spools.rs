@@ -38,7 +38,7 @@ impl Service {
 
     /// Writes the results that killed programs have left in their spools, and removes those. Also reads other programs' spools of
     /// the `wanted` run: a forked child may hold the lock of a program that is dead.
-    fn recover_spools(&mut self, wanted: Option<&Caching>) {
+    pub(super) fn recover_spools(&mut self, wanted: Option<&Caching>) {
         let Some(table) = self.table() else { return };
         for (batch, spool) in Spool::all(&self.config.directory) {
             let Some((owner, caching)) = spool.batch() else { continue };
