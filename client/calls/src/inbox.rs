@@ -6,6 +6,7 @@
 mod arguments;
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
@@ -25,6 +26,9 @@ pub struct Inbox {
     bell: Condvar,
     rules: Rules,
     call: CallNumber,
+    /// Outcomes have arrived since the caller last asked. It asks for each task, so this is outside the lock.
+    has_news: AtomicBool,
+    leaves_long: AtomicBool,
 }
 
 /// The number of the first batch that was opened for a call. All batches with this number share one `n_jobs`.
@@ -95,7 +99,23 @@ pub enum Wanted {
 
 impl Inbox {
     pub fn new(rules: Rules, call: CallNumber) -> Self {
-        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call }
+        let (has_news, leaves_long) = Default::default();
+        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call, has_news, leaves_long }
+    }
+
+    /// Whether outcomes have arrived since the last call.
+    #[inline]
+    pub fn take_news(&self) -> bool {
+        self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::Relaxed)
+    }
+
+    /// Has long results stay with their workers, like arrays: the caller only passes them on.
+    pub fn leave_long(&self) {
+        self.leaves_long.store(true, Ordering::Relaxed);
+    }
+
+    pub fn leaves_long(&self) -> bool {
+        self.leaves_long.load(Ordering::Relaxed)
     }
 
     /// What other calls need to count towards the same `n_jobs`.
@@ -195,6 +215,7 @@ impl Inbox {
         mail.failures += failures;
         mail.arrived_bytes += outcomes.weight();
         mail.arrived.push_back(Arrived { part, range, outcomes, arguments });
+        self.has_news.store(true, Ordering::Relaxed);
         mail
     }
 

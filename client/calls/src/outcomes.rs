@@ -75,6 +75,12 @@ impl Outcomes {
         Self { named, ..self }
     }
 
+    /// The long result in `row` as an array, if it was left with its worker.
+    pub fn left(&self, row: u32) -> Option<&Arc<Mapping>> {
+        let content = result_of(&self.segment, row)?.content();
+        self.named.iter().find(|mapping| mapping.content() == content)
+    }
+
     /// Runs `read`, which decodes some of its values.
     #[inline]
     pub fn reading<R>(&self, read: impl FnOnce() -> R) -> R {

@@ -42,7 +42,9 @@ impl Shell {
             let maker = Maker { worker: names.worker, batch, task: task.index };
             // The long result of an execution passes between tasks like an array.
             let is_kept = || self.data.data_plane().is_some() && self.session.has_submitted(batch);
-            let long = result_of(&segment, row).filter(|_| is_kept());
+            // A task that gets only the result could not find the arrays in it.
+            let is_left = || self.leaves_long(batch) && names.contents.is_empty();
+            let long = result_of(&segment, row).filter(|_| is_kept() || is_left());
             let made_any = long.is_some() || names.contents.iter().any(|(_, made)| *made);
             let lineage = match made_any && !names.has_called {
                 true => self.lineage_of(task).map(Arc::new),
@@ -121,6 +123,12 @@ impl Shell {
             lineage,
             Arc::clone(data_plane),
         )))))
+    }
+
+    /// Whether the caller of `batch` takes its long results as arrays.
+    pub(super) fn leaves_long(&self, batch: BatchId) -> bool {
+        let opened = self.batches.get(&batch);
+        matches!(opened, Some(Opened::Call(call)) if call.outbox.inbox.leaves_long())
     }
 
     /// How many workers keep the arrays that a task has left.

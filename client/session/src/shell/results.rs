@@ -49,7 +49,10 @@ impl Shell {
         if !called {
             return self.session.detached.came(batch, range, segment, named);
         }
-        let names = Outcomes::names(&segment);
+        let mut names = Outcomes::names(&segment);
+        if self.leaves_long(batch) {
+            names.retain(|long| !named.iter().any(|left| left.content() == long.content()));
+        }
         if !names.is_empty() || !named.is_empty() {
             self.naming.insert(batch);
         }
