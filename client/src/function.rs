@@ -2,12 +2,13 @@
 //!
 //! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound
 //! by nothing but `Fn`, [`Args`] and [`Arg`] judge each argument, [`Ret`] the result, and
-//! [`NoCapture`] what a closure holds. `A` and `K` are markers that inference finds.
+//! [`CapturesNothing`] what a closure holds. `A` and `K` are markers that inference finds.
 
 pub(crate) mod call;
 pub(crate) mod delayed;
 pub(crate) mod entry;
 pub(crate) mod into_arg;
+pub(crate) mod items;
 pub(crate) mod judge;
 pub(crate) mod registry;
 
@@ -15,8 +16,8 @@ use std::error::Error;
 use std::future::Future;
 use std::ops::Deref;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use self::delayed::Delayed;
 use self::entry::NotATask;
@@ -51,22 +52,45 @@ pub trait Function<A> {
     #[doc(hidden)]
     fn into_call<K>(self) -> Self::Call<<Self::Ret as Ret<K>>::Value>
     where
-        Self: NoCapture,
+        Self: CapturesNothing,
         A: Args,
         Self::Ret: Ret<K>;
 }
 
 /// A function that holds no data, and so can be re-created in another process.
+///
+/// It need not be `'static`: that bound would make the compiler suggest `move` for a borrowed
+/// variable, which does not help.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` captures its environment: a task cannot, because it runs in another process",
     label = "captures a variable",
-    note = "pass what the closure needs as an argument, or share it with `map_with(context, \
-         items, f)`"
+    note = "pass what the closure needs as an argument, or share it with all tasks: \
+         `parallel.with(&value).map(items, |value, item| …)`"
 )]
-pub trait NoCapture: Copy + Send + Sync + 'static {}
+pub trait CapturesNothing: Copy + Send + Sync {
+    /// Fails the build if the function holds data. The error points at the call that names this first.
+    #[doc(hidden)]
+    const CHECKED: () = assert!(
+        size_of::<Self>() == 0,
+        "this closure captures a variable, or is a function pointer. A task runs in another \
+         process, so `move` does not help: pass what it needs as an argument, or share it with all \
+         tasks: `parallel.with(&value).map(items, |value, item| …)`"
+    );
+}
 
 #[diagnostic::do_not_recommend]
-impl<F: Copy + Send + Sync + 'static> NoCapture for F {}
+impl<F: Copy + Send + Sync> CapturesNothing for F {}
+
+/// A function that [captures nothing](CapturesNothing), and is `'static`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` captures its environment: a task cannot, because it runs in another process",
+    label = "captures a variable",
+    note = "pass what the closure needs as an argument"
+)]
+pub trait NoCapture: CapturesNothing + 'static {}
+
+#[diagnostic::do_not_recommend]
+impl<F: CapturesNothing + 'static> NoCapture for F {}
 
 /// All arguments of a function, as a tuple.
 pub trait Args: Sized {
@@ -157,8 +181,20 @@ pub enum Holding {}
 #[derive(Debug)]
 pub struct Async<K>(std::marker::PhantomData<K>);
 
+/// `Deserialize` by another name. For a result such as `&'static str` the compiler reports a lifetime error, which no
+/// attribute can reword. That error names this trait, so the name is the advice.
+#[doc(hidden)]
+#[expect(non_camel_case_types, reason = "it is read as a sentence")]
+pub trait a_result_cannot_borrow_so_return_String_in_place_of_str<'de>: Deserialize<'de> {}
+
 #[diagnostic::do_not_recommend]
-impl<R: Serialize + DeserializeOwned> Ret<Value> for R {
+impl<'de, T: Deserialize<'de>> a_result_cannot_borrow_so_return_String_in_place_of_str<'de> for T {}
+
+#[diagnostic::do_not_recommend]
+impl<R> Ret<Value> for R
+where
+    R: Serialize + for<'de> a_result_cannot_borrow_so_return_String_in_place_of_str<'de>,
+{
     type Value = R;
 
     #[inline]
@@ -168,7 +204,10 @@ impl<R: Serialize + DeserializeOwned> Ret<Value> for R {
 }
 
 #[diagnostic::do_not_recommend]
-impl<T: Serialize + DeserializeOwned, E: OpaqueError> Ret<Opaque> for Result<T, E> {
+impl<T, E: OpaqueError> Ret<Opaque> for Result<T, E>
+where
+    T: Serialize + for<'de> a_result_cannot_borrow_so_return_String_in_place_of_str<'de>,
+{
     type Value = Result<T, Failure>;
 
     fn into_value(self) -> Result<T, Failure> {
@@ -180,7 +219,7 @@ impl<T: Serialize + DeserializeOwned, E: OpaqueError> Ret<Opaque> for Result<T, 
 #[diagnostic::do_not_recommend]
 impl<T, E> Ret<Holding> for Result<T, E>
 where
-    T: Serialize + DeserializeOwned,
+    T: Serialize + for<'de> a_result_cannot_borrow_so_return_String_in_place_of_str<'de>,
     E: Deref<Target = dyn Error + Send + Sync> + Into<Box<dyn Error>>,
 {
     type Value = Result<T, Failure>;
@@ -302,7 +341,7 @@ macro_rules! arities {
             #[inline]
             fn into_call<K>(self) -> fn($($T),*) -> Delayed<Out::Value>
             where
-                Self: NoCapture,
+                Self: CapturesNothing,
                 ($($T,)*): Args,
                 Out: Ret<K>,
             {

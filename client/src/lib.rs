@@ -7,6 +7,7 @@
 //! | to | use |
 //! |---|---|
 //! | run many calls | [`Parallel`] with [`delayed()`] |
+//! | port a rayon loop | [`Parallel::map`], [`Parallel::with`], [`borrowed()`] |
 //! | submit one call, or build a graph of calls | [`Delayed::submit`], [`Execution`] |
 //! | give a function retries, a timeout or a cache | [`#[allhands::task]`](macro@crate::task) |
 //! | share a large array | [`put()`], [`Shared`] |
@@ -69,22 +70,27 @@ pub use failure::{Failure, OpaqueError};
 pub use function::delayed::{Delayed, call, delayed};
 pub use function::entry::UnknownFunction;
 pub use function::into_arg::{IntoArg, IntoArgs};
+pub use function::items::{Borrowed, Items, Lendable, Referent, borrowed};
 pub use function::judge::{Recurs, RetryWhen};
-pub use function::{Arg, Args, Async, Function, Holding, NoCapture, Opaque, Ret, Value};
+pub use function::{
+    Arg, Args, Async, CapturesNothing, Function, Holding, NoCapture, Opaque, Ret, Value,
+};
 pub use job::{Detached, Job, JobBatch, Results};
 pub use memory::Memory;
 pub use parallel::batch::{Batch, Collected};
-pub use parallel::{BatchSize, Collect, FailAfter, FailFast, OnError, Parallel};
+pub use parallel::{BatchSize, Collect, FailAfter, FailFast, Feed, OnError, Parallel, With};
 pub use payload::{ArgWriter, ArgumentError, DecodeError, EncodeError};
 pub use progress::Progress;
 #[cfg(feature = "npy")]
 pub use shared::Number;
-pub use shared::{ArrayWriter, Shared, SharedMut, put};
+pub use shared::{ArrayWriter, Element, Shared, SharedMut, put};
 pub use task_ref::{Slice, TaskRef};
 
-// The compiler names this trait in the error for a borrowed argument.
+// The compiler names these traits in the errors for a borrowed result and a borrowed argument.
 #[doc(hidden)]
-pub use payload::to_borrow_put_allhands_task_on_the_function_and_call_its_delayed;
+pub use function::a_result_cannot_borrow_so_return_String_in_place_of_str;
+#[doc(hidden)]
+pub use payload::to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task;
 
 // Deprecated names of the first release. A `#[deprecated]` type alias would break `use allhands::Said::*`.
 #[doc(hidden)]
@@ -96,7 +102,7 @@ pub use allhands_common::wire::note::TaskMessage as Said;
 pub mod prelude {
     pub use crate::{
         ArrayWriter, BatchSize, Cluster, Collect, Delayed, Execution, FailAfter, FailFast,
-        Parallel, Prefer, Resources, Shared, TaskError, delayed,
+        Parallel, Prefer, Resources, Shared, TaskError, borrowed, delayed,
     };
 }
 

@@ -4,21 +4,31 @@
 //! * `run` sends tasks, in one batch ("part") for each policy. `outcome` reads their outcomes.
 //! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
-//! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
-//! * `resume` gives the calls of a named run their keys in the cache. `cached` serves the calls of cached functions.
+//! * `inline` implements `n_jobs(1)`, and `reduce` combines results on the workers.
+//! * `loops` has `map` and its relatives, and `with` their forms with a context, which `map` sends.
+//! * `intake` reads the calls, and `lookup` sends those that the cache must be asked about. `feed` reads them on another
+//!   thread, behind a `gate`.
+//! * `resume` gives the calls of a named run their keys in the cache, and `earlier` finds the results that it has there.
+//!   `cached` serves the calls of cached functions.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
 //!
-//! The iterator of calls is always pulled on the caller's thread, so it need be neither `Send` nor
+//! The iterator of calls is pulled on the caller's thread, except by `feed`, so it need be neither `Send` nor
 //! `'static`. No method enters a runtime, so all of them work inside of one.
 
 mod backend;
 pub(crate) mod batch;
 mod cached;
+mod earlier;
+mod feed;
+mod gate;
 mod gather;
 mod groups;
 mod inline;
+mod intake;
 mod iter;
+mod lookup;
+mod loops;
 pub(crate) mod map;
 mod on_error;
 mod options;
@@ -30,13 +40,14 @@ mod sink;
 mod stream;
 pub(crate) mod untyped;
 mod window;
+mod with;
 
+pub use feed::Feed;
 pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
 pub(crate) use options::Options;
+pub use with::With;
 
-use allhands_calls::arrays::handles;
-use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::failure::Cause;
 use futures_util::{Stream, StreamExt};
 
@@ -46,7 +57,6 @@ use self::run::{MapContext, Plan};
 use self::sink::Collector;
 use crate::error::{Finished, Reason, RunError, TaskError, TaskErrorKind, TryError};
 use crate::function::delayed::{Calls, Delayed};
-use crate::function::{Arg, NoCapture, Ret};
 use crate::parallel::batch::Batch;
 
 /// Runs calls on every slot of a cluster.
@@ -135,8 +145,16 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
     ) -> Result<Vec<T>, TryError<E>> {
-        let plan = Plan { stop_after: Some(1), errors_count: true, ..self.plan() };
-        let (ran, mut results) = collect::<_, FailFast>(plan, calls.into_iter());
+        self.try_gather(calls.into_iter(), MapContext::default())
+    }
+
+    fn try_gather<T, E>(
+        &self,
+        calls: impl Iterator<Item = Delayed<Result<T, E>>>,
+        shared: MapContext,
+    ) -> Result<Vec<T>, TryError<E>> {
+        let plan = Plan { stop_after: Some(1), errors_count: true, shared, ..self.plan() };
+        let (ran, mut results) = collect::<_, FailFast>(plan, calls);
         if let Err(run) = ran {
             return Err(match results.pop() {
                 Some(Err(error))
@@ -172,6 +190,9 @@ impl<M: OnError> Parallel<M> {
     ///
     /// Calls are read as results are taken, so `calls` may be endless. Dropping the iterator
     /// cancels the remaining tasks. With [`FailFast`], the iterator ends after the first error.
+    ///
+    /// Finished results are handed out before `calls` is asked again, but they wait while it blocks.
+    /// For a source that waits for an answer, use [`feed`](Self::feed).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -246,69 +267,6 @@ impl<M: OnError> Parallel<M> {
         I: IntoIterator<Item = Delayed<R>, IntoIter: Unpin> + 'a,
     {
         Results::new(self.plan(), calls.into_iter(), false)
-    }
-
-    /// Runs `f` on each item, and returns the results in order.
-    ///
-    /// ```no_run
-    /// # use allhands::prelude::*;
-    /// let words = vec!["all".to_string(), "hands".to_string()];
-    /// let lengths = Parallel::new().map(words, |word| word.len())?;
-    /// # Ok::<(), allhands::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// As for [`run`](Self::run).
-    #[track_caller]
-    pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
-    where
-        I: IntoIterator<Item: Arg>,
-        F: Fn(I::Item) -> R + NoCapture,
-        R: Ret<K>,
-    {
-        self.run(items.into_iter().map(crate::function::delayed::delayed::<F, (I::Item,), K>(f)))
-    }
-
-    /// Runs `f` on each item with a shared context, and returns the results in order.
-    ///
-    /// The context is sent once, not with each item. It may have any size: a context above
-    /// [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
-    ///
-    /// Unlike in rayon's `map_with`, `f` gets `&C` and not `&mut C`. Each process has its own copy,
-    /// so changes would never reach the caller.
-    ///
-    /// ```no_run
-    /// # use allhands::prelude::*;
-    /// let table: Vec<u64> = (0..1_000).map(|n| n * n).collect();
-    /// let looked_up = Parallel::new().map_with(table, 0..10usize, |table, place| table[place])?;
-    /// # Ok::<(), allhands::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// As for [`run`](Self::run), or the context cannot be encoded.
-    pub fn map_with<C, I, F, R, K>(
-        &self,
-        context: C,
-        items: I,
-        f: F,
-    ) -> Result<M::Out<R::Value>, RunError>
-    where
-        C: Arg + 'static,
-        I: IntoIterator<Item: Arg>,
-        F: Fn(&C, I::Item) -> R + NoCapture,
-        R: Ret<K>,
-    {
-        let canonical = map::canonical(&self.options, &crate::payload::encoder(&context))?;
-        let mut bytes =
-            map::encode_context(&context).map_err(|source| fail(Reason::Context { source }))?;
-        let Options { max_nbytes, cluster, .. } = &self.options;
-        if bytes.len() > max_nbytes.unwrap_or(CALL_BYTES_MAX) && !self.options.inline() {
-            bytes = map::store_context(&bytes, cluster.as_ref())?;
-        }
-        let label = Some(std::any::type_name::<F>().to_owned());
-        let shared = MapContext { context: bytes, named: handles::take(), label, canonical };
-        let calls = map::calls::<C, I, F, R, K>(items, f);
-        self.gather(calls, shared)
     }
 
     /// Sends all calls, and returns a [`Batch`] without waiting for the results.

@@ -21,7 +21,7 @@ pub(crate) mod released;
 mod text;
 
 pub use allhands_executor::program::Codec;
-pub use arg::{Arg, to_borrow_put_allhands_task_on_the_function_and_call_its_delayed};
+pub use arg::{Arg, to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task};
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
 pub(crate) use decoder::{Decoder, result_of};

@@ -37,7 +37,7 @@ use allhands_store::map::Map;
 use bytemuck::Pod;
 
 pub use self::mutable::SharedMut;
-pub use self::put::put;
+pub use self::put::{Element, put};
 pub use self::writer::ArrayWriter;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -56,8 +56,7 @@ use crate::error::{Error, ErrorKind, Result};
 ///
 /// let cluster = Cluster::from_env()?;
 /// let array = cluster.put(&vec![0.5; 1 << 20])?;
-/// let parts = (0..16).map(|part| array.slice(part << 16..(part + 1) << 16));
-/// let means = Parallel::new().run(parts.map(delayed(mean)))?;
+/// let means = Parallel::new().run(Shared::chunks(&array, 1 << 16).map(delayed(mean)))?;
 /// # Ok::<(), allhands::Error>(())
 /// ```
 ///
@@ -208,6 +207,23 @@ impl<T: Pod> Shared<[T]> {
             "range {range:?} is out of bounds for a shared array of {len} elements"
         );
         self.part(range.start as u64..range.end as u64, Box::new([range.len() as u64]))
+    }
+
+    /// Returns handles on consecutive [slices](Self::slice) of `size` elements. The last may be
+    /// shorter. This fetches no data.
+    ///
+    /// Call it as `Shared::chunks(&array, size)`. `array.chunks(size)` is the method of the slice
+    /// that a handle dereferences to, and yields slices.
+    ///
+    /// # Panics
+    /// If `size` is 0.
+    pub fn chunks(
+        array: &Self,
+        size: usize,
+    ) -> impl DoubleEndedIterator<Item = Self> + ExactSizeIterator + Clone + use<T> {
+        assert!(size > 0, "a chunk of a shared array needs at least one element");
+        let (all, len) = (array.clone(), array.len());
+        (0..len).step_by(size).map(move |start| all.slice(start..start + size.min(len - start)))
     }
 
     /// Returns a handle on the rows in `range`, along the first axis. Only these rows are sent to a

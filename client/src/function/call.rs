@@ -9,7 +9,7 @@ mod validation;
 
 pub(crate) use key::{Given, inherited_given};
 pub(crate) use patch::{ParallelOptions, Patch, check_group, check_resources, millis};
-pub(crate) use validation::{Validated, Validation};
+pub(crate) use validation::{Validation, find, validate};
 
 use std::fmt::Display;
 use std::sync::Arc;

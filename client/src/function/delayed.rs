@@ -17,7 +17,7 @@ use crate::function::call::{Call, MemorySettings, Patch, Source};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;
-use crate::function::{Args, Function, NoCapture, Ret};
+use crate::function::{Args, CapturesNothing, Function, Ret};
 use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 
 /// Turns a function into one that records its calls: `delayed(f)(a, b)` is the call `f(a, b)`, which
@@ -36,7 +36,7 @@ use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 /// assert_eq!(calls.len(), 10);
 /// ```
 ///
-/// Closures must not capture. `cargo check` reports it, except for moved `Copy` values, which `cargo build` reports.
+/// Closures must not capture. `cargo build` reports it, but `cargo check` misses references and `Copy` values.
 ///
 /// A captured value of size zero is not detected. Do not capture proof tokens (CPU features, "initialised" markers):
 /// they would be re-created in another process.
@@ -44,10 +44,11 @@ use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 #[track_caller]
 pub fn delayed<F, A, K>(f: F) -> F::Call<<F::Ret as Ret<K>>::Value>
 where
-    F: Function<A> + NoCapture,
+    F: Function<A> + CapturesNothing,
     A: Args,
     F::Ret: Ret<K>,
 {
+    let () = F::CHECKED;
     state_of(entry::of::<F, A, K, NotATask>(&f)).set_place(Location::caller());
     f.into_call::<K>()
 }
@@ -68,11 +69,12 @@ where
 #[track_caller]
 pub fn call<F, A, K, X>(f: F, args: X) -> Delayed<<F::Ret as Ret<K>>::Value>
 where
-    F: Function<A> + NoCapture,
+    F: Function<A> + CapturesNothing,
     A: Args,
     F::Ret: Ret<K>,
     X: IntoArgs<A>,
 {
+    let () = F::CHECKED;
     let entry = entry::of::<F, A, K, NotATask>(&f);
     state_of(entry).set_place(Location::caller());
     Delayed::given(entry, args, IntoArgs::put_all, IntoArgs::give_all)
@@ -84,7 +86,7 @@ where
 pub fn task_call<M, F, A, K, X>(f: F, args: X) -> Delayed<<F::Ret as Ret<K>>::Value>
 where
     M: Marker,
-    F: Function<A> + NoCapture,
+    F: Function<A> + CapturesNothing,
     A: Args,
     F::Ret: Ret<K>,
     X: IntoArgs<A>,

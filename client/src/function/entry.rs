@@ -31,7 +31,7 @@ use thiserror::Error;
 use crate::error::NotInExecutable;
 use crate::function::judge::{self, Judge, RetryWhen};
 use crate::function::registry::{Task, state_of};
-use crate::function::{Args, BadArgument, Function, NoCapture, Ret};
+use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Codec, Echo, stand_ins_text};
 
 pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
@@ -69,7 +69,7 @@ pub struct Entry {
     names: &'static [&'static str],
     task: Option<&'static Task>,
     type_name: fn() -> &'static str,
-    type_id: TypeId,
+    type_id: fn() -> TypeId,
     arity: u8,
 }
 
@@ -106,8 +106,8 @@ impl Entry {
     }
 
     /// The function's type.
-    pub(crate) const fn type_id(&self) -> TypeId {
-        self.type_id
+    pub(crate) fn type_id(&self) -> TypeId {
+        (self.type_id)()
     }
 
     /// The `#[task]` that generated this entry. For an entry from `delayed`, ask the [`registry`](crate::function::registry).
@@ -262,12 +262,17 @@ pub struct UnknownFunction {
 }
 
 /// Compile-time information that `#[task]` generates for its function.
-pub trait Marker: 'static {
+pub trait Marker {
     /// The task.
     const TASK: Option<&'static Task>;
     /// The names of its parameters.
     const PARAMETERS: &'static [&'static str];
+    /// The type and the name of the user's function, if the entry is that of a closure around it.
+    const WRAPS: Option<Wrapped> = None;
 }
+
+/// Gives the type and the name of a function.
+pub(crate) type Wrapped = (fn() -> TypeId, fn() -> &'static str);
 
 /// Marks a function that came through `delayed`.
 #[derive(Debug)]
@@ -282,18 +287,17 @@ struct Typed<F, A, K, M>(PhantomData<(F, A, K, M)>);
 
 impl<F, A, K, M> Typed<F, A, K, M>
 where
-    F: Function<A> + NoCapture,
+    F: Function<A> + CapturesNothing,
     A: Args,
     F::Ret: Ret<K>,
     M: Marker,
 {
     const ENTRY: &'static Entry = {
-        assert!(
-            size_of::<F>() == 0,
-            "this closure captures a variable, or is a function pointer: a task runs in another \
-             process, so pass what it needs as an argument, or share it with \
-             `map_with(context, items, f)`"
-        );
+        let (type_id, name): Wrapped = match M::WRAPS {
+            Some(wrapped) => wrapped,
+            None => (typeid::of::<F>, type_name::<F>),
+        };
+        let () = F::CHECKED;
         &Entry {
             magic: MAGIC,
             call: Self::call,
@@ -303,8 +307,8 @@ where
             text: A::text,
             names: M::PARAMETERS,
             task: M::TASK,
-            type_name: type_name::<F>,
-            type_id: TypeId::of::<F>(),
+            type_name: name,
+            type_id,
             arity: A::ARITY,
         }
     };
@@ -319,7 +323,7 @@ where
         };
         // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one.
         // It is inhabited: the only ways to this code, `of` and `Function::into_call`, were given a
-        // value. It is `Copy + Send + Sync + 'static`, so one more of it on this thread is no more
+        // value. It is `Copy + Send + Sync`, so one more of it on this thread is no more
         // than a copy; a captured proof about another process is the documented exception.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let value = function.invoke(args).into_value();
@@ -409,7 +413,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
             names: &[],
             task: None,
             type_name: type_name::<F>,
-            type_id: TypeId::of::<F>(),
+            type_id: TypeId::of::<F>,
             arity: 2,
         }
     };
@@ -443,7 +447,7 @@ pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(predica
 #[inline]
 pub(crate) fn of<F, A, K, M>(_function: &F) -> &'static Entry
 where
-    F: Function<A> + NoCapture,
+    F: Function<A> + CapturesNothing,
     A: Args,
     F::Ret: Ret<K>,
     M: Marker,
@@ -456,7 +460,7 @@ where
 #[inline]
 pub(crate) fn of_type<F, A, K, M>() -> &'static Entry
 where
-    F: Function<A> + NoCapture,
+    F: Function<A> + CapturesNothing,
     A: Args,
     F::Ret: Ret<K>,
     M: Marker,

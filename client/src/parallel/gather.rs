@@ -7,11 +7,12 @@ use allhands_calls::inbox::{Arrived, Wanted};
 
 use super::fail;
 use super::inline::{DoneSegments, Inline};
+use super::intake::Intake;
 use super::run::{Added, Plan, Run};
 use super::sink::Sink;
 use super::stream::Outcomes;
 use crate::error::{Reason, RunError, TaskError};
-use crate::function::call::{Source, Validated};
+use crate::function::call::Source;
 use crate::indices::IndexRun;
 use crate::progress::Display;
 
@@ -37,7 +38,7 @@ pub(super) fn run(
 /// A `Parallel` that sends all its calls before any outcome is read.
 pub(super) struct Gather {
     place: Place,
-    calls: Validated,
+    calls: Intake,
     window: Window,
     display: Option<Display>,
     /// Why a call could not be sent.
@@ -70,7 +71,7 @@ impl Gather {
     ) -> Result<Self, RunError> {
         let Plan { options, stop_after, .. } = plan;
         options.check(stop_after).map_err(fail)?;
-        let calls = Validated::new(source, options.cluster.clone(), options.inline());
+        let calls = Intake::new(source, options.inline());
         let total = calls.left(source);
         let place = match total {
             _ if calls.inline() => {
@@ -208,7 +209,7 @@ impl Gather {
 /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
 fn send_some(
     run: &mut Run,
-    calls: &mut Validated,
+    calls: &mut Intake,
     source: &mut dyn Source,
     window: Window,
 ) -> Result<Option<Pause>, Reason> {
@@ -216,9 +217,16 @@ fn send_some(
         run.seal();
         return Ok(None);
     }
-    while let Some(next) = &mut calls.next(source) {
-        let last = run.given == 0 && calls.left(source) == Some(0);
-        if run.give(next, last)? == Added::Stopped {
+    while let Some(mut next) = calls.next(source) {
+        let is_stopped = if run.looks_up(&next) {
+            let ahead = run.given - run.seen as usize;
+            let room = window.tasks.map_or(usize::MAX, |tasks| tasks.saturating_sub(ahead));
+            run.give_looked_up(next, room, Wanted::End, &mut || calls.next(source))? > 0
+        } else {
+            let last = run.given == 0 && calls.left(source) == Some(0);
+            run.give(&mut next, last)? == Added::Stopped
+        };
+        if is_stopped {
             break;
         }
         let told = run.has_told();

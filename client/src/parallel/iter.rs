@@ -1,22 +1,30 @@
 //! `run_iter` and `run_unordered`: an iterator or stream of results that sends calls as far ahead as the window allows.
-//! Dropping it cancels the rest.
+//! Dropping it cancels the rest. The source may block, so it is asked for a call only while no result is ready.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
+use allhands_calls::inbox::Arrived;
 use futures_util::Stream;
 
 use super::fail;
+use super::gate::Gate;
 use super::inline::Inline;
-use super::run::{Added, Plan};
-use super::stream::{Taken, call_failed};
+use super::intake::Intake;
+use super::run::{Added, Plan, Run};
+use super::stream::{Read, Taken, call_failed};
 use super::untyped::UntypedRun;
 use super::window::ReadAhead;
 use crate::error::{Reason, RunError, TaskError};
-use crate::function::call::{Source, Validated};
+use crate::function::call::Source;
 use crate::function::delayed::{Calls, Delayed};
 use crate::payload::{Decode, result_of};
 use crate::progress::Display;
+
+/// How long a task that waits for an outcome leaves its [`Gate`] unwatched. Only outcomes can wake a task.
+const GATE_PATIENCE: Duration = Duration::from_millis(5);
 
 /// The outcomes of a call, one by one.
 pub(super) struct Results<R, I: Iterator> {
@@ -31,9 +39,26 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         Self { reader: Reader::open(plan, &mut source, ordered), source }
     }
 
+    /// Asks for a call only when `gate` says that it is there.
+    pub(super) fn behind(mut self, gate: Arc<Gate>) -> Self {
+        self.reader.calls.gate = Some(gate);
+        self
+    }
+
+    /// Ends the call with `error`. If it is a named run, this process may take it up again.
+    pub(super) fn fail(self, error: TaskError) -> RunError {
+        if let Engine::Cluster(cluster) = &self.reader.engine {
+            cluster.run.outcomes.run.note_failed();
+        }
+        error.into()
+    }
+
     /// The next outcome. With a `waker` it does not block.
     #[inline]
-    fn poll(&mut self, waker: Option<&Waker>) -> Poll<Option<(usize, Result<R, TaskError>)>> {
+    pub(super) fn poll(
+        &mut self,
+        waker: Option<&Waker>,
+    ) -> Poll<Option<(usize, Result<R, TaskError>)>> {
         let decoder = self.source.decoder();
         let (next, value) =
             decoder.lend(|decode| self.reader.poll(&mut self.source, decode, waker));
@@ -64,8 +89,7 @@ impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
 /// [`Results`] in bytes.
 struct Reader {
     engine: Engine,
-    /// `None` when no more calls are to be sent.
-    calls: Option<Validated>,
+    calls: Intake,
     display: Option<Display>,
     /// The number of errors yielded so far.
     failed: u64,
@@ -80,12 +104,13 @@ enum Engine {
     Failed(Option<Box<RunError>>),
 }
 
-struct OnCluster {
-    run: UntypedRun,
+/// Sends calls through a window, and reads their outcomes.
+pub(super) struct OnCluster {
+    pub(super) run: UntypedRun,
     /// Why a call could not be sent. This error is yielded last.
     refused: Option<Reason>,
-    /// A call was read from the iterator, but not sent because the `Parallel` call had ended.
-    has_unsent: bool,
+    /// Calls that were read from the iterator, but not sent because the `Parallel` call had ended.
+    unsent: usize,
     /// The number of unsent calls whose errors were yielded.
     ungiven: usize,
 }
@@ -93,12 +118,12 @@ struct OnCluster {
 impl Reader {
     fn open(plan: Plan<'_>, source: &mut dyn Source, ordered: bool) -> Box<Self> {
         let Plan { options, stop_after, .. } = plan;
-        let calls = Validated::new(source, options.cluster.clone(), options.inline());
+        let calls = Intake::new(source, options.inline());
         let engine = Engine::new(plan, calls.inline(), ordered);
         Box::new(Self {
             engine: engine.unwrap_or_else(|error| Engine::Failed(Some(Box::new(error)))),
             display: options.display(calls.left(source)),
-            calls: Some(calls),
+            calls,
             failed: 0,
             failures_left: stop_after,
             over: false,
@@ -116,15 +141,41 @@ impl Reader {
             if let Poll::Ready(next) = self.step(source, decode) {
                 return Poll::Ready(self.hand_out(next));
             }
-            let Engine::Cluster(cluster) = &mut self.engine else { continue };
-            cluster.run.outcomes.run.show(&mut self.display);
-            match waker {
-                Some(waker) if cluster.run.wake_at_outcome(waker) => return Poll::Pending,
-                Some(_) => {}
-                None => _ = cluster.run.wait(self.display.as_ref().map(Display::patience)),
+            if self.wait(waker) {
+                return Poll::Pending;
             }
         }
         Poll::Ready(None)
+    }
+
+    /// Waits until there may be something to do. Returns `true` if `waker` will be woken for that instead.
+    fn wait(&mut self, waker: Option<&Waker>) -> bool {
+        let mut run = match &mut self.engine {
+            Engine::Cluster(cluster) => Some(&mut cluster.run),
+            Engine::Inline(_) | Engine::Failed(_) => None,
+        };
+        run.iter().for_each(|run| run.outcomes.run.show(&mut self.display));
+        let patience = self.display.as_ref().map(Display::patience);
+        let gate = self.calls.gate.as_ref().filter(|_| run.as_ref().is_none_or(|it| it.has_room()));
+        let Some(gate) = gate else {
+            return run.is_some_and(|run| match waker {
+                Some(waker) => run.wake_at_outcome(waker),
+                None => {
+                    run.wait(patience);
+                    false
+                }
+            });
+        };
+        run.take_if(|run| run.unread() == 0);
+        if let Some(run) = run.as_mut().filter(|_| waker.is_none())
+            && run.outcomes.run.backend.is_task()
+        {
+            run.wait(Some(GATE_PATIENCE));
+            return false;
+        }
+        gate.wait(self.calls.taken, waker, patience, &mut |waker| {
+            run.as_mut().is_none_or(|run| run.wake_at_outcome(waker))
+        })
     }
 
     /// Updates the progress display, and finishes it at the end.
@@ -152,43 +203,23 @@ impl Reader {
     fn step(&mut self, source: &mut dyn Source, decode: Decode<'_>) -> Poll<Option<Taken>> {
         Poll::Ready(match &mut self.engine {
             Engine::Failed(error) => error.take().map(|error| (0, Err(call_failed(0, *error)))),
-            Engine::Inline(inline) => {
-                self.calls.as_mut().and_then(|calls| calls.next(source)).map(|call| {
-                    let index = inline.given;
-                    let ran = match inline.run(call, decode) {
-                        Ok(ran) => ran,
-                        Err(reason) => {
-                            self.over = true;
-                            Err(call_failed(index, fail(reason)))
-                        }
-                    };
-                    (index, ran)
-                })
-            }
+            Engine::Inline(_) if !self.calls.is_ready() => return Poll::Pending,
+            Engine::Inline(inline) => self.calls.next(source).map(|call| {
+                let index = inline.given;
+                let ran = match inline.run(call, decode) {
+                    Ok(ran) => ran,
+                    Err(reason) => {
+                        self.over = true;
+                        Err(call_failed(index, fail(reason)))
+                    }
+                };
+                (index, ran)
+            }),
             Engine::Cluster(cluster) => {
-                if let Some(outcome) = cluster.run.outcomes.next(decode) {
-                    return Poll::Ready(Some(outcome));
-                }
-                cluster.fill(&mut self.calls, source);
-                if let Some(outcome) = cluster.run.outcomes.next(decode) {
-                    return Poll::Ready(Some(outcome));
-                }
-                if !cluster.run.is_done() {
-                    return Poll::Pending;
-                }
-                // The call ended early. Calls that were never sent still get an outcome.
-                let run = &cluster.run.outcomes.run;
-                if std::mem::take(&mut cluster.has_unsent)
-                    || self.calls.as_mut().and_then(|calls| calls.next(source)).is_some()
-                {
-                    let index = run.given + cluster.ungiven;
-                    cluster.ungiven += 1;
-                    return Poll::Ready(Some((index, Err(run.never_given(index)))));
-                }
-                cluster.refused.take().map(|reason| {
-                    self.over = true;
-                    (run.given, Err(call_failed(run.given, fail(reason))))
-                })
+                let read = &mut |run: &Run, arrived: &Arrived, row, index| {
+                    run.read(arrived, row, index, decode)
+                };
+                return cluster.step(&mut self.calls, source, read);
             }
         })
     }
@@ -220,35 +251,101 @@ impl Engine {
         if inline {
             return Ok(Self::Inline(Box::new(Inline::new(plan))));
         }
-        let run = UntypedRun::of_plan(plan, ReadAhead::of(options), ordered)?;
-        Ok(Self::Cluster(Box::new(OnCluster { run, refused: None, has_unsent: false, ungiven: 0 })))
+        Ok(Self::Cluster(Box::new(OnCluster::open(plan, ordered)?)))
     }
 }
 
 impl OnCluster {
-    /// Sends calls until the window is full.
-    fn fill(&mut self, calls: &mut Option<Validated>, source: &mut dyn Source) {
-        let Some(unsent) = calls else { return };
+    pub(super) fn open(plan: Plan<'_>, ordered: bool) -> Result<Self, RunError> {
+        let ahead = ReadAhead::of(plan.options);
+        let run = UntypedRun::of_plan(plan, ahead, ordered)?;
+        Ok(Self { run, refused: None, unsent: 0, ungiven: 0 })
+    }
+
+    /// Reads the next outcome, and sends calls while there is none. Does not wait.
+    #[inline]
+    pub(super) fn step(
+        &mut self,
+        calls: &mut Intake,
+        source: &mut dyn Source,
+        read: &mut impl Read,
+    ) -> Poll<Option<Taken>> {
+        let mut may_send = true;
+        loop {
+            if let Some(outcome) = self.run.outcomes.next_with(read) {
+                return Poll::Ready(Some(outcome));
+            }
+            if !may_send {
+                return self.after_outcomes(calls, source);
+            }
+            may_send = self.fill(calls, source);
+        }
+    }
+
+    /// If the call has ended early, gives the calls that were never sent an outcome too.
+    fn after_outcomes(
+        &mut self,
+        calls: &mut Intake,
+        source: &mut dyn Source,
+    ) -> Poll<Option<Taken>> {
+        if !self.run.is_done() {
+            return Poll::Pending;
+        }
+        let run = &self.run.outcomes.run;
+        if self.unsent > 0 || !calls.is_ready() || calls.next(source).is_some() {
+            // A source that has no call ready is not waited for: one error tells that the run is over.
+            if self.unsent == 0 && !calls.is_ready() {
+                calls.close();
+            }
+            self.unsent = self.unsent.saturating_sub(1);
+            let index = run.given + self.ungiven;
+            self.ungiven += 1;
+            return Poll::Ready(Some((index, Err(run.never_given(index)))));
+        }
+        let refused = self.refused.take();
+        Poll::Ready(refused.map(|reason| (run.given, Err(call_failed(run.given, fail(reason))))))
+    }
+
+    /// Sends calls until the window is full. Returns `true` if it has stopped before that, because outcomes have arrived.
+    pub(super) fn fill(&mut self, calls: &mut Intake, source: &mut dyn Source) -> bool {
+        if calls.is_closed() {
+            return false;
+        }
         if self.run.appended() == 0 {
-            self.run.expect(unsent.left(source));
+            self.run.expect(calls.left(source));
         }
         self.run.measure_window();
-        while self.run.has_room() {
-            let Some(next) = &mut unsent.next(source) else {
-                *calls = None;
-                return self.run.seal();
+        while self.run.has_room() && calls.is_ready() {
+            if self.run.outcomes.run.inbox.take_news() {
+                return true;
+            }
+            let Some(mut next) = calls.next(source) else {
+                calls.close();
+                self.run.seal();
+                return false;
             };
-            let last = self.run.appended() == 0 && unsent.left(source) == Some(0);
-            match self.run.give(next, last) {
-                Ok(Added::Yes) => {}
-                Ok(Added::Stopped) => self.has_unsent = true,
+            let unsent = if self.run.outcomes.run.looks_up(&next) {
+                self.run
+                    .give_looked_up(next, &mut || calls.is_ready().then(|| calls.next(source))?)
+            } else {
+                let last = self.run.appended() == 0 && calls.left(source) == Some(0);
+                self.run.give(&mut next, last).map(|added| usize::from(added == Added::Stopped))
+            };
+            match unsent {
+                Ok(unsent) => self.unsent += unsent,
                 // The earlier calls are in flight, and their outcomes come first.
                 Err(reason) => {
-                    (self.refused, *calls) = (Some(reason), None);
-                    return self.run.seal();
+                    self.refused = Some(reason);
+                    calls.close();
+                    self.run.seal();
+                    return false;
                 }
             }
         }
-        self.run.flush();
+        match calls.gate {
+            Some(_) => self.run.outcomes.run.send(),
+            None => self.run.flush(),
+        }
+        false
     }
 }

@@ -1,11 +1,11 @@
-//! `map_with`: runs a function that borrows a context which all tasks share.
+//! The context of `with` and `map_with`: a value that all tasks borrow.
 //!
 //! The context is sent once, with the batch. A long context is stored, and only its handle is sent. Each thread of an
 //! executor decodes it once per batch, and lends it to every call.
 
 use std::any::Any;
+use std::borrow::Borrow;
 use std::cell::RefCell;
-use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -13,90 +13,58 @@ use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::arrays::task;
 use allhands_calls::context::with_context;
+use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::id::BatchId;
 use bytes::Bytes;
 
+use super::run::MapContext;
 use super::{Options, fail};
 use crate::cluster::Cluster;
 use crate::error::{Error, Reason, RunError};
-use crate::function::delayed::Delayed;
-use crate::function::entry::{self, NotATask};
-use crate::function::{Arg, Args, Function, NoCapture, Ret};
-use crate::payload::{Codec, DecodeError, Encode, EncodeError, decode_argument, encode, locks};
+use crate::function::Arg;
+use crate::function::items::Referent;
+use crate::payload::{
+    Codec, DecodeError, Encode, EncodeError, decode_argument, encode, encoder, locks,
+};
 use crate::shared::put::inline_on;
 use crate::shared::{Shared, put};
 
 /// Replaces the codec byte when a handle on a stored context follows.
 const STORED: u8 = u8::MAX;
 
-/// Adapts a function `F` of a context `C` and an item to a function of the item alone. Zero-sized, like `F`.
-struct Lent<C, F>(F, PhantomData<fn() -> C>);
-
-impl<C, F: Copy> Clone for Lent<C, F> {
-    fn clone(&self) -> Self {
-        *self
-    }
+/// What the calls of a `Parallel` with `options` need in order to borrow `context`.
+pub(super) fn share<C: Referent + ?Sized>(
+    options: &Options,
+    context: &C,
+) -> Result<MapContext, RunError> {
+    let canonical = canonical(options, &encoder(context))?;
+    let bytes = encode_context(context).map_err(|source| fail(Reason::Context { source }))?;
+    sent(options, bytes, canonical)
 }
 
-impl<C, F: Copy> Copy for Lent<C, F> {}
-
-impl<C, I, F, R> Function<(I,)> for Lent<C, F>
-where
-    C: Arg + 'static,
-    F: Fn(&C, I) -> R + NoCapture,
-{
-    type Ret = R;
-    type Call<V> = fn(I) -> Delayed<V>;
-
-    fn invoke(&self, (item,): (I,)) -> R {
-        let context = lend::<C>();
-        (self.0)(&context, item)
+/// Stores the encoded `context` if it is long.
+fn sent(options: &Options, mut context: Bytes, canonical: Vec<u8>) -> Result<MapContext, RunError> {
+    if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.inline() {
+        context = store_context(&context, options.cluster.as_ref())?;
     }
-
-    fn into_call<K>(self) -> fn(I) -> Delayed<R::Value>
-    where
-        Self: NoCapture,
-        (I,): Args,
-        R: Ret<K>,
-    {
-        fn call<C, I, F, R, K>(item: I) -> Delayed<R::Value>
-        where
-            C: Arg + 'static,
-            F: Fn(&C, I) -> R + NoCapture,
-            (I,): Args,
-            R: Ret<K>,
-        {
-            let args = (item,);
-            let entry = entry::of_type::<Lent<C, F>, (I,), K, NotATask>();
-            Delayed::given(entry, args, Args::put, Args::give)
-        }
-        call::<C, I, F, R, K>
-    }
+    Ok(MapContext { context, named: handles::take(), label: None, canonical })
 }
 
-/// The calls of `f` with each item.
-pub(super) fn calls<C, I, F, R, K>(
-    items: I,
-    f: F,
-) -> impl Iterator<Item = Delayed<R::Value>> + use<C, I, F, R, K>
-where
-    C: Arg + 'static,
-    I: IntoIterator<Item: Arg>,
-    F: Fn(&C, I::Item) -> R + NoCapture,
-    R: Ret<K>,
-{
-    items.into_iter().map(Lent::<C, F>(f, PhantomData).into_call::<K>())
+/// Calls `f` with the running task's context.
+#[inline]
+pub(super) fn in_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R) -> R {
+    f(Borrow::borrow(&*lend::<C::Owned>()))
 }
 
 /// Encodes a context: a codec byte, then the value.
-pub(super) fn encode_context<C: Arg>(context: &C) -> Result<Bytes, EncodeError> {
+fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
     let mut bytes = vec![Codec::Described.byte()];
     handles::during(|| locks::sending(|| encode(Codec::Described, context, &mut bytes)))?;
     Ok(bytes.into())
 }
 
 /// The canonical form of a context, if the keys of a named run need it.
-pub(super) fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
+fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
     let mut bytes = Vec::new();
     if options.run_name().is_some() {
         context(Codec::Canonical, &mut bytes).map_err(|source| fail(Reason::Context { source }))?;
@@ -105,7 +73,7 @@ pub(super) fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8
 }
 
 /// Stores a long context in `cluster` or, in a task, with the worker. Returns the handle to send instead.
-pub(super) fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
+fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = inline_on(cluster, || put(context))?;
     let mut bytes = vec![STORED];
     let written = handles::during(|| encode(Codec::Described, &stored, &mut bytes));

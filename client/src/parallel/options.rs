@@ -49,6 +49,8 @@ pub(crate) struct Options {
     pub(crate) name: Option<String>,
     /// The name under which a later program takes these calls up.
     pub(crate) resume: Option<String>,
+    /// Whether the run uses results of other builds, if the program says so.
+    pub(crate) any_build: Option<bool>,
     pub(crate) keep_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
@@ -102,6 +104,7 @@ impl Options {
             files: Vec::new(),
             name: None,
             resume: None,
+            any_build: None,
             keep_ms: KEEP_MS,
             pre_dispatch: None,
             max_nbytes: Some(MAX_NBYTES),
@@ -381,7 +384,10 @@ impl<M: OnError> Parallel<M> {
     /// A call is the same only if the build of the program, its arguments, its context, the working directory,
     /// [`env`](Self::env) and the contents of its [`files`](Self::files) are. Equal calls of one
     /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
-    /// option has no effect inside a task, nor on [`reduce`](Self::reduce) and [`fold`](Self::fold).
+    /// option has no effect inside a task.
+    ///
+    /// The run says on standard error how many results it has reused, and how many of
+    /// [other builds](Self::resume_any_build) it has not.
     pub fn resume(mut self, name: impl Into<String>) -> Self {
         let name = self.options.resume.insert(name.into());
         self.options.name.get_or_insert_with(|| name.clone());

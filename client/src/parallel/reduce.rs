@@ -1,79 +1,29 @@
 //! `reduce` and `fold`: a tree of tasks combines neighbouring results on the workers.
+//!
+//! The calls run as those of `run_unordered` do. Their results wait here in groups, and whenever enough have come, a *round* of
+//! tasks combines the complete groups. Its results go to the next level of the tree. The tree depends only on the number of calls,
+//! however the rounds fall. A long result stays with its worker, and only its handle comes here.
+//!
+//! `tree` decides on the rounds, `flow` runs the calls of one level, and a `piece` is a result or its handle.
 
-use std::sync::Arc;
+mod flow;
+mod piece;
+mod tree;
 
-use allhands_common::policy::Policy;
+pub(super) use tree::Tree;
 
-use super::{OnError, Options, Parallel};
-use crate::cluster::Cluster;
+use self::piece::Piece;
+use super::run::MapContext;
+use super::{OnError, Parallel};
 use crate::error::Result;
-use crate::execution::Execution;
-use crate::function::call::{Given, ParallelOptions};
-use crate::function::delayed::{Delayed, call};
-use crate::function::entry::{self, NotATask};
-use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
-
-/// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
-const TOGETHER: usize = 16;
-
-/// Combines neighbours with `F`.
-#[derive(Clone, Copy)]
-struct Reduce<F>(F);
-
-impl<R, F: Fn(R, R) -> R + NoCapture> Function<(Vec<R>,)> for Reduce<F> {
-    type Ret = R;
-    type Call<V> = fn(Vec<R>) -> Delayed<V>;
-
-    fn invoke(&self, (results,): (Vec<R>,)) -> R {
-        match results.into_iter().reduce(&self.0) {
-            Some(one) => one,
-            None => {
-                panic!("a reduce step received no results to combine; this is a bug in allhands")
-            }
-        }
-    }
-
-    fn into_call<K>(self) -> fn(Vec<R>) -> Delayed<R::Value>
-    where
-        Self: NoCapture,
-        (Vec<R>,): Args,
-        R: Ret<K>,
-    {
-        |results| {
-            let entry = entry::of_type::<Self, (Vec<R>,), K, NotATask>();
-            Delayed::given(entry, (results,), Args::put, Args::give)
-        }
-    }
-}
-
-/// Folds neighbours with `F`.
-#[derive(Clone, Copy)]
-struct Fold<F>(F);
-
-impl<A, R, F: Fn(A, R) -> A + NoCapture> Function<(A, Vec<R>)> for Fold<F> {
-    type Ret = A;
-    type Call<V> = fn(A, Vec<R>) -> Delayed<V>;
-
-    fn invoke(&self, (first, results): (A, Vec<R>)) -> A {
-        results.into_iter().fold(first, &self.0)
-    }
-
-    fn into_call<K>(self) -> fn(A, Vec<R>) -> Delayed<A::Value>
-    where
-        Self: NoCapture,
-        (A, Vec<R>): Args,
-        A: Ret<K>,
-    {
-        |first, results| {
-            let entry = entry::of_type::<Self, (A, Vec<R>), K, NotATask>();
-            Delayed::given(entry, (first, results), Args::put, Args::give)
-        }
-    }
-}
+use crate::function::delayed::Delayed;
+use crate::function::entry::{Entry, Marker};
+use crate::function::items::{Around, entry_of};
+use crate::function::{Arg, CapturesNothing, Value};
 
 impl<M: OnError> Parallel<M> {
-    /// Runs all calls, and combines their results with `f` on the workers. Only the final value is
-    /// sent to this program. Returns `None` if there are no calls.
+    /// Runs all calls, and combines their results with `f` on the workers. Returns `None` if there
+    /// are no calls. For functions that need a context, use [`with`](Self::with).
     ///
     /// `f` must be associative. It gets neighbouring results, the earlier one first. The shape of
     /// the tree depends only on the number of calls, so floating-point sums are reproducible.
@@ -94,27 +44,33 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// The calls are submitted one by one. The options of this `Parallel` apply to them, and to the calls of `f`. A
-    /// [`deadline`](Self::deadline) counts for each call, and `n_jobs(1)` runs one call at a time on the cluster. `batch_size`,
-    /// `pre_dispatch`, `max_nbytes`, `replicas`, `name`, `verbose` and `progress` have no effect.
+    /// Calls are read as tasks end. Results above 1 MiB stay on the workers. Shorter ones pass
+    /// through this program, which holds only some of them at a time.
+    ///
+    /// All options apply to the calls. They apply to the tasks of `f` too, except for `batch_size`,
+    /// `pre_dispatch`, `resume` and the progress. `n_jobs(1)` runs one task at a time on the cluster.
     ///
     /// # Errors
-    /// A call failed, or the cluster is unavailable. A failure does not cancel the other calls.
-    pub fn reduce<R: Arg, F: Fn(R, R) -> R + NoCapture>(
+    /// A call failed, or the cluster is unavailable. A failure does not cancel the other calls,
+    /// unless you set [`fail_after`](Self::fail_after). With [`Collect`](super::Collect), the first
+    /// failure is returned when all calls have ended.
+    #[track_caller]
+    pub fn reduce<R: Arg, F: Fn(R, R) -> R + CapturesNothing>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
         f: F,
     ) -> Result<Option<R>> {
-        let tree = self.tree()?;
-        let level = calls.into_iter().map(|call| tree.submit(call)).collect::<Result<_>>()?;
-        tree.combine(level, f)
+        let () = F::CHECKED;
+        let join = combining::<Around<F>, R, F>(f);
+        Tree::new(self, MapContext::default())?.reduce(calls.into_iter(), join)
     }
 
-    /// Runs all calls, and folds their results on the workers. Returns `first` if there are no
+    /// Runs all calls, and folds their results on the workers. Returns `identity` if there are no
     /// calls.
     ///
-    /// Each run of neighbouring results is folded with `f`, starting from a clone of `first`. The
-    /// partial values are then merged with `combine`.
+    /// Each run of neighbouring results is folded with `f`, starting from a clone of `identity`. The
+    /// partial values are then merged with `combine`. So `identity` is used many times, and must
+    /// change nothing: 0 for a sum, not a value to start from.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -132,75 +88,40 @@ impl<M: OnError> Parallel<M> {
     ///
     /// # Errors
     /// As for [`reduce`](Self::reduce).
+    #[track_caller]
     pub fn fold<R: Arg, A, F, C>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
-        first: A,
+        identity: A,
         f: F,
         combine: C,
     ) -> Result<A>
     where
         A: Arg + Clone,
-        F: Fn(A, R) -> A + NoCapture,
-        C: Fn(A, A) -> A + NoCapture,
+        F: Fn(A, R) -> A + CapturesNothing,
+        C: Fn(A, A) -> A + CapturesNothing,
     {
-        let tree = self.tree()?;
-        let calls = calls.into_iter().map(|call| tree.submit(call));
-        let results = calls.collect::<Result<Vec<Execution<R>>>>()?;
-        let folded = results.chunks(TOGETHER).map(|some| {
-            let neighbours = (first.clone(), some);
-            tree.submit(call::<_, (A, Vec<R>), Value, _>(Fold(f), neighbours))
+        let ((), ()) = (F::CHECKED, C::CHECKED);
+        let fold = entry_of::<Around<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
+            run.1.into_iter().map(Piece::in_task).fold(run.0, f)
         });
-        let folded = folded.collect::<Result<_>>()?;
-        Ok(tree.combine(folded, combine)?.unwrap_or(first))
-    }
-
-    fn tree(&self) -> Result<Tree<'_>> {
-        self.options.check(self.mode.stop_after()).map_err(super::fail)?;
-        let Options { policy, files, cluster, .. } = &self.options;
-        let needs_default =
-            cluster.is_none() && !files.is_empty() && !allhands_executor::is_executor();
-        let default = needs_default.then(Cluster::from_env).transpose()?;
-        let mut env = self.options.variables(cluster.as_ref().or(default.as_ref()))?;
-        let given = Given::of(&self.options.env, files)?;
-        env.extend(given.as_ref().map(Given::variable));
-        let base =
-            ParallelOptions { given, ..ParallelOptions::new(policy, &env, Some(Arc::default())) };
-        let is_plain = base.policy == Policy::default() && env.is_empty();
-        Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
-    }
-}
-
-/// Submits the calls of one `reduce` or `fold`.
-struct Tree<'a> {
-    cluster: Option<&'a Cluster>,
-    base: Option<Arc<ParallelOptions>>,
-}
-
-impl Tree<'_> {
-    fn combine<R: Arg, F: Fn(R, R) -> R + NoCapture>(
-        &self,
-        mut level: Vec<Execution<R>>,
-        f: F,
-    ) -> Result<Option<R>> {
-        while level.len() > 1 {
-            let next = level
-                .chunks(TOGETHER)
-                .map(|some| self.submit(call::<_, (Vec<R>,), Value, _>(Reduce(f), (some,))));
-            level = next.collect::<Result<_>>()?;
-        }
-        let last = level.pop().map(|last| last.cancel_on_drop().result()).transpose()?;
-        Ok(last)
-    }
-
-    fn submit<R: Arg>(&self, call: Delayed<R>) -> Result<Execution<R>> {
-        let call = match &self.base {
-            Some(base) => call.patched(|patch| patch.base = Some(Arc::clone(base))),
-            None => call,
+        let call = |pieces: Vec<Piece<R>>| {
+            let run = (&identity, pieces);
+            Delayed::new(fold, |writer| writer.put(&run))
         };
-        match self.cluster {
-            Some(cluster) => cluster.submit(call),
-            None => call.submit(),
-        }
+        let join = combining::<Around<C>, A, C>(combine);
+        let tree = Tree::new(self, MapContext::default())?;
+        Ok(tree.fold(calls.into_iter(), &call, join)?.unwrap_or(identity))
     }
+}
+
+/// The entry of the function that combines neighbours with `f`. `W` marks the user's function.
+#[track_caller]
+pub(super) fn combining<W: Marker, R: Arg, F>(f: F) -> &'static Entry
+where
+    F: Fn(R, R) -> R + CapturesNothing,
+{
+    entry_of::<W, _, _, R, Value>(move |pieces: Vec<Piece<R>>| {
+        pieces.into_iter().map(Piece::in_task).reduce(f).expect("a group is never empty")
+    })
 }

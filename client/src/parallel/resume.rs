@@ -6,14 +6,16 @@
 //! ```
 //! The cache does the rest: it has the finished results, and lets a call wait for an equal one that runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
 use allhands_session::data_plane::trees::digest_files;
+use allhands_session::program;
 
 use super::Options;
+use super::earlier::{Earlier, plain_name};
 use crate::error::Reason;
 use crate::function::call::Call;
 use crate::function::entry::Entry;
@@ -29,6 +31,27 @@ fn taken() -> MutexGuard<'static, BTreeSet<Turn>> {
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// What follows the listed version of the second function of one name in a run, and so on. The closures in a function have one
+/// name, and their lines move, so another build tells them apart by the order of their first calls.
+fn rank_of(run: &str, function: &str, offset: u64) -> String {
+    static USED: Mutex<BTreeMap<(String, String), Vec<u64>>> = Mutex::new(BTreeMap::new());
+    let mut used = USED.lock().unwrap_or_else(PoisonError::into_inner);
+    let used = used.entry((run.to_owned(), plain_name(function).to_owned())).or_default();
+    if !used.contains(&offset) {
+        used.push(offset);
+    }
+    match used.iter().take_while(|other| **other != offset).count() {
+        0 => String::new(),
+        before => format!("#{}", before + 1),
+    }
+}
+
+/// The key of a call that has `number` equal ones before it.
+pub(super) fn numbered(call: CacheKey, number: u32) -> CacheKey {
+    let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a run");
+    CacheKey(hasher.update(&call.0).update(&number.to_le_bytes()).finalize().into())
+}
+
 /// Gives the calls of one named run their keys.
 #[derive(Debug)]
 pub(super) struct Keys {
@@ -39,6 +62,7 @@ pub(super) struct Keys {
     /// The settings of the last call, with its function and label.
     last: Option<(&'static Entry, Option<String>, Arc<Cached>)>,
     turns: Vec<Turn>,
+    pub(super) earlier: Earlier,
 }
 
 impl Keys {
@@ -53,7 +77,25 @@ impl Keys {
             shared.update(&digest_files(&options.files)?);
         }
         let shared = shared.finalize().to_string();
-        Ok(Some(Self { name, keep_ms: options.keep_ms, shared, last: None, turns: Vec::new() }))
+        let earlier = Earlier::new(&name, options, &shared);
+        Ok(Some(Self {
+            name,
+            keep_ms: options.keep_ms,
+            shared,
+            last: None,
+            turns: Vec::new(),
+            earlier,
+        }))
+    }
+
+    /// How many equal calls came before the last one that got a key.
+    pub(super) fn last_number(&self) -> u32 {
+        self.turns.last().map_or(0, |(_, number)| *number)
+    }
+
+    /// Tells the user how many results were reused.
+    pub(super) fn report(&mut self) {
+        self.earlier.report(self.turns.len());
     }
 
     /// Makes `call` a cached one, unless it is already.
@@ -75,14 +117,22 @@ impl Keys {
             _ => {
                 let function = label.clone().unwrap_or_else(|| entry.label());
                 let name = entry.name().map_err(|source| Reason::Function { index, source })?;
-                // An interpreter has put its function into the key already.
-                let build = call.arguments.key().is_none().then_some(name);
-                let cached =
-                    Cached::of_run(&self.name, self.keep_ms, function, build, &self.shared);
-                let cached = Arc::new(cached.ok_or(Reason::Option(
-                    "cannot resume the run: /proc/self/exe is unreadable, so a changed program \
-                     would not be noticed; mount /proc, or leave out `resume`",
-                ))?);
+                let (version, rank) = match call.arguments.key() {
+                    // An interpreter has put its function into the key already.
+                    Some(_) => Default::default(),
+                    None => {
+                        let build = program::own_id().ok_or(Reason::Option(
+                            "cannot resume the run: /proc/self/exe is unreadable, so a changed \
+                             program would not be noticed; mount /proc, or leave out `resume`",
+                        ))?;
+                        let rank = rank_of(&self.name, &function, name.offset);
+                        (format!("{build}+{:x}", name.offset), rank)
+                    }
+                };
+                let mut cached =
+                    Cached::of_run(&self.name, self.keep_ms, function, version, &self.shared);
+                cached.caching.version.push_str(&rank);
+                let cached = Arc::new(cached);
                 Arc::clone(&self.last.insert((entry, label.clone(), cached)).2)
             }
         };
@@ -98,8 +148,7 @@ impl Keys {
         taken.insert((half, number));
         drop(taken);
         self.turns.push((half, number));
-        let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a run");
-        CacheKey(hasher.update(&call.0).update(&number.to_le_bytes()).finalize().into())
+        numbered(call, number)
     }
 
     /// Lets this process take the run up again, because it has failed.

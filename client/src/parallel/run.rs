@@ -67,7 +67,7 @@ pub(crate) struct Run {
     /// Its share of the job's total. `None` in a task, and once all its tasks are given.
     planned: Option<plan::Plan>,
     /// Set in a named run.
-    keys: Option<Box<Keys>>,
+    pub(super) keys: Option<Box<Keys>>,
     pub(super) cached: CachedCalls,
 }
 
@@ -97,7 +97,7 @@ pub(super) struct MapContext {
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
     pub(super) named: Vec<handles::NamedArray>,
-    /// The function's display name. The entry's own name would be that of an internal wrapper.
+    /// The display name of an interpreter's function, which has no entry of its own.
     pub(super) label: Option<String>,
     /// The context in canonical form. Empty unless the run is named.
     pub(super) canonical: Vec<u8>,
@@ -205,6 +205,7 @@ impl Run {
     fn expect_no_more(&mut self) {
         self.expect(Some(self.given as u64));
         self.planned = None;
+        self.keys.iter_mut().for_each(|keys| keys.report());
     }
 
     /// The deadline that the user gave, in milliseconds.
@@ -337,7 +338,8 @@ impl Run {
         self.told = true;
     }
 
-    fn send(&self) {
+    /// Sends the open segments, even in a task.
+    pub(super) fn send(&self) {
         for part in &self.parts {
             self.backend.tell(part.outbox.flush(), &part.outbox);
         }

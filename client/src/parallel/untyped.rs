@@ -182,6 +182,23 @@ impl UntypedRun {
         self.outcomes.run.give(call, last).inspect(|added| self.note(*added))
     }
 
+    /// As [`Run::give_looked_up`], until the window is full or an outcome has arrived.
+    pub(super) fn give_looked_up(
+        &mut self,
+        first: Call,
+        more: &mut dyn FnMut() -> Option<Call>,
+    ) -> Result<usize, Reason> {
+        let room = self.room();
+        let unsent = self.outcomes.run.give_looked_up(first, room, Wanted::Outcome, more)?;
+        self.note(if unsent > 0 { Added::Stopped } else { Added::Yes });
+        Ok(unsent)
+    }
+
+    /// Lets the window take all further calls, whatever their number.
+    pub(super) const fn open_window(&mut self) {
+        self.window.open();
+    }
+
     /// Updates the window after a call was given.
     #[inline]
     fn note(&mut self, added: Added) {

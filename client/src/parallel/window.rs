@@ -77,6 +77,11 @@ impl Window {
         }
     }
 
+    /// Limits only the bytes in flight from now on.
+    pub(super) const fn open(&mut self) {
+        self.first = ReadAhead { per_slot: 0, calls: usize::MAX, grows: false };
+    }
+
     /// Whether another call may be sent.
     #[inline]
     pub(super) fn has_room(&self, outcomes: &Outcomes) -> bool {

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
     message = "`{Self}` cannot be an argument of a task",
     label = "not a serde type",
     note = "an argument must be owned and implement `serde::Serialize` and `serde::Deserialize`",
+    note = "for items that are references, write `allhands::borrowed(items)`; for a borrowed \
+         context, `parallel.with(&context).map(items, f)`",
     note = "wrap a function that borrows, or a `&self` method, in a closure that takes the value: \
          `delayed(|value: T| value.method())`"
 )]
@@ -17,7 +19,7 @@ pub trait Arg: Serialize + DeserializeOwned + 'static {}
 #[diagnostic::do_not_recommend]
 impl<
     T: Serialize
-        + for<'de> to_borrow_put_allhands_task_on_the_function_and_call_its_delayed<'de>
+        + for<'de> to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task<'de>
         + 'static,
 > Arg for T
 {
@@ -27,13 +29,13 @@ impl<
 /// reword. That error names this trait, so the name is the advice.
 #[doc(hidden)]
 #[expect(non_camel_case_types, reason = "it is read as a sentence")]
-pub trait to_borrow_put_allhands_task_on_the_function_and_call_its_delayed<'de>:
+pub trait to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task<'de>:
     Deserialize<'de>
 {
 }
 
 #[diagnostic::do_not_recommend]
-impl<'de, T: Deserialize<'de>> to_borrow_put_allhands_task_on_the_function_and_call_its_delayed<'de>
-    for T
+impl<'de, T: Deserialize<'de>>
+    to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task<'de> for T
 {
 }

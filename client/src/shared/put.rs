@@ -52,7 +52,21 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
     run()
 }
 
-/// Copies an array into the cluster, and returns a handle on it.
+/// An element of a shared array: any [`Pod`].
+#[diagnostic::on_unimplemented(
+    message = "`put` shares arrays of plain numbers, and `{Self}` is not one",
+    label = "not an array of plain data",
+    note = "to share any serde value with all tasks, write \
+         `parallel.with(&value).map(items, |value, item| …)`",
+    note = "a `#[repr(C)]` struct of numbers is plain data if it derives `bytemuck::Pod`"
+)]
+pub trait Element: Pod {}
+
+#[diagnostic::do_not_recommend]
+impl<T: Pod> Element for T {}
+
+/// Copies an array into the cluster, and returns a handle on it. To share any other value, use
+/// [`Parallel::with`](crate::Parallel::with).
 ///
 /// In the program, this is [`Cluster::put`] on [`Cluster::from_env`]. A task under `n_jobs(1)` uses
 /// the cluster of its call instead.
@@ -80,7 +94,8 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
 /// # Errors
 /// There is no room for the array, or the cluster is unavailable. In an executor, this also fails
 /// on a thread that is not running a task.
-pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
+// The compiler shows the next line to somebody who passes a struct.
+pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<Shared<[T]>> {
     match Destination::here()? {
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
@@ -101,9 +116,12 @@ impl Cluster {
     ///
     /// # Errors
     /// There is no room for the array, or the disk fails.
-    pub fn put<T: Pod>(&self, elements: &[T]) -> Result<Shared<[T]>> {
-        let mapping = Mapping::put(self.data().put_bytes(bytemuck::cast_slice(elements))?)?;
-        Shared::new(mapping, 0, &[elements.len() as u64])
+    pub fn put<T: Element>(
+        &self,
+        of: &[T], /* a struct: Parallel::with */
+    ) -> Result<Shared<[T]>> {
+        let mapping = Mapping::put(self.data().put_bytes(bytemuck::cast_slice(of))?)?;
+        Shared::new(mapping, 0, &[of.len() as u64])
     }
 
     /// Like [`put`](Self::put), but reads the bytes from `reader`. The data may be larger than

@@ -5,6 +5,7 @@
 
 mod arrays;
 mod async_tasks;
+mod builds;
 mod cache;
 mod caller;
 mod ending;
@@ -14,13 +15,16 @@ mod first_contact;
 mod graphs;
 mod lifetimes;
 mod logs;
+mod loops;
 mod nested;
 #[cfg(feature = "npy")]
 mod npy;
 mod parallel_async;
 mod parallel_run;
 mod policy;
+mod reduce;
 mod returned_arrays;
+mod sources;
 mod stale;
 mod stored;
 mod tally;

@@ -72,6 +72,14 @@ fn diagnostics(output: &Output) -> String {
     let mut text = String::new();
     for line in String::from_utf8_lossy(&output.stderr).lines() {
         let Ok(message) = serde_json::from_str::<Value>(line) else { continue };
+        // The place of an error in a constant comes in a message of its own.
+        let span = &message["spans"][0];
+        if message["level"] == "note"
+            && span["file_name"].as_str().is_some_and(|file| file.starts_with("tests/ui/"))
+        {
+            let source = span["text"][0]["text"].as_str().unwrap_or_default().trim();
+            writeln!(text, "note: at {}: {source}\n", span["line_start"]).unwrap();
+        }
         if message["level"] != "error"
             || message["message"].as_str().unwrap().starts_with("aborting")
         {

@@ -124,5 +124,7 @@ fn main() -> allhands::Result<()> {
 
     let factor = 3u64;
     assert_eq!(parallel.map_with(factor, [2u64], |factor, n| factor * n)?, [6]);
+    assert_eq!(parallel.with(&model()).map([2.0], |model, n| model.weight * n)?, [2.0]);
+    assert_eq!(parallel.map(allhands::borrowed("a bc".split(' ')), |word| String::from(word))?, ["a", "bc"]);
     Ok(())
 }

@@ -167,8 +167,8 @@ impl<R> Delayed<R> {
     /// ```
     ///
     /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) looks
-    /// up many results at once, so it reads up to 256 such calls before it sends the first. Where
-    /// the cache cannot be queried, as in a task, the call is always recomputed.
+    /// up many results at once, and runs `is_good` on another thread. Where the cache cannot be
+    /// queried, as in a task, the call is always recomputed.
     ///
     /// To limit only the age, use `max_age`, which needs no extra request.
     pub fn cache_validation(

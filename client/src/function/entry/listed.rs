@@ -20,7 +20,7 @@ const TEXT: usize = 3;
 pub(crate) static LIST: OnceLock<Vec<&'static Entry>> = OnceLock::new();
 
 pub(super) fn name(entry: &Entry) -> Option<FunctionName> {
-    let place = LIST.get()?.iter().position(|listed| listed.type_id == entry.type_id)?;
+    let place = LIST.get()?.iter().position(|listed| (listed.type_id)() == entry.type_id())?;
     Some(FunctionName { module: MODULE, offset: place as u64 })
 }
 
@@ -47,6 +47,6 @@ pub(crate) fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
 
 /// A copy of `entry` that runs `call` on encoded strings. `K` tells it from other functions. The copy is leaked.
 pub(crate) fn untyped<K: 'static>(entry: &Entry, call: CallFn, text: TextFn) -> &'static Entry {
-    let (type_id, arity) = (TypeId::of::<K>(), ARITY_MAX as u8);
+    let (type_id, arity) = (TypeId::of::<K>, ARITY_MAX as u8);
     Box::leak(Box::new(Entry { call, text, type_id, arity, ..*entry }))
 }

@@ -22,7 +22,7 @@ impl Entry {
             names: &[],
             task: None,
             type_name: type_name::<F>,
-            type_id: TypeId::of::<F>(),
+            type_id: TypeId::of::<F>,
             arity: 1,
         }
     }
@@ -55,7 +55,7 @@ static RETURNS: Entry = Entry {
     names: &[],
     task: None,
     type_name: || "a result that was cached",
-    type_id: TypeId::of::<NotATask>(),
+    type_id: TypeId::of::<NotATask>,
     arity: 1,
 };
 

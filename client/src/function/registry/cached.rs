@@ -10,7 +10,6 @@
 use std::sync::LazyLock;
 
 use allhands_common::caching::{CacheKey, Caching, RUN_PREFIX};
-use allhands_common::function::FunctionName;
 use allhands_session::program;
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
@@ -52,26 +51,21 @@ impl Cached {
         Self::new(entry, state, declared, namespace, max_age_ms)
     }
 
-    /// The settings of a function in the named run `run`, whose calls have `shared` in common. With a place in the `build`, the
-    /// whole program is the function's version. Returns `None` if that cannot be determined.
+    /// The settings of a function in the named run `run`, whose calls have `shared` in common.
     pub(crate) fn of_run(
         run: &str,
         keep_ms: u64,
         function: String,
-        build: Option<FunctionName>,
+        version: String,
         shared: &str,
-    ) -> Option<Self> {
-        let version = match build {
-            Some(name) => format!("{}+{:x}", program::own_id()?, name.offset),
-            None => String::new(),
-        };
+    ) -> Self {
         let (namespace, max_age_ms) = (format!("{RUN_PREFIX}{run}"), Some(keep_ms));
-        Some(Self {
+        Self {
             function: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored: 0,
             may_be_stale: false,
-        })
+        }
     }
 
     /// Returns `None` if the function's version cannot be determined.

@@ -1,0 +1,322 @@
+//! The items of `map` and its relatives: owned values, or references that [`borrowed`] has wrapped.
+//!
+//! The wrapper is needed because `&str` implements `Deserialize` for some lifetimes, and the compiler ignores lifetimes when it
+//! chooses between implementations. So no trait can take both every owned type and `&str`.
+
+use std::any::type_name;
+use std::borrow::Borrow;
+use std::marker::PhantomData;
+use std::panic::Location;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use super::delayed::Delayed;
+use super::entry::{self, Entry, Marker, Wrapped};
+use super::registry::{Task, state_of};
+use super::{Arg, Args, CapturesNothing, Ret};
+use crate::payload::{ArgWriter, EncodeError, encoder};
+
+/// Lets [`map`](crate::Parallel::map) and its relatives take references. They are encoded from
+/// where they are, so nothing needs `Clone`. The function gets a reference to the task's own copy.
+///
+/// An item may be `&T`, `&str`, `&[T]` or `&Path`, a pair of these, or a pair from `enumerate`.
+///
+/// ```no_run
+/// # use allhands::prelude::*;
+/// let text = String::from("all hands\nmake light work");
+/// let lengths = Parallel::new().map(borrowed(text.lines()), |line| line.len())?;
+/// let doubled = Parallel::new().map(borrowed(&lengths), |length| length * 2)?;
+/// # Ok::<(), allhands::Error>(())
+/// ```
+pub fn borrowed<I: IntoIterator<Item: Lendable>>(items: I) -> Borrowed<I::IntoIter> {
+    Borrowed(items.into_iter())
+}
+
+/// References as items. See [`borrowed`].
+#[derive(Debug, Clone)]
+#[must_use = "pass this to `Parallel::map`, for example"]
+pub struct Borrowed<I>(I);
+
+impl<I: Iterator<Item: Lendable>> Borrowed<I> {
+    /// The calls of `f` with each item, for [`run_iter`](crate::Parallel::run_iter),
+    /// [`reduce`](crate::Parallel::reduce) and the other methods that take calls.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// # let text = String::new();
+    /// let words = borrowed(text.lines()).delayed(|line| line.split(' ').count());
+    /// let total = Parallel::new().reduce(words, |a, b| a + b)?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    #[track_caller]
+    pub fn delayed<F, R, K>(self, f: F) -> impl Iterator<Item = Delayed<R::Value>> + use<I, F, R, K>
+    where
+        F: for<'a> Fn(Lent<'a, Self>) -> R + CapturesNothing,
+        R: Ret<K>,
+    {
+        let () = F::CHECKED;
+        calls::<Self, Like<F>, _, R, K>(self, f)
+    }
+}
+
+/// What [`map`](crate::Parallel::map) and its relatives take: anything that yields owned serde
+/// values, or [`borrowed`] references.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` does not yield items for tasks",
+    label = "not an iterator of owned serde values",
+    note = "for references, as from `v.iter()` or `text.lines()`, write `allhands::borrowed(items)`",
+    note = "an item must implement `serde::Serialize` and `serde::Deserialize`"
+)]
+pub trait Items {
+    /// An item in the program.
+    type Item: Serialize;
+
+    #[doc(hidden)]
+    type Form: Form;
+
+    #[doc(hidden)]
+    fn into_items(self) -> impl Iterator<Item = Self::Item>;
+
+    #[doc(hidden)]
+    fn put(item: &Self::Item, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError>;
+
+    /// Moves the item into its call, if `put` has postponed the encoding.
+    #[doc(hidden)]
+    fn give(_item: Self::Item, _writer: &ArgWriter<'_>) {}
+
+    /// Whether `give` does anything.
+    #[doc(hidden)]
+    const GIVES: bool = false;
+}
+
+#[diagnostic::do_not_recommend]
+impl<I: IntoIterator<Item: Arg>> Items for I {
+    type Item = I::Item;
+    type Form = ByValue<I::Item>;
+    const GIVES: bool = true;
+
+    fn into_items(self) -> impl Iterator<Item = I::Item> {
+        self.into_iter()
+    }
+
+    #[inline]
+    fn put(item: &I::Item, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
+        writer.put_owned(item)
+    }
+
+    fn give(item: I::Item, writer: &ArgWriter<'_>) {
+        <(I::Item,)>::give((item,), writer);
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<I: Iterator<Item: Lendable>> Items for Borrowed<I> {
+    type Item = I::Item;
+    type Form = <I::Item as Lendable>::Form;
+
+    fn into_items(self) -> impl Iterator<Item = I::Item> {
+        self.0
+    }
+
+    #[inline]
+    fn put(item: &I::Item, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
+        item.put(writer)
+    }
+}
+
+/// An item of `I`, as a task's function gets it.
+pub(crate) type Lent<'a, I> = <<I as Items>::Form as Form>::Lent<'a>;
+
+/// An item of `I`, as a task decodes it.
+pub(crate) type Decoded<I> = <<I as Items>::Form as Form>::Decoded;
+
+/// A type that a task can borrow: any argument, `str`, `[T]` or `Path`.
+#[diagnostic::on_unimplemented(
+    message = "a task cannot borrow `{Self}`",
+    label = "not a serde type",
+    note = "it must own its data, and implement `serde::Serialize` and `serde::Deserialize`"
+)]
+pub trait Referent: Serialize + 'static {
+    /// The task's own copy.
+    type Owned: Arg + Borrow<Self>;
+
+    #[doc(hidden)]
+    #[inline]
+    fn put_as_argument(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
+        writer.put(self)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Arg> Referent for T {
+    type Owned = T;
+
+    #[inline]
+    fn put_as_argument(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
+        writer.put_owned(self)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Arg> Referent for [T] {
+    type Owned = Vec<T>;
+}
+
+impl Referent for str {
+    type Owned = String;
+}
+
+impl Referent for Path {
+    type Owned = PathBuf;
+}
+
+/// An item that [`borrowed`] takes.
+#[diagnostic::on_unimplemented(
+    message = "`borrowed` cannot lend `{Self}` to a task",
+    label = "its items are not shared references to serde values",
+    note = "it takes `&T`, `&str`, `&[T]` and `&Path`, pairs of these, and pairs from `enumerate`; \
+         owned items need no `borrowed`",
+    note = "a task has only a copy, so it cannot change a `&mut T`: return the new value"
+)]
+pub trait Lendable: Serialize {
+    #[doc(hidden)]
+    type Form: Form;
+
+    /// A pair has no destructor, so `ArgWriter::put` would take it for plain data, and miss the handles behind it.
+    #[doc(hidden)]
+    fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
+        writer.put_encoded(&encoder(self), 0, type_name::<Self>())
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Referent + ?Sized> Lendable for &T {
+    type Form = ByReference<T>;
+
+    #[inline]
+    fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
+        T::put_as_argument(self, writer)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Referent + ?Sized> Lendable for (usize, &T) {
+    type Form = (ByValue<usize>, ByReference<T>);
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Referent + ?Sized, U: Referent + ?Sized> Lendable for (&T, &U) {
+    type Form = (ByReference<T>, ByReference<U>);
+}
+
+/// How a task hands a decoded item to its function.
+pub trait Form: 'static {
+    type Decoded: Arg;
+    type Lent<'a>;
+
+    fn lend<R>(item: Self::Decoded, f: impl for<'a> FnOnce(Self::Lent<'a>) -> R) -> R;
+}
+
+#[derive(Debug)]
+pub struct ByValue<T>(PhantomData<T>);
+
+#[derive(Debug)]
+pub struct ByReference<T: ?Sized>(PhantomData<T>);
+
+impl<T: Arg> Form for ByValue<T> {
+    type Decoded = T;
+    type Lent<'a> = T;
+
+    #[inline]
+    fn lend<R>(item: T, f: impl FnOnce(T) -> R) -> R {
+        f(item)
+    }
+}
+
+impl<T: Referent + ?Sized> Form for ByReference<T> {
+    type Decoded = T::Owned;
+    type Lent<'a> = &'a T;
+
+    #[inline]
+    fn lend<R>(item: T::Owned, f: impl FnOnce(&T) -> R) -> R {
+        f(item.borrow())
+    }
+}
+
+impl<T: Referent + ?Sized> Form for (ByValue<usize>, ByReference<T>) {
+    type Decoded = (usize, T::Owned);
+    type Lent<'a> = (usize, &'a T);
+
+    fn lend<R>((index, item): Self::Decoded, f: impl FnOnce((usize, &T)) -> R) -> R {
+        f((index, item.borrow()))
+    }
+}
+
+impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByReference<U>) {
+    type Decoded = (T::Owned, U::Owned);
+    type Lent<'a> = (&'a T, &'a U);
+
+    fn lend<R>((left, right): Self::Decoded, f: impl for<'a> FnOnce((&'a T, &'a U)) -> R) -> R {
+        f((left.borrow(), right.borrow()))
+    }
+}
+
+/// Marks a closure that does just what the user's `F` does: it has the name and the `#[task]` of `F`.
+pub(crate) struct Like<F>(PhantomData<F>);
+
+/// Marks a closure that uses `F`: it has its name. It must not have its cache, whose keys know only the arguments of `F`.
+pub(crate) struct Around<F>(PhantomData<F>);
+
+impl<F: CapturesNothing> Marker for Like<F> {
+    const TASK: Option<&'static Task> = None;
+    const PARAMETERS: &'static [&'static str] = &[];
+    const WRAPS: Option<Wrapped> = {
+        // This comes before the check of the closure, so that the error is reported once.
+        let () = F::CHECKED;
+        Some((typeid::of::<F>, type_name::<F>))
+    };
+}
+
+impl<F: CapturesNothing> Marker for Around<F> {
+    const TASK: Option<&'static Task> = None;
+    const PARAMETERS: &'static [&'static str] = &[];
+    const WRAPS: Option<Wrapped> = {
+        let () = F::CHECKED;
+        Some((typeid::of::<Self>, type_name::<F>))
+    };
+}
+
+/// The entry of `f`, a closure around the user's function that `W` marks.
+#[track_caller]
+pub(crate) fn entry_of<W: Marker, T: Arg, F, R, K>(f: F) -> &'static Entry
+where
+    F: Fn(T) -> R + CapturesNothing,
+    R: Ret<K>,
+{
+    let entry = entry::of::<F, (T,), K, W>(&f);
+    state_of(entry).set_place(Location::caller());
+    entry
+}
+
+/// The calls of `f` with each item. `W` marks the user's function.
+#[track_caller]
+pub(crate) fn calls<I, W, F, R, K>(
+    items: I,
+    f: F,
+) -> impl Iterator<Item = Delayed<R::Value>> + use<I, W, F, R, K>
+where
+    I: Items,
+    W: Marker,
+    F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+    R: Ret<K>,
+{
+    let entry = entry_of::<W, Decoded<I>, _, R, K>(move |item| I::Form::lend(item, f));
+    items.into_items().map(move |item| {
+        let put = |item: &I::Item, writer: &mut ArgWriter<'_>| {
+            writer.next_is_given(I::GIVES);
+            I::put(item, writer)
+        };
+        Delayed::given(entry, item, put, I::give)
+    })
+}

@@ -1,0 +1,314 @@
+//! The results that earlier starts of a program have left for a named run: counts them for the user, and uses those of other
+//! builds on request.
+//!
+//! The cache lists each function with its version, which names the build. From these, a call's key in that build can be
+//! computed. A call takes that key if it has a result, and keeps its own otherwise.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use allhands_common::caching::{
+    CacheAnswer, CacheKey, CacheQuestion, CachedFunction, Caching, RUN_PREFIX,
+};
+use allhands_session::notice::notice;
+use allhands_session::program;
+use allhands_session::thread::PATIENCE;
+
+use super::{Options, Parallel};
+use crate::cluster::Cluster;
+use crate::error::Reason;
+use crate::function::call::{Call, find};
+use crate::function::registry::Cached;
+use crate::payload::Arguments;
+
+/// The variable that decides if the program does not.
+const VARIABLE: &str = "ALLHANDS_RESUME";
+
+impl<M> Parallel<M> {
+    /// Sets whether a [named run](Self::resume) also uses results that other builds of the program
+    /// have computed. With `true`, you promise that your changes do not affect those results.
+    ///
+    /// The default comes from the variable `ALLHANDS_RESUME`, which is `any-build` or `this-build`.
+    /// Without either, other builds' results are not used, and a call with
+    /// [`idempotent(false)`](Self::idempotent) that has such a result makes the run fail.
+    ///
+    /// This build's result is preferred, and then the newest. A function is recognised by its path,
+    /// and the closures within a function by the order of their first calls in the run.
+    pub fn resume_any_build(mut self, any: bool) -> Self {
+        self.options.any_build = Some(any);
+        self
+    }
+}
+
+/// What the cache has for one named run.
+#[derive(Debug)]
+pub(super) struct Earlier {
+    run: String,
+    keep_ms: u64,
+    shared: String,
+    any_build: Option<bool>,
+    /// Whether the run may have results. `None` until the cache was asked.
+    exist: Option<bool>,
+    others: Vec<Other>,
+    /// Calls that have a result of this build.
+    reused: u64,
+    /// Calls that have no result.
+    missing: u64,
+}
+
+/// A function of another build.
+#[derive(Debug)]
+struct Other {
+    listed: CachedFunction,
+    cached: Arc<Cached>,
+    /// Whether its build has no other function of this name and rank. Release 0.1.1 has recorded no ranks.
+    is_unique: bool,
+    /// Whether all its results are too old, so that they are not worth a notice.
+    is_expired: bool,
+    /// Calls that use its results.
+    reused: u64,
+}
+
+/// A call that has just got its key.
+pub(super) struct Keyed<'a> {
+    pub(super) call: &'a mut Call,
+    /// The arguments without the key, if there are other builds.
+    pub(super) arguments: Option<Arguments>,
+    /// How many equal calls came before it.
+    pub(super) number: u32,
+    pub(super) idempotent: bool,
+}
+
+/// A function's label without the file and line of a closure.
+pub(super) fn plain_name(label: &str) -> &str {
+    let has_line = |(_, line): (_, &str)| line.parse::<u32>().is_ok();
+    let is_placed =
+        label.strip_suffix(')').and_then(|it| it.rsplit_once(':')).is_some_and(has_line);
+    label.rsplit_once(" (").filter(|_| is_placed).map_or(label, |(name, _)| name)
+}
+
+/// What makes functions of two builds the same: the name, and the rank among the functions of that name.
+fn identity<'a>(function: &'a str, version: &'a str) -> (&'a str, Option<&'a str>) {
+    (plain_name(function), version.split_once('#').map(|(_, rank)| rank))
+}
+
+/// The build in a version. Python's versions have none.
+fn build_of(listed: &CachedFunction) -> Option<&str> {
+    listed.version.split_once('+').map(|(build, _)| build)
+}
+
+impl Earlier {
+    /// `shared` is the digest of what all calls get beside their arguments.
+    pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
+        Self {
+            run: run.to_owned(),
+            keep_ms: options.keep_ms,
+            shared: shared.to_owned(),
+            any_build: options.any_build,
+            exist: None,
+            others: Vec::new(),
+            reused: 0,
+            missing: 0,
+        }
+    }
+
+    /// Whether the cache may have results of this run. The first call asks it.
+    pub(super) fn exist(&mut self, cluster: &Cluster) -> bool {
+        if self.exist.is_none() {
+            self.exist = Some(self.list(cluster));
+        }
+        self.exist == Some(true)
+    }
+
+    pub(super) const fn has_other_builds(&self) -> bool {
+        !self.others.is_empty()
+    }
+
+    #[cold]
+    fn list(&mut self, cluster: &Cluster) -> bool {
+        // A cache that cannot answer has no results for the calls either, and the session warns of that.
+        let Ok(CacheAnswer::Functions { mut functions, more, now_ms, .. }) =
+            cluster.session().ask_cache(CacheQuestion::Functions, PATIENCE)
+        else {
+            return false;
+        };
+        let namespace = format!("{RUN_PREFIX}{}", self.run);
+        functions.retain(|it| it.namespace == namespace && it.results > 0);
+        let own = program::own_id().map(|id| id.to_string());
+        let is_other =
+            |it: &&CachedFunction| build_of(it).is_some() && build_of(it) != own.as_deref();
+        for listed in functions.iter().filter(is_other) {
+            let CachedFunction { function, version, .. } = listed;
+            let is_alike = |it: &&CachedFunction| {
+                build_of(it) == build_of(listed)
+                    && identity(&it.function, &it.version) == identity(function, version)
+            };
+            let is_unique = functions.iter().filter(is_alike).count() == 1;
+            let version = version.split('#').next().unwrap_or_default().to_owned();
+            let cached =
+                Cached::of_run(&self.run, self.keep_ms, function.clone(), version, &self.shared);
+            // A killed program may have recorded no time.
+            let is_expired =
+                listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.keep_ms;
+            let (listed, cached) = (listed.clone(), Arc::new(cached));
+            self.others.push(Other { listed, cached, is_unique, is_expired, reused: 0 });
+        }
+        more > 0 || !functions.is_empty()
+    }
+
+    /// Whether to use other builds' results. `None` if nobody has said.
+    fn choice(&self) -> Result<Option<bool>, Reason> {
+        let variable = std::env::var_os(VARIABLE).filter(|it| !it.is_empty());
+        match variable.filter(|_| self.any_build.is_none()) {
+            None => Ok(self.any_build),
+            Some(it) if it == "any-build" => Ok(Some(true)),
+            Some(it) if it == "this-build" => Ok(Some(false)),
+            Some(_) => Err(Reason::Option(
+                "the variable ALLHANDS_RESUME must be `any-build`, to use the results of other \
+                 builds of this program, or `this-build`",
+            )),
+        }
+    }
+
+    /// The age of the result under each key, if it is young enough to be used.
+    fn ages(&self, keys: Vec<CacheKey>, cluster: &Cluster) -> Result<Vec<Option<u64>>, Reason> {
+        let found = find(keys, Some(cluster)).map_err(Reason::Cluster)?;
+        let ages = found.into_iter().map(|found| found.map(|it| it.age_ms));
+        Ok(ages.map(|age| age.filter(|age| *age <= self.keep_ms)).collect())
+    }
+
+    /// Counts the calls that have a result. If the user wants that, gives the others the key of another build's result.
+    ///
+    /// # Errors
+    /// The cache does not answer, or a call that must not run twice has run in another build.
+    pub(super) fn find(&mut self, mut calls: Vec<Keyed<'_>>, on: &Cluster) -> Result<(), Reason> {
+        let choice = self.choice()?;
+        calls.retain(|it| it.call.arguments.key().is_some() && it.call.recalled().is_some());
+        let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
+        let (mut ages, all) = (self.ages(keys, on)?.into_iter(), calls.len());
+        calls.retain(|_| ages.next().flatten().is_none());
+        self.reused += (all - calls.len()) as u64;
+
+        // For each call with results of other builds: the best of them, which is the newest of a unique function.
+        let mut best = BTreeMap::new();
+        for (number, other) in self.others.iter().enumerate() {
+            let is_asked = |(_, it): &(usize, &Keyed<'_>)| choice.unwrap_or(!it.idempotent);
+            let asked = calls.iter().enumerate().filter(is_asked);
+            let keys: Vec<_> = asked.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
+            let ages = self.ages(keys.iter().map(|(_, key)| *key).collect(), on)?;
+            for ((at, key), age) in keys.into_iter().zip(ages) {
+                let Some(age) = age else { continue };
+                let found = (!other.is_unique, age, number, key);
+                best.entry(at).and_modify(|best| *best = found.min(*best)).or_insert(found);
+            }
+        }
+        for (at, keyed) in calls.into_iter().enumerate() {
+            match best.get(&at) {
+                Some((false, _, number, key)) if choice == Some(true) => {
+                    // The key replaces one of the same length, so this cannot fail.
+                    _ = keyed.call.arguments.set_key(Some(*key));
+                    self.others[*number].reused += 1;
+                }
+                Some(_) if !keyed.idempotent => {
+                    return Err(Reason::Option(
+                        "another build of this program has finished calls of this run that have \
+                         `idempotent(false)`, so they must not run twice: set the variable \
+                         ALLHANDS_RESUME to `any-build` to use their results, or to `this-build` \
+                         to run them again",
+                    ));
+                }
+                _ => self.note_missing(choice),
+            }
+        }
+        Ok(())
+    }
+
+    /// The first call that has to run is the moment to mention the other builds.
+    fn note_missing(&mut self, choice: Option<bool>) {
+        self.missing += 1;
+        if self.missing == 1 && choice.is_none() && self.others.iter().any(|it| !it.is_expired) {
+            notice(format_args!(
+                "run `{}`: not using {}. If your changes do not affect them, start the program \
+                 again with {VARIABLE}=any-build",
+                self.run,
+                self.others_text(|other| !other.is_expired)
+            ));
+        }
+    }
+
+    /// "12 results of another build of this program".
+    fn others_text(&self, which: impl Fn(&Other) -> bool) -> String {
+        let mut builds = BTreeMap::<_, u64>::new();
+        for Other { listed, .. } in self.others.iter().filter(|other| which(other)) {
+            *builds.entry(build_of(listed)).or_default() += listed.results;
+        }
+        let results: u64 = builds.values().sum();
+        let plural = if results == 1 { "" } else { "s" };
+        match builds.len() {
+            1 => format!("{results} result{plural} of another build of this program"),
+            builds => format!("{results} results of {builds} other builds of this program"),
+        }
+    }
+
+    /// Tells the user, once, how many of the run's `calls` have reused a result.
+    pub(super) fn report(&mut self, calls: usize) {
+        let (mut reused, mut origins) = (std::mem::take(&mut self.reused), String::new());
+        for Other { listed, reused: theirs, .. } in self.others.iter().filter(|it| it.reused > 0) {
+            reused += theirs;
+            _ = write!(origins, ", {theirs} from {} of another build", listed.function);
+        }
+        if reused > 0 {
+            notice(format_args!(
+                "run `{}`: reusing {reused} of {calls} results{origins}",
+                self.run
+            ));
+        }
+        if self.missing > 0 && matches!(self.choice(), Ok(Some(true))) {
+            if self.others.iter().any(|other| !other.is_unique) {
+                notice(format_args!(
+                    "run `{}`: cannot use {}: they are from several closures of one function, \
+                     which cannot be told apart",
+                    self.run,
+                    self.others_text(|other| !other.is_unique)
+                ));
+            } else if origins.is_empty() && self.others.iter().any(|other| !other.is_expired) {
+                notice(format_args!(
+                    "run `{}`: no call matches the {}. The function's path, the arguments, the \
+                     context, the directory, `env` and `files` must be the same",
+                    self.run,
+                    self.others_text(|other| !other.is_expired)
+                ));
+            }
+        }
+        self.others.clear();
+    }
+}
+
+impl Other {
+    /// The key of `keyed` in this build, if it is a call of the same function.
+    fn key(&self, keyed: &Keyed<'_>) -> Option<CacheKey> {
+        let Caching { function, version, .. } = keyed.call.caching()?;
+        if identity(function, version) != identity(&self.listed.function, &self.listed.version) {
+            return None;
+        }
+        let mut call = Call::of(keyed.call.entry, keyed.arguments.clone()?);
+        let numbered = &mut |call| super::resume::numbered(call, keyed.number);
+        call.key_again(Arc::clone(&self.cached), numbered).ok()?;
+        call.arguments.key()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn functions_of_two_builds_are_matched_without_their_lines() {
+        let of = identity("p::main::{{closure}} (src/main.rs:12)", "ab+10");
+        assert_eq!(of, identity("p::main::{{closure}} (src/main.rs:13)", "cd+20"));
+        assert_eq!(of, identity("p::main::{{closure}}", "cd+20"));
+        assert_ne!(of, identity("p::main::{{closure}} (src/main.rs:12)", "cd+20#2"));
+        assert_eq!(plain_name("p::f<u8, (u8, u16)>"), "p::f<u8, (u8, u16)>");
+    }
+}

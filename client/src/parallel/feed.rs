@@ -1,0 +1,163 @@
+//! `feed`: a source of calls that is read on a thread of its own, so that no result waits for it.
+
+use std::panic::resume_unwind;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::task::{Context, Poll, Waker};
+use std::thread::{self, JoinHandle};
+
+use futures_util::{Stream, StreamExt};
+
+use super::gate::Gate;
+use super::iter::Results;
+use super::{FailFast, OnError, Parallel};
+use crate::error::TaskError;
+use crate::function::delayed::Delayed;
+
+/// The most calls that wait between the thread and the window. Each may be large, and more would save few wake-ups.
+const WAITING_CALLS_MAX: usize = 16;
+
+impl<M: OnError> Parallel<M> {
+    /// Reads calls on a new thread, so that results never wait for a source that blocks: a channel,
+    /// a socket, or standard input. Such a source may even wait for the answer to its last call.
+    ///
+    /// `calls` runs on that thread, so the iterator that it returns need not be `Send`.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let requests = || std::io::stdin().lines().map_while(Result::ok);
+    /// let calls = move || requests().map(delayed(|line: String| line.to_uppercase()));
+    /// for answer in Parallel::new().feed(calls).run_iter() {
+    ///     println!("{}", answer?);
+    /// }
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// The thread reads two calls beyond [`pre_dispatch`](Self::pre_dispatch). When the results are
+    /// dropped, it ends at its next call. If it panics, so does the reader of the results.
+    pub fn feed<R, I>(&self, calls: impl FnOnce() -> I + Send + 'static) -> Feed<R, M>
+    where
+        R: 'static,
+        I: IntoIterator<Item = Delayed<R>>,
+    {
+        let waiting = self.options.pre_dispatch.map_or(WAITING_CALLS_MAX, |_| 1);
+        let (send, receive) = sync_channel(waiting);
+        let gate = Arc::new(Gate::default());
+        let open = OpenAtEnd(Arc::clone(&gate));
+        let thread = thread::spawn(move || {
+            // Dropped in reverse order, also by a panic: the channel is closed before the gate opens.
+            let (open, send) = (&{ open }, send);
+            for (index, call) in calls().into_iter().enumerate() {
+                if send.send(call).is_err() {
+                    return;
+                }
+                open.0.set_passed(index + 1);
+            }
+        });
+        Feed { parallel: self.clone(), gate, calls: Received { receive, thread: Some(thread) } }
+    }
+}
+
+/// Calls that another thread reads, from [`Parallel::feed`].
+#[derive(Debug)]
+#[must_use = "no call runs until `run_iter` or another method is called"]
+pub struct Feed<R, M = FailFast> {
+    parallel: Parallel<M>,
+    gate: Arc<Gate>,
+    calls: Received<R>,
+}
+
+impl<R, M: OnError> Feed<R, M> {
+    /// As [`Parallel::run_iter`].
+    pub fn run_iter(self) -> impl Iterator<Item = Result<R, TaskError>> {
+        Iterator::map(self.results(true), |(_, result)| result)
+    }
+
+    /// As [`Parallel::run_unordered`].
+    pub fn run_unordered(self) -> impl Iterator<Item = (usize, Result<R, TaskError>)> {
+        self.results(false)
+    }
+
+    /// As [`Parallel::run_iter_async`]. The source never blocks the runtime.
+    pub fn run_iter_async(self) -> impl Stream<Item = Result<R, TaskError>> + Unpin {
+        StreamExt::map(self.results(true), |(_, result)| result)
+    }
+
+    /// As [`Parallel::run_unordered_async`]. The source never blocks the runtime.
+    pub fn run_unordered_async(self) -> impl Stream<Item = (usize, Result<R, TaskError>)> + Unpin {
+        self.results(false)
+    }
+
+    fn results(self, ordered: bool) -> Fed<R, M> {
+        Fed { unopened: Some(Box::new(self)), results: None, ordered }
+    }
+}
+
+/// The outcomes of a [`Feed`]. Its run opens with the first call, which says where the calls run and how results are read.
+struct Fed<R, M> {
+    unopened: Option<Box<Feed<R, M>>>,
+    results: Option<Results<R, Received<R>>>,
+    ordered: bool,
+}
+
+impl<R, M: OnError> Fed<R, M> {
+    fn poll(&mut self, waker: Option<&Waker>) -> Poll<Option<(usize, Result<R, TaskError>)>> {
+        while let Some(feed) = self.unopened.as_ref().filter(|feed| !feed.gate.has(0)) {
+            if feed.gate.wait(0, waker, None, &mut |_| true) {
+                return Poll::Pending;
+            }
+        }
+        if let Some(Feed { parallel, gate, calls }) = self.unopened.take().map(|feed| *feed) {
+            self.results = Some(Results::new(parallel.plan(), calls, self.ordered).behind(gate));
+        }
+        self.results.as_mut().map_or(Poll::Ready(None), |results| results.poll(waker))
+    }
+}
+
+impl<R, M: OnError> Iterator for Fed<R, M> {
+    type Item = (usize, Result<R, TaskError>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        match self.poll(None) {
+            Poll::Ready(next) => next,
+            Poll::Pending => unreachable!("without a waker it blocks"),
+        }
+    }
+}
+
+impl<R, M: OnError> Stream for Fed<R, M> {
+    type Item = (usize, Result<R, TaskError>);
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll(Some(context.waker()))
+    }
+}
+
+/// The calls that the thread has read.
+#[derive(Debug)]
+struct Received<R> {
+    receive: Receiver<Delayed<R>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl<R> Iterator for Received<R> {
+    type Item = Delayed<R>;
+
+    fn next(&mut self) -> Option<Delayed<R>> {
+        let next = self.receive.recv().ok();
+        // A source that has panicked must not look like one that has ended.
+        if let Some(Err(panic)) = self.thread.take_if(|_| next.is_none()).map(JoinHandle::join) {
+            resume_unwind(panic);
+        }
+        next
+    }
+}
+
+struct OpenAtEnd(Arc<Gate>);
+
+impl Drop for OpenAtEnd {
+    fn drop(&mut self) {
+        self.0.set_passed(usize::MAX);
+    }
+}

@@ -1,0 +1,58 @@
+//! Tells the reader of a [`Feed`](super::Feed) whether its thread has the next call, so that the reader never blocks on the source.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use futures_util::task::AtomicWaker;
+
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    /// Calls that the thread has passed on. `usize::MAX` once it has ended.
+    passed: AtomicUsize,
+    waker: AtomicWaker,
+}
+
+impl Gate {
+    /// Whether asking for the call with this index returns at once.
+    pub(super) fn has(&self, index: usize) -> bool {
+        self.passed.load(Ordering::Acquire) > index
+    }
+
+    pub(super) fn set_passed(&self, calls: usize) {
+        self.passed.store(calls, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// Waits for the call with this index. `also` registers a waker for another reason to wake, or returns `false` if that has
+    /// come. With a `waker` this does not block, and returns whether that will be woken.
+    pub(super) fn wait(
+        &self,
+        index: usize,
+        waker: Option<&Waker>,
+        patience: Option<Duration>,
+        also: &mut dyn FnMut(&Waker) -> bool,
+    ) -> bool {
+        let mut register = |waker: &Waker| {
+            self.waker.register(waker);
+            !self.has(index) && also(waker)
+        };
+        if let Some(waker) = waker {
+            return register(waker);
+        }
+        if register(&Arc::new(Unpark(thread::current())).into()) {
+            patience.map_or_else(thread::park, thread::park_timeout);
+        }
+        false
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

@@ -1,0 +1,64 @@
+//! Reads the calls of a `Parallel` from their source. It holds none while it asks for the next, because a source may block.
+
+use std::sync::Arc;
+
+use super::gate::Gate;
+use crate::function::call::{Call, Source};
+
+/// Each method borrows the source. Held here, it would decide whether the user's futures and iterators are `Send`.
+#[derive(Debug)]
+pub(super) struct Intake {
+    /// The first call, if it was read to see where the calls run.
+    first: Option<Call>,
+    inline: bool,
+    /// Set if another thread reads the source.
+    pub(super) gate: Option<Arc<Gate>>,
+    /// How often the source was asked.
+    pub(super) taken: usize,
+    is_closed: bool,
+}
+
+impl Intake {
+    /// `inline` is ignored if the first call is cached, because only a cluster has a cache.
+    pub(super) fn new(source: &mut dyn Source, inline: bool) -> Self {
+        let first = if inline { source.next() } else { None };
+        let inline = inline && first.as_ref().is_none_or(|first| first.caching().is_none());
+        Self { first, inline, gate: None, taken: 0, is_closed: false }
+    }
+
+    /// Whether the calls run in this thread.
+    pub(super) const fn inline(&self) -> bool {
+        self.inline
+    }
+
+    /// `false` if [`next`](Self::next) is known to block.
+    #[inline]
+    pub(super) fn is_ready(&self) -> bool {
+        self.gate.as_ref().is_none_or(|gate| gate.has(self.taken))
+    }
+
+    #[inline]
+    pub(super) fn next(&mut self, source: &mut dyn Source) -> Option<Call> {
+        self.taken += 1;
+        match self.first {
+            Some(_) => self.first.take(),
+            None if self.is_closed => None,
+            None => source.next(),
+        }
+    }
+
+    /// Reads no more calls.
+    pub(super) fn close(&mut self) {
+        (self.first, self.gate, self.is_closed) = (None, None, true);
+    }
+
+    pub(super) const fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    /// How many calls are left, if the source knows that.
+    pub(super) fn left(&self, source: &dyn Source) -> Option<u64> {
+        let (least, most) = source.size_hint();
+        (most == Some(least)).then(|| least.saturating_add(self.first.iter().len()) as u64)
+    }
+}

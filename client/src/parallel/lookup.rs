@@ -1,0 +1,99 @@
+//! Sends the calls that the cache must be asked about first: those with `cache_validation`, and those of a named run that has
+//! earlier results.
+//!
+//! A lookup costs a round trip, so it should cover many calls. But a call must not wait for the next one, and the source may
+//! block. So a second thread looks up and sends whatever has been read, while the caller's thread reads on.
+
+use std::panic::resume_unwind;
+use std::sync::{Arc, mpsc};
+use std::{iter, thread};
+
+use allhands_calls::inbox::Wanted;
+
+use super::earlier::Keyed;
+use super::run::{Added, Run, policy_of};
+use crate::error::Reason;
+use crate::function::call::{Call, validate};
+
+/// The most calls that one such thread takes. Their keys are 128 KiB.
+const LOOKUP_CALLS_MAX: usize = 4096;
+
+/// It takes no further call once their arguments have this size: they stay in memory meanwhile.
+const LOOKUP_BYTES_MAX: usize = 1 << 20;
+
+impl Run {
+    /// Whether `call` must go through [`give_looked_up`](Self::give_looked_up).
+    #[inline]
+    pub(super) fn looks_up(&mut self, call: &Call) -> bool {
+        let keys = self.keys.as_mut().zip(self.backend.cluster());
+        call.judged().is_some() || keys.is_some_and(|(keys, cluster)| keys.earlier.exist(cluster))
+    }
+
+    /// Sends `first`, and calls from `more` until they are `room` or the inbox has what is `wanted`. Returns how many were
+    /// not sent, because the run is over.
+    #[cold]
+    pub(super) fn give_looked_up(
+        &mut self,
+        first: Call,
+        room: usize,
+        wanted: Wanted,
+        more: &mut dyn FnMut() -> Option<Call>,
+    ) -> Result<usize, Reason> {
+        // A task cannot ask the cache, and only its own thread sends its calls.
+        if self.backend.is_task() || room <= 1 {
+            return self.look_up(vec![first]);
+        }
+        let inbox = Arc::clone(&self.inbox);
+        let (send, receive) = mpsc::channel();
+        thread::scope(|scope| {
+            let sender = scope.spawn(move || {
+                let read = |call| iter::once(call).chain(receive.try_iter()).collect();
+                receive.iter().map(|call| self.look_up(read(call))).sum()
+            });
+            let (mut next, mut calls, mut bytes) = (Some(first), 0, 0);
+            while let Some(call) = next.take() {
+                (calls, bytes) = (calls + 1, bytes + call.arguments.bytes());
+                if send.send(call).is_ok()
+                    && calls < room.min(LOOKUP_CALLS_MAX)
+                    && bytes < LOOKUP_BYTES_MAX
+                    && !inbox.mail().has(wanted, inbox.rules())
+                {
+                    next = more();
+                }
+            }
+            drop(send);
+            sender.join().unwrap_or_else(|panic| resume_unwind(panic))
+        })
+    }
+
+    /// Looks up `calls`, and sends them. Returns how many were not sent, because the run is over.
+    fn look_up(&mut self, mut calls: Vec<Call>) -> Result<usize, Reason> {
+        validate(&mut calls, self.backend.cluster());
+        let (defaults, mut refused) = (Arc::clone(self.defaults()), None);
+        if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
+            let mut keyed = Vec::new();
+            for (at, call) in calls.iter_mut().enumerate().filter(|(_, it)| it.caching().is_none())
+            {
+                let arguments = keys.earlier.has_other_builds().then(|| call.arguments.clone());
+                let given = keys.give(call, &defaults.shared.label, self.given + at);
+                match given.and_then(|()| policy_of(&defaults.policy, call)) {
+                    Ok(policy) => {
+                        let (number, idempotent) = (keys.last_number(), policy.idempotent);
+                        keyed.push(Keyed { call, arguments, number, idempotent });
+                    }
+                    Err(reason) => {
+                        refused = Some((at, reason));
+                        break;
+                    }
+                }
+            }
+            keys.earlier.find(keyed, cluster)?;
+        }
+        let before = refused.as_ref().map_or(calls.len(), |(at, _)| *at);
+        let mut unsent = 0;
+        for call in &mut calls[..before] {
+            unsent += usize::from(self.give(call, false)? == Added::Stopped);
+        }
+        refused.map_or(Ok(unsent), |(_, reason)| Err(reason))
+    }
+}

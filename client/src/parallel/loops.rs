@@ -1,0 +1,189 @@
+//! `map` and its relatives, which run one function on each item, as rayon's methods of the same names do.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use super::iter::Results;
+use super::run::{MapContext, Plan};
+use super::{OnError, Parallel};
+use crate::error::{RunError, TryError};
+use crate::function::delayed::Delayed;
+use crate::function::entry::Marker;
+use crate::function::items::{Decoded, Form, Items, Lent, Like, calls, entry_of};
+use crate::function::{Arg, CapturesNothing, Ret};
+
+impl<M: OnError> Parallel<M> {
+    /// Runs `f` on each item, and returns the results in order. Wrap references in
+    /// [`borrowed`](crate::borrowed). For what `f` would capture, use [`with`](Self::with).
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let words = vec!["all".to_string(), "hands".to_string()];
+    /// let lengths = Parallel::new().map(borrowed(&words), |word| word.len())?;
+    /// let bytes = Parallel::new().map(words, |word| word.into_bytes())?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`run`](Self::run).
+    #[track_caller]
+    pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K>,
+    {
+        let () = F::CHECKED;
+        self.run(calls::<I, Like<F>, F, R, K>(items, f))
+    }
+
+    /// [`with(&context)`](Self::with)`.map(items, f)`, for a context that is owned.
+    ///
+    /// Unlike in rayon's `map_with`, `f` gets `&C` and not `&mut C`. Each process has its own copy,
+    /// so changes would never reach the caller.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let table: Vec<u64> = (0..1_000).map(|n| n * n).collect();
+    /// let looked_up = Parallel::new().map_with(table, 0..10usize, |table, place| table[place])?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`run`](Self::run), or the context cannot be encoded.
+    #[track_caller]
+    pub fn map_with<C, I, F, R, K>(
+        &self,
+        context: C,
+        items: I,
+        f: F,
+    ) -> Result<M::Out<R::Value>, RunError>
+    where
+        C: Arg + 'static,
+        I: Items,
+        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K>,
+    {
+        let () = F::CHECKED;
+        self.with(&context).map(items, f)
+    }
+
+    /// Runs `f` on each item, and returns the `Ok` values in order. The first `Err` ends the call.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let numbers = Parallel::new().try_map(borrowed("1 2 3".split(' ')), |it| it.parse::<u8>())?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`try_run`](Self::try_run).
+    #[track_caller]
+    pub fn try_map<I, F, R, K, T, E>(&self, items: I, f: F) -> Result<Vec<T>, TryError<E>>
+    where
+        I: Items,
+        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K, Value = Result<T, E>>,
+    {
+        let () = F::CHECKED;
+        self.try_run(calls::<I, Like<F>, F, R, K>(items, f))
+    }
+}
+
+/// These methods have no place for a failed task among their results, so the first failure ends them.
+impl Parallel {
+    /// Runs `f` on each item, for its effects on files or services. Items are read as tasks end, so
+    /// the memory needed does not grow with their number.
+    ///
+    /// # Errors
+    /// A task failed, or the cluster is unavailable.
+    #[track_caller]
+    pub fn for_each<I, F, R, K>(&self, items: I, f: F) -> Result<(), RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K, Value = ()>,
+    {
+        let () = F::CHECKED;
+        self.drain(calls::<I, Like<F>, F, R, K>(items, f), MapContext::default())
+    }
+
+    /// Runs `f` on each item, and returns the `Some` values in order.
+    ///
+    /// # Errors
+    /// As for [`run`](Self::run).
+    #[track_caller]
+    pub fn filter_map<I, F, R, K, T>(&self, items: I, f: F) -> Result<Vec<T>, RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K, Value = Option<T>>,
+    {
+        let () = F::CHECKED;
+        Ok(self.map(items, f)?.into_iter().flatten().collect())
+    }
+
+    /// Returns an item for which `f` is true, not always the first, and cancels the other tasks.
+    /// `items` may be endless.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let root = Parallel::new().find_any(0u64.., |n| n * n == 1_522_756)?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// A task failed before an item was found, or the cluster is unavailable.
+    #[track_caller]
+    pub fn find_any<I, F>(&self, items: I, f: F) -> Result<Option<I::Item>, RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(&Lent<'a, I>) -> bool + CapturesNothing,
+    {
+        let () = F::CHECKED;
+        self.find::<I, Like<F>, F>(items, f, MapContext::default())
+    }
+
+    pub(super) fn drain(
+        &self,
+        calls: impl Iterator<Item = Delayed<()>>,
+        shared: MapContext,
+    ) -> Result<(), RunError> {
+        let mut results = Results::new(Plan { shared, ..self.plan() }, calls, false);
+        results.try_for_each(|(_, result)| result).map_err(|error| results.fail(error))
+    }
+
+    /// `W` marks the user's function.
+    #[track_caller]
+    pub(super) fn find<I, W, F>(
+        &self,
+        items: I,
+        f: F,
+        shared: MapContext,
+    ) -> Result<Option<I::Item>, RunError>
+    where
+        I: Items,
+        W: Marker,
+        F: for<'a> Fn(&Lent<'a, I>) -> bool + CapturesNothing,
+    {
+        let test = move |item: Decoded<I>| I::Form::lend(item, |item| f(&item));
+        let entry = entry_of::<W, _, _, bool, _>(test);
+        // The items stay here while they are tested, so that a reference can be returned.
+        let pending = RefCell::new(BTreeMap::new());
+        let calls = items.into_items().enumerate().map(|(index, item)| {
+            let call = Delayed::<bool>::new(entry, |writer| I::put(&item, writer));
+            pending.borrow_mut().insert(index, item);
+            call
+        });
+        let mut results = Results::new(Plan { shared, ..self.plan() }, calls, false);
+        while let Some((index, result)) = results.next() {
+            let item = pending.borrow_mut().remove(&index);
+            match result {
+                Ok(true) => return Ok(item),
+                Ok(false) => {}
+                Err(error) => return Err(results.fail(error)),
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,223 @@
+//! The levels of a reduction: which results are combined, and when.
+
+use std::any::TypeId;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use allhands_calls::writer::CALL_BYTES_MAX;
+
+use super::flow::Flow;
+use super::piece::Piece;
+use crate::error::Result;
+use crate::function::Arg;
+use crate::function::call::{Source, millis};
+use crate::function::delayed::{Calls, Delayed};
+use crate::function::entry::Entry;
+use crate::parallel::run::MapContext;
+use crate::parallel::{FailFast, OnError, Options, Parallel, fail};
+
+/// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
+pub(super) const TOGETHER: usize = 16;
+
+/// A round begins when complete groups have this many results: enough to make its round trip cheap, and few handles to keep.
+const ROUND_RESULTS: usize = 16 << 10;
+
+/// Or when they weigh this many bytes.
+const ROUND_BYTES: usize = 32 << 20;
+
+/// The results of one level of the tree that no task has taken yet.
+struct Level<R> {
+    /// The groups from number `first` on. `None` stands for one that is complete.
+    open: VecDeque<Option<Group<R>>>,
+    first: usize,
+    /// Complete groups, each with its number.
+    complete: Vec<(usize, Group<R>)>,
+    /// What the complete groups weigh.
+    bytes: usize,
+    /// All results so far.
+    results: usize,
+}
+
+struct Group<R> {
+    pieces: Vec<Option<Piece<R>>>,
+    bytes: usize,
+}
+
+impl<R> Level<R> {
+    const fn new() -> Self {
+        Self { open: VecDeque::new(), first: 0, complete: Vec::new(), bytes: 0, results: 0 }
+    }
+
+    /// Adds result number `index`. Returns whether a round is due.
+    fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
+        let (number, place) = (index / TOGETHER, index % TOGETHER);
+        while self.first + self.open.len() <= number {
+            self.open.push_back(Some(Group { pieces: Vec::new(), bytes: 0 }));
+        }
+        let open = &mut self.open[number - self.first];
+        let group = open.as_mut().expect("each result comes once");
+        group.pieces.resize_with(TOGETHER, || None);
+        (group.pieces[place], group.bytes) = (Some(piece), group.bytes + bytes);
+        self.results += 1;
+        if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
+            self.bytes += group.bytes;
+            self.complete.push((number, group));
+            while self.open.pop_front_if(|group| group.is_none()).is_some() {
+                self.first += 1;
+            }
+        }
+        self.complete.len() * TOGETHER >= ROUND_RESULTS || self.bytes >= ROUND_BYTES
+    }
+
+    /// All results have come, so the last group is complete too.
+    fn end(&mut self) {
+        self.complete.extend(self.open.pop_front().flatten().map(|group| (self.first, group)));
+    }
+}
+
+/// Runs the tasks of one `reduce` or `fold`.
+pub(crate) struct Tree {
+    options: Options,
+    shared: MapContext,
+    stop_after: Option<u32>,
+    /// Whether the first failure is returned at once, while the other calls go on.
+    lets_run: bool,
+    begun: Instant,
+}
+
+/// Builds the call that combines a group.
+type Combine<'a, R, A> = &'a dyn Fn(Vec<Piece<R>>) -> Delayed<A>;
+
+impl Tree {
+    pub(in crate::parallel) fn new<M: OnError>(
+        parallel: &Parallel<M>,
+        shared: MapContext,
+    ) -> Result<Self> {
+        let (mut options, stop_after) = (parallel.options.clone(), parallel.mode.stop_after());
+        options.check(stop_after).map_err(fail)?;
+        // The rounds count towards the same `n_jobs`.
+        options.call = Some(Arc::default());
+        let lets_run = TypeId::of::<M>() == TypeId::of::<FailFast>();
+        Ok(Self { options, shared, stop_after, lets_run, begun: Instant::now() })
+    }
+
+    /// Runs `calls`, and combines their results with the function `join`.
+    pub(crate) fn reduce<R: Arg>(
+        self,
+        calls: impl Iterator<Item = Delayed<R>>,
+        join: &'static Entry,
+    ) -> Result<Option<R>> {
+        self.fold(calls, &joining(join), join)
+    }
+
+    /// Runs `calls`. `lowest` combines their results, and the function `join` those of the higher levels.
+    pub(super) fn fold<R: Arg, A: Arg>(
+        mut self,
+        calls: impl Iterator<Item = Delayed<R>>,
+        lowest: Combine<'_, R, A>,
+        join: &'static Entry,
+    ) -> Result<Option<A>> {
+        let source = &mut Calls::new(calls);
+        let (mut leaves, mut levels) = (Level::new(), Vec::new());
+        let decoder = source.decoder();
+        if source.size_hint().1 == Some(0) {
+            return Ok(None);
+        }
+        let mut flow = self.open(source)?;
+        let mut all = || {
+            while let Some((index, piece, bytes)) = flow.next(source, decoder)? {
+                if leaves.add(index, piece, bytes) {
+                    self.climb(&mut leaves, lowest, &mut levels, 0, join)?;
+                }
+            }
+            leaves.end();
+            self.climb(&mut leaves, lowest, &mut levels, 0, join)?;
+            self.finish(std::mem::take(&mut levels), join)
+        };
+        all().inspect_err(|_| flow.fail(source, self.lets_run))
+    }
+
+    /// Runs a round on `level`. Its results go to `levels[to]`, and further up if that makes a round due.
+    fn climb<R: Arg, A: Arg>(
+        &self,
+        level: &mut Level<R>,
+        combine: Combine<'_, R, A>,
+        levels: &mut Vec<Level<A>>,
+        mut to: usize,
+        join: &'static Entry,
+    ) -> Result<()> {
+        let mut results = self.round(level, combine)?;
+        loop {
+            if levels.len() == to {
+                levels.push(Level::new());
+            }
+            let add = |_, (index, piece, bytes)| levels[to].add(index, piece, bytes);
+            if !results.into_iter().fold(false, add) {
+                return Ok(());
+            }
+            results = self.round(&mut levels[to], &joining(join))?;
+            to += 1;
+        }
+    }
+
+    /// Combines what is left, from the lowest of `levels` up.
+    fn finish<A: Arg>(&self, mut levels: Vec<Level<A>>, join: &'static Entry) -> Result<Option<A>> {
+        while !levels.is_empty() {
+            let mut level = levels.remove(0);
+            level.end();
+            if level.results <= 1 {
+                let root = level.complete.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
+                return root.map(Piece::into_value).transpose();
+            }
+            self.climb(&mut level, &joining(join), &mut levels, 0, join)?;
+        }
+        Ok(None)
+    }
+
+    /// Combines the complete groups of `level`. Returns each result with the number of its group, and its weight.
+    fn round<R, A: Arg>(
+        &self,
+        level: &mut Level<R>,
+        combine: Combine<'_, R, A>,
+    ) -> Result<Vec<(usize, Piece<A>, usize)>> {
+        let mut results = Vec::new();
+        if level.complete.is_empty() {
+            return Ok(results);
+        }
+        level.bytes = 0;
+        let numbers: Vec<usize> = level.complete.iter().map(|(number, _)| *number).collect();
+        let call = |(_, it): (_, Group<R>)| combine(it.pieces.into_iter().flatten().collect());
+        let source = &mut Calls::new(level.complete.drain(..).map(call));
+        let (decoder, mut flow) = (source.decoder(), self.open_round(source)?);
+        while let Some((index, piece, bytes)) = flow.next(source, decoder)? {
+            results.push((numbers[index], piece, bytes));
+        }
+        Ok(results)
+    }
+
+    /// Opens the run of the calls, and leaves the options for the rounds.
+    fn open(&mut self, source: &mut dyn Source) -> Result<Flow> {
+        let flow = Flow::open(&self.options, self.shared.clone(), self.stop_after, source)?;
+        let options = &mut self.options;
+        // A named run has a session of its own, and its long results belong to that.
+        options.cluster = flow.cluster().cloned();
+        (options.resume, options.pre_dispatch, options.policy.batch_size) = (None, None, None);
+        (options.verbose, options.progress) = (0, None);
+        // A group may be longer than a call is allowed to be.
+        options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
+        Ok(flow)
+    }
+
+    fn open_round(&self, source: &mut dyn Source) -> Result<Flow> {
+        let mut options = self.options.clone();
+        if let Some(limit_ms) = &mut options.policy.deadline_ms {
+            *limit_ms = limit_ms.saturating_sub(millis(self.begun.elapsed())).max(1);
+        }
+        Flow::open(&options, self.shared.clone(), Some(1), source)
+    }
+}
+
+fn joining<A: Arg>(join: &'static Entry) -> impl Fn(Vec<Piece<A>>) -> Delayed<A> {
+    move |pieces| Delayed::new(join, |writer| writer.put(&pieces))
+}

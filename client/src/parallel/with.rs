@@ -1,0 +1,197 @@
+//! `with`: `map` and its relatives for functions that borrow a context, in place of what a rayon closure captures.
+
+use std::iter;
+
+use super::map::{in_context, share};
+use super::reduce::{Tree, combining};
+use super::run::MapContext;
+use super::{FailFast, OnError, Parallel};
+use crate::error::{Result, RunError, TryError};
+use crate::function::delayed::Delayed;
+use crate::function::items::{Around, Decoded, Form, Items, Lent, Referent, calls, entry_of};
+use crate::function::{Arg, CapturesNothing, Ret, Value};
+
+/// A task of `fold` takes one item for so many earlier ones. So few items still make many tasks, and many items make few.
+const FOLDED_SHARE: usize = 64;
+
+/// The most items in a task of `fold`. More would save little, and make the last tasks long.
+const FOLDED_ITEMS_MAX: usize = 1024;
+
+impl<M: OnError> Parallel<M> {
+    /// Shares `context` with all tasks. Each function that you pass to the methods of [`With`] gets
+    /// it as its first argument. For several values, pass a tuple or a struct.
+    ///
+    /// The context is sent once for each method that you call. It may have any size: a context above
+    /// [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let table: Vec<u64> = (0..1_000).map(|n| n * n).collect();
+    /// let looked_up = Parallel::new().with(&table).map(0..10usize, |table, place| table[place])?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    pub fn with<'c, C: Referent + ?Sized>(&self, context: &'c C) -> With<'c, C, M> {
+        With { parallel: self.clone(), context }
+    }
+}
+
+/// A [`Parallel`] with a context, from [`Parallel::with`]. Each method also fails if the context
+/// cannot be encoded.
+#[derive(Debug)]
+#[must_use = "nothing runs until `map` or another method is called"]
+pub struct With<'c, C: ?Sized, M = FailFast> {
+    parallel: Parallel<M>,
+    context: &'c C,
+}
+
+/// The calls of `f` with the context and each item.
+#[track_caller]
+fn lending<C, I, F, R, K>(items: I, f: F) -> impl Iterator<Item = Delayed<R::Value>>
+where
+    C: Referent + ?Sized,
+    I: Items,
+    F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+    R: Ret<K>,
+{
+    calls::<I, Around<F>, _, R, K>(items, move |item| in_context(|context| f(context, item)))
+}
+
+impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
+    /// As [`Parallel::map`].
+    #[track_caller]
+    pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K>,
+    {
+        let () = F::CHECKED;
+        self.parallel.gather(lending::<C, I, F, R, K>(items, f), self.share()?)
+    }
+
+    /// As [`Parallel::try_map`].
+    #[track_caller]
+    pub fn try_map<I, F, R, K, T, E>(&self, items: I, f: F) -> Result<Vec<T>, TryError<E>>
+    where
+        I: Items,
+        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K, Value = Result<T, E>>,
+    {
+        let () = F::CHECKED;
+        self.parallel.try_gather(lending::<C, I, F, R, K>(items, f), self.share()?)
+    }
+
+    /// Runs `f` on each item, and combines the results as [`Parallel::reduce`] does.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let modulus = 1_000_003u64;
+    /// let product =
+    ///     Parallel::new().with(&modulus).reduce(1..500u64, |m, n| n * n % m, |m, a, b| a * b % m)?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    #[track_caller]
+    pub fn reduce<I, F, R, G>(&self, items: I, f: F, combine: G) -> Result<Option<R>>
+    where
+        I: Items,
+        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        R: Arg,
+        G: Fn(&C, R, R) -> R + CapturesNothing,
+    {
+        let ((), ()) = (F::CHECKED, G::CHECKED);
+        self.combine(lending::<C, I, F, R, Value>(items, f), combine)
+    }
+
+    /// Folds runs of neighbouring items with `f`, each from a clone of `identity`, and combines the
+    /// values as [`Parallel::reduce`] does. Returns `identity` if there are no items.
+    ///
+    /// Each run is one task. The first runs have one item, and later ones grow to 1,024. They depend
+    /// only on the number of items, so floating-point sums are reproducible.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// # let text = String::new();
+    /// let found = Parallel::new().with("hands").fold(
+    ///     borrowed(text.lines()),
+    ///     0,
+    ///     |word, found, line| found + line.matches(word).count(),
+    ///     |_, a, b| a + b,
+    /// )?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    #[track_caller]
+    pub fn fold<I, A, F, G>(&self, items: I, identity: A, f: F, combine: G) -> Result<A>
+    where
+        I: Items,
+        A: Arg + Clone,
+        F: for<'a> Fn(&C, A, Lent<'a, I>) -> A + CapturesNothing,
+        G: Fn(&C, A, A) -> A + CapturesNothing,
+    {
+        let ((), ()) = (F::CHECKED, G::CHECKED);
+        let entry = entry_of::<Around<F>, _, _, A, Value>(move |run: (A, Vec<Decoded<I>>)| {
+            let step = |context: &C, all, item| I::Form::lend(item, |item| f(context, all, item));
+            in_context(|context| {
+                run.1.into_iter().fold(run.0, |all, item| step(context, all, item))
+            })
+        });
+        let (mut items, mut taken) = (items.into_items().fuse(), 0);
+        let calls = iter::from_fn(|| {
+            let size = (taken / FOLDED_SHARE).clamp(1, FOLDED_ITEMS_MAX);
+            let run = (&identity, items.by_ref().take(size).collect::<Vec<_>>());
+            taken += size;
+            (!run.1.is_empty()).then(|| Delayed::new(entry, |writer| writer.put(&run)))
+        });
+        Ok(self.combine(calls, combine)?.unwrap_or(identity))
+    }
+
+    #[track_caller]
+    fn combine<R: Arg, G>(&self, calls: impl Iterator<Item = Delayed<R>>, g: G) -> Result<Option<R>>
+    where
+        G: Fn(&C, R, R) -> R + CapturesNothing,
+    {
+        let join = combining::<Around<G>, R, _>(move |a, b| in_context(|context| g(context, a, b)));
+        Tree::new(&self.parallel, self.share()?)?.reduce(calls, join)
+    }
+
+    fn share(&self) -> Result<MapContext, RunError> {
+        share(&self.parallel.options, self.context)
+    }
+}
+
+impl<C: Referent + ?Sized> With<'_, C> {
+    /// As [`Parallel::for_each`].
+    #[track_caller]
+    pub fn for_each<I, F, R, K>(&self, items: I, f: F) -> Result<(), RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K, Value = ()>,
+    {
+        let () = F::CHECKED;
+        self.parallel.drain(lending::<C, I, F, R, K>(items, f), self.share()?)
+    }
+
+    /// As [`Parallel::filter_map`].
+    #[track_caller]
+    pub fn filter_map<I, F, R, K, T>(&self, items: I, f: F) -> Result<Vec<T>, RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        R: Ret<K, Value = Option<T>>,
+    {
+        let () = F::CHECKED;
+        Ok(self.map(items, f)?.into_iter().flatten().collect())
+    }
+
+    /// As [`Parallel::find_any`].
+    #[track_caller]
+    pub fn find_any<I, F>(&self, items: I, f: F) -> Result<Option<I::Item>, RunError>
+    where
+        I: Items,
+        F: for<'a> Fn(&C, &Lent<'a, I>) -> bool + CapturesNothing,
+    {
+        let () = F::CHECKED;
+        let shared = self.share()?;
+        self.parallel.find::<I, Around<F>, _>(items, move |it| in_context(|c| f(c, it)), shared)
+    }
+}

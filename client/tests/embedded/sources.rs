@@ -1,0 +1,108 @@
+//! Sources of calls that block. Each test would hang if a call or a result waited for the source.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use allhands::prelude::*;
+use futures_util::StreamExt as _;
+
+use crate::tally::{counted, file, tally};
+
+#[allhands::task(cache(ignore(counts)))]
+fn note(n: u64, counts: &Path) -> u64 {
+    tally(counts);
+    n
+}
+
+/// Yields each number only when the calls of all earlier ones have run.
+#[expect(clippy::disallowed_methods, reason = "only the file tells that a call has run")]
+fn one_by_one(counts: &Path, numbers: std::ops::Range<u64>) -> impl Iterator<Item = u64> {
+    numbers.inspect(|n| {
+        while counted(counts) < *n {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    })
+}
+
+#[allhands::test]
+fn call_starts_while_the_source_blocks() {
+    let (directory, counts) = file();
+    let cluster =
+        Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
+    let parallel = Parallel::new().on(&cluster);
+    let plain = |numbers| {
+        let call = delayed(|counts: PathBuf| tally(&counts));
+        let counts = &counts;
+        one_by_one(counts, numbers).map(move |_| call(counts.clone()))
+    };
+    let validated = |numbers| {
+        one_by_one(&counts, numbers).map(|n| note::delayed(n, &counts).cache_validation(|_| false))
+    };
+    assert_eq!(parallel.run(plain(0..4)).unwrap(), [1, 2, 3, 4]);
+    assert_eq!(parallel.reduce(plain(4..8), u64::max).unwrap(), Some(8));
+    assert_eq!(parallel.run(validated(8..12)).unwrap(), [8, 9, 10, 11]);
+    assert_eq!(parallel.run_iter(validated(12..16)).flatten().count(), 4);
+    assert_eq!(parallel.reduce(validated(16..20), u64::max).unwrap(), Some(19));
+}
+
+#[allhands::test]
+#[expect(clippy::disallowed_methods, reason = "the source is to be slow")]
+fn finished_result_is_handed_out_before_the_window_is_full() {
+    // Filling this window would take days.
+    let parallel = Parallel::new().pre_dispatch(100_000_000);
+    let slow = || {
+        let slowly = (0u64..).inspect(|_| std::thread::sleep(Duration::from_millis(2)));
+        slowly.map(delayed(|n: u64| n))
+    };
+    assert_eq!(parallel.run_iter(slow()).take(3).flatten().collect::<Vec<_>>(), [0, 1, 2]);
+    assert!(parallel.run_unordered(slow()).next().unwrap().1.is_ok());
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    assert_eq!(runtime.block_on(parallel.run_iter_async(slow()).next()).unwrap().unwrap(), 0);
+}
+
+/// Doubles 1 until it is 32. Each request is the answer to the last one.
+fn converse(parallel: &Parallel) -> Vec<u64> {
+    let (ask, requests) = mpsc::channel();
+    let answers = parallel.feed(|| requests.into_iter().map(delayed(|n: u64| n * 2))).run_iter();
+    ask.send(1).unwrap();
+    let mut ask = Some(ask);
+    let reply = |answer: &u64| {
+        ask.take_if(|_| *answer == 32);
+        ask.iter().for_each(|ask| ask.send(*answer).unwrap());
+    };
+    answers.map(Result::unwrap).inspect(reply).collect()
+}
+
+#[allhands::test]
+fn fed_source_may_wait_for_the_answer_to_its_last_call() {
+    let expected = [2, 4, 8, 16, 32];
+    assert_eq!(converse(&Parallel::new()), expected);
+    assert_eq!(converse(&Parallel::new().n_jobs(1)), expected);
+    assert_eq!(Parallel::new().map([()], |()| converse(&Parallel::new())).unwrap(), [expected]);
+}
+
+#[allhands::test]
+fn fed_stream_leaves_its_thread_to_other_futures() {
+    let (ask, requests) = mpsc::channel();
+    let calls = || requests.into_iter().map(delayed(|n: u64| n * 2));
+    let mut answers = Parallel::new().feed(calls).run_unordered_async();
+    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+        for n in 0..3 {
+            let (answer, ()) = tokio::join!(biased; answers.next(), async { ask.send(n).unwrap() });
+            assert_eq!(answer.unwrap().1.unwrap(), n * 2);
+        }
+        drop(ask);
+        assert!(answers.next().await.is_none());
+    });
+}
+
+#[allhands::test]
+fn fed_source_ends_with_its_last_call_or_its_panic() {
+    let fed = |calls: u64| {
+        let numbers = move || (0..calls).inspect(|n| assert!(*n < 5000)).map(delayed(|n: u64| n));
+        Parallel::new().feed(numbers).run_iter().flatten().count()
+    };
+    assert_eq!((fed(0), fed(5000)), (0, 5000));
+    assert!(std::panic::catch_unwind(|| fed(5001)).is_err());
+}
