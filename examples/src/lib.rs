@@ -11,6 +11,11 @@ pub fn run(name: &str) -> String {
 
 /// What an example printed, and what it and its tasks said beside that.
 pub fn run_to_its_end(name: &str) -> (String, String) {
+    run_with(name, &[])
+}
+
+/// As [`run_to_its_end`], with a command line.
+pub fn run_with(name: &str, arguments: &[&str]) -> (String, String) {
     let mut folder: PathBuf = std::env::current_exe().unwrap();
     folder.pop();
     if folder.ends_with("deps") {
@@ -19,6 +24,7 @@ pub fn run_to_its_end(name: &str) -> (String, String) {
     let program = folder.join("examples").join(name);
     let (folder, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let output = Command::new(&program)
+        .args(arguments)
         .env_remove("ALLHANDS_CLUSTER")
         .env("TMPDIR", folder.path())
         .env("ALLHANDS_CACHE", cache.path())

@@ -1,6 +1,6 @@
 //! Every example runs, prints what it promises and leaves nothing behind. `cargo test` has built them.
 
-use allhands_examples::{run, run_to_its_end};
+use allhands_examples::{run, run_to_its_end, run_with};
 
 #[test]
 fn quickstart_prints_five_factorials_and_their_workers() {
@@ -78,4 +78,20 @@ fn pipeline_example_counts_letters_and_cancels_remaining_tasks_on_failure() {
     let (called_off, why) = rest.split_once(' ').unwrap();
     assert!(called_off.parse::<usize>().unwrap() > 0, "{text}");
     assert_eq!(why, "books are not read to their end, because page 3 of book 404 is torn out\n");
+}
+
+#[test]
+fn kmeans_example_finds_the_centres_that_rayon_finds() {
+    let options = ["--points", "17500", "--clusters", "3", "--rounds", "3", "--seed", "7"];
+    let printed = run_with("kmeans", &options);
+    assert_eq!(printed.0.lines().count(), 3, "{printed:?}");
+    assert_eq!(printed, run_with("kmeans_rayon", &options));
+}
+
+#[test]
+fn words_example_counts_the_words_that_rayon_counts() {
+    let files = ["../LICENSE-APACHE", "../README.md", "../docs/ARCHITECTURE.md"];
+    let printed = run_with("words", &files);
+    assert_eq!(printed.0.lines().count(), 21, "{printed:?}");
+    assert_eq!(printed, run_with("words_rayon", &files));
 }
