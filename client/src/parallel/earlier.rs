@@ -4,9 +4,9 @@
 //! The cache lists each function with its version, which names the build. From these, a call's key in that build can be
 //! computed. A call takes that key if it has a result, and keeps its own otherwise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_common::caching::{
     CacheAnswer, CacheKey, CacheQuestion, CachedFunction, Caching, RUN_PREFIX,
@@ -226,8 +226,14 @@ impl Earlier {
 
     /// The first call that has to run is the moment to mention the other builds.
     fn note_missing(&mut self, choice: Option<bool>) {
+        // A program may use one name for many `Parallel` calls.
+        static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
         self.missing += 1;
-        if self.missing == 1 && choice.is_none() && self.others.iter().any(|it| !it.is_expired) {
+        if self.missing == 1
+            && choice.is_none()
+            && self.others.iter().any(|it| !it.is_expired)
+            && TOLD.lock().unwrap_or_else(PoisonError::into_inner).insert(self.run.clone())
+        {
             notice(format_args!(
                 "run `{}`: not using {}. If your changes do not affect them, start the program \
                  again with {VARIABLE}=any-build",

@@ -5,8 +5,10 @@
 //! however the rounds fall. A long result stays with its worker, and only its handle comes here.
 //!
 //! `tree` decides on the rounds, `flow` runs the calls of one level, and a `piece` is a result or its handle.
+//! `merged` has the calls that cannot go by range.
 
 mod flow;
+mod merged;
 mod piece;
 mod tree;
 

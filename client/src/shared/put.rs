@@ -116,10 +116,7 @@ impl Cluster {
     ///
     /// # Errors
     /// There is no room for the array, or the disk fails.
-    pub fn put<T: Element>(
-        &self,
-        of: &[T], /* a struct: Parallel::with */
-    ) -> Result<Shared<[T]>> {
+    pub fn put<T: Element>(&self, of: &[T] /* else Parallel::with */) -> Result<Shared<[T]>> {
         let mapping = Mapping::put(self.data().put_bytes(bytemuck::cast_slice(of))?)?;
         Shared::new(mapping, 0, &[of.len() as u64])
     }

@@ -90,6 +90,20 @@ fn calls_may_be_cached_or_take_executions_or_return_arrays() {
     assert_eq!(sum.unwrap().unwrap()[..], [190]);
 }
 
+#[allhands::task(memo)]
+fn remembered(counts: &Path) -> u64 {
+    tally(counts)
+}
+
+#[allhands::test]
+fn equal_calls_with_memo_run_once() {
+    let (_directory, counts) = file();
+    let calls = (0..20).map(|_| remembered::delayed(&counts));
+    assert_eq!(Parallel::new().reduce(calls, |a, b| a + b).unwrap(), Some(20));
+    let calls = (0..20).map(|_| delayed(|counts: PathBuf| tally(&counts))(counts.clone()).memo());
+    assert_eq!(Parallel::new().reduce(calls, |a, b| a + b).unwrap(), Some(40));
+}
+
 /// Calls of which the fourth and the fifth fail.
 fn failing(counts: &Path) -> impl Iterator<Item = Delayed<()>> {
     let call = delayed(|n: u64, counts: PathBuf| assert!(tally(&counts) > 0 && n != 3 && n != 4));

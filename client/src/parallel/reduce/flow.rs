@@ -7,10 +7,11 @@ use allhands_calls::inbox::Arrived;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
 use allhands_common::names::Names;
 
+use super::merged::{Merged, PassOn};
 use super::piece::{Long, Piece};
 use super::tree::TOGETHER;
 use crate::cluster::Cluster;
-use crate::error::{Reason, Result, RunError};
+use crate::error::{Error, Reason, Result, RunError};
 use crate::function::call::Source;
 use crate::parallel::intake::Intake;
 use crate::parallel::iter::OnCluster;
@@ -28,6 +29,7 @@ pub(super) struct Flow {
     /// `None` once the run was left to itself.
     cluster: Option<OnCluster>,
     calls: Intake,
+    merged: Merged,
     display: Option<Display>,
     stop_after: Option<u32>,
 }
@@ -41,12 +43,14 @@ impl Flow {
         shared: MapContext,
         stop_after: Option<u32>,
         source: &mut dyn Source,
+        pass_on: PassOn,
     ) -> Result<Self> {
         let plan = Plan { options, stop_after: None, errors_count: false, shared };
         let (cluster, calls) = (OnCluster::open(plan, false)?, Intake::new(source, false));
         cluster.run.outcomes.run.inbox.leave_long();
         let display = options.display(calls.left(source));
-        Ok(Self { cluster: Some(cluster), calls, display, stop_after })
+        let merged = Merged::new(pass_on, &cluster.run.outcomes.run, options);
+        Ok(Self { cluster: Some(cluster), calls, merged, display, stop_after })
     }
 
     /// The cluster of the calls. `None` in a task.
@@ -90,7 +94,7 @@ impl Flow {
                     decode(codec, bytes)
                 })
             };
-            match cluster.step(&mut self.calls, source, read) {
+            match cluster.step(&mut self.calls, &mut (&mut self.merged, &mut *source), read) {
                 Poll::Pending => {
                     cluster.run.outcomes.run.show(&mut self.display);
                     cluster.run.wait(self.display.as_ref().map(Display::patience));
@@ -113,7 +117,8 @@ impl Flow {
                 }
                 Poll::Ready(None) => {
                     cluster.run.outcomes.run.show_end(self.display.take());
-                    return first.map_or(Ok(None), |first| Err(first.into()));
+                    let error = first.map(Error::from).or_else(|| self.merged.refused.take());
+                    return error.map_or(Ok(None), Err);
                 }
             }
         }
@@ -125,7 +130,11 @@ impl Flow {
         let skip = &mut |_: &Run, _: &Arrived, _, _| Ok(());
         cluster.run.open_window();
         while lets_run && !self.calls.is_closed() && !cluster.run.is_done() {
-            if cluster.step(&mut self.calls, source, skip).is_pending() && !self.calls.is_closed() {
+            if cluster
+                .step(&mut self.calls, &mut (&mut self.merged, &mut *source), skip)
+                .is_pending()
+                && !self.calls.is_closed()
+            {
                 cluster.run.wait(None);
             }
         }

@@ -8,6 +8,7 @@ use std::time::Instant;
 use allhands_calls::writer::CALL_BYTES_MAX;
 
 use super::flow::Flow;
+use super::merged::{PassOn, pass_on};
 use super::piece::Piece;
 use crate::error::Result;
 use crate::function::Arg;
@@ -124,7 +125,7 @@ impl Tree {
         if source.size_hint().1 == Some(0) {
             return Ok(None);
         }
-        let mut flow = self.open(source)?;
+        let mut flow = self.open(source, pass_on::<R>)?;
         let mut all = || {
             while let Some((index, piece, bytes)) = flow.next(source, decoder)? {
                 if leaves.add(index, piece, bytes) {
@@ -189,7 +190,7 @@ impl Tree {
         let numbers: Vec<usize> = level.complete.iter().map(|(number, _)| *number).collect();
         let call = |(_, it): (_, Group<R>)| combine(it.pieces.into_iter().flatten().collect());
         let source = &mut Calls::new(level.complete.drain(..).map(call));
-        let (decoder, mut flow) = (source.decoder(), self.open_round(source)?);
+        let (decoder, mut flow) = (source.decoder(), self.open_round(source, pass_on::<A>)?);
         while let Some((index, piece, bytes)) = flow.next(source, decoder)? {
             results.push((numbers[index], piece, bytes));
         }
@@ -197,8 +198,9 @@ impl Tree {
     }
 
     /// Opens the run of the calls, and leaves the options for the rounds.
-    fn open(&mut self, source: &mut dyn Source) -> Result<Flow> {
-        let flow = Flow::open(&self.options, self.shared.clone(), self.stop_after, source)?;
+    fn open(&mut self, source: &mut dyn Source, pass_on: PassOn) -> Result<Flow> {
+        let flow =
+            Flow::open(&self.options, self.shared.clone(), self.stop_after, source, pass_on)?;
         let options = &mut self.options;
         // A named run has a session of its own, and its long results belong to that.
         options.cluster = flow.cluster().cloned();
@@ -209,12 +211,12 @@ impl Tree {
         Ok(flow)
     }
 
-    fn open_round(&self, source: &mut dyn Source) -> Result<Flow> {
+    fn open_round(&self, source: &mut dyn Source, pass_on: PassOn) -> Result<Flow> {
         let mut options = self.options.clone();
         if let Some(limit_ms) = &mut options.policy.deadline_ms {
             *limit_ms = limit_ms.saturating_sub(millis(self.begun.elapsed())).max(1);
         }
-        Flow::open(&options, self.shared.clone(), Some(1), source)
+        Flow::open(&options, self.shared.clone(), Some(1), source, pass_on)
     }
 }
 

@@ -1,0 +1,61 @@
+//! Calls of a reduction that have `memo` or `defer`. The cluster merges only submitted calls, so each is submitted alone, and a
+//! call that passes its result on takes its place.
+
+use std::sync::Arc;
+
+use crate::cluster::Cluster;
+use crate::error::{Error, Result};
+use crate::function::Arg;
+use crate::function::call::{Call, ParallelOptions, Source};
+use crate::function::delayed::{self, Delayed};
+use crate::parallel::Options;
+use crate::parallel::run::Run;
+use crate::payload::Decoder;
+
+/// Submits a call, and returns the one that takes its place.
+pub(super) type PassOn = fn(Call, Option<&Cluster>) -> Result<Call>;
+
+/// The [`PassOn`] of calls that return `R`.
+pub(super) fn pass_on<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
+    let call = Delayed::<R> { call, decoder: Decoder::new() };
+    let execution = match on {
+        Some(cluster) => cluster.submit(call),
+        None => call.submit(),
+    };
+    Ok(delayed::call(|result: R| result, (execution?,)).call)
+}
+
+pub(super) struct Merged {
+    pass_on: PassOn,
+    base: Arc<ParallelOptions>,
+    cluster: Option<Cluster>,
+    /// Why a call could not be submitted. The source has ended there.
+    pub(super) refused: Option<Error>,
+}
+
+impl Merged {
+    /// The calls get the options of `run`.
+    pub(super) fn new(pass_on: PassOn, run: &Run, options: &Options) -> Self {
+        let base = ParallelOptions::new(&options.policy, &run.defaults().env, options.call.clone());
+        let cluster = run.backend.cluster().cloned();
+        Self { pass_on, base: Arc::new(base), cluster, refused: None }
+    }
+}
+
+impl Source for (&mut Merged, &mut (dyn Source + '_)) {
+    fn next(&mut self) -> Option<Call> {
+        let (merged, source) = self;
+        let mut call = merged.refused.is_none().then(|| source.next())??;
+        let of_task = call.entry.task().is_some_and(|task| task.policy.equal_calls.is_some());
+        if !of_task && call.patch().is_none_or(|patch| patch.equal_calls.is_none()) {
+            return Some(call);
+        }
+        call.patch_mut().base = Some(Arc::clone(&merged.base));
+        let passed = (merged.pass_on)(call, merged.cluster.as_ref());
+        passed.map_err(|error| merged.refused = Some(error)).ok()
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.1.size_hint()
+    }
+}
