@@ -109,9 +109,9 @@ impl Inbox {
         self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::Relaxed)
     }
 
-    /// Has long results stay with their workers, like arrays: the caller only passes them on.
-    pub fn leave_long(&self) {
-        self.leaves_long.store(true, Ordering::Relaxed);
+    /// Sets whether long results stay with their workers, like arrays, for a caller that only passes them on.
+    pub fn leave_long(&self, leaves: bool) {
+        self.leaves_long.store(leaves, Ordering::Relaxed);
     }
 
     pub fn leaves_long(&self) -> bool {

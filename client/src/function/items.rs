@@ -15,7 +15,7 @@ use super::delayed::Delayed;
 use super::entry::{self, Entry, Marker, Wrapped};
 use super::registry::{Task, state_of};
 use super::{Arg, Args, CapturesNothing, Ret};
-use crate::payload::{ArgWriter, EncodeError, encoder};
+use crate::payload::{ArgWriter, EncodeError};
 
 /// Lets [`map`](crate::Parallel::map) and its relatives take references. They are encoded from
 /// where they are, so nothing needs `Clone`. The function gets a reference to the task's own copy.
@@ -183,10 +183,9 @@ pub trait Lendable: Serialize {
     #[doc(hidden)]
     type Form: Form;
 
-    /// A pair has no destructor, so `ArgWriter::put` would take it for plain data, and miss the handles behind it.
     #[doc(hidden)]
     fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-        writer.put_encoded(&encoder(self), 0, type_name::<Self>())
+        writer.put(self)
     }
 }
 

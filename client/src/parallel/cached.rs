@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::inbox::Arrived;
+use allhands_calls::inbox::{Arrived, Inbox};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
@@ -59,7 +59,12 @@ impl CachedCalls {
 
     /// Prepares the call with this `index`, which has a key.
     #[cold]
-    pub(super) fn give(&mut self, call: &mut Call, index: usize) -> Result<(), Reason> {
+    pub(super) fn give(
+        &mut self,
+        call: &mut Call,
+        index: usize,
+        inbox: &Inbox,
+    ) -> Result<(), Reason> {
         if call.codec() != Codec::Described {
             return Ok(());
         }
@@ -67,10 +72,17 @@ impl CachedCalls {
             call.add_to_key(&given);
         }
         if call.may_be_stale() {
-            self.has_doubts = true;
-            self.doubts().insert(index, Doubt::Unchecked(Box::new(call.clone())));
+            self.doubt(call, index, inbox);
         }
         Ok(())
+    }
+
+    /// Has the result with this `index` checked against its type, and `call` repeated if it does not fit.
+    pub(super) fn doubt(&mut self, call: &Call, index: usize, inbox: &Inbox) {
+        self.has_doubts = true;
+        // Only a result that has come here can be checked.
+        inbox.leave_long(false);
+        self.doubts().insert(index, Doubt::Unchecked(Box::new(call.clone())));
     }
 
     #[inline]

@@ -73,6 +73,8 @@ struct Other {
 /// A call that has just got its key.
 pub(super) struct Keyed<'a> {
     pub(super) call: &'a mut Call,
+    /// Its place in the run.
+    pub(super) index: usize,
     /// The arguments without the key, if there are other builds.
     pub(super) arguments: Option<Arguments>,
     /// How many equal calls came before it.
@@ -179,10 +181,16 @@ impl Earlier {
     }
 
     /// Counts the calls that have a result. If the user wants that, gives the others the key of another build's result.
+    /// `reused` sees those before that.
     ///
     /// # Errors
     /// The cache does not answer, or a call that must not run twice has run in another build.
-    pub(super) fn find(&mut self, mut calls: Vec<Keyed<'_>>, on: &Cluster) -> Result<(), Reason> {
+    pub(super) fn find(
+        &mut self,
+        mut calls: Vec<Keyed<'_>>,
+        on: &Cluster,
+        reused: &mut dyn FnMut(&Keyed<'_>),
+    ) -> Result<(), Reason> {
         let choice = self.choice()?;
         calls.retain(|it| it.call.arguments.key().is_some() && it.call.recalled().is_some());
         let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
@@ -206,6 +214,7 @@ impl Earlier {
         for (at, keyed) in calls.into_iter().enumerate() {
             match best.get(&at) {
                 Some((false, _, number, key)) if choice == Some(true) => {
+                    reused(&keyed);
                     // The key replaces one of the same length, so this cannot fail.
                     _ = keyed.call.arguments.set_key(Some(*key));
                     self.others[*number].reused += 1;

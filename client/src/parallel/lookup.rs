@@ -68,32 +68,42 @@ impl Run {
 
     /// Looks up `calls`, and sends them. Returns how many were not sent, because the run is over.
     fn look_up(&mut self, mut calls: Vec<Call>) -> Result<usize, Reason> {
-        validate(&mut calls, self.backend.cluster());
-        let (defaults, mut refused) = (Arc::clone(self.defaults()), None);
-        if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
-            let mut keyed = Vec::new();
-            for (at, call) in calls.iter_mut().enumerate().filter(|(_, it)| it.caching().is_none())
-            {
-                let arguments = keys.earlier.has_other_builds().then(|| call.arguments.clone());
-                let given = keys.give(call, &defaults.shared.label, self.given + at);
-                match given.and_then(|()| policy_of(&defaults.policy, call)) {
-                    Ok(policy) => {
-                        let (number, idempotent) = (keys.last_number(), policy.idempotent);
-                        keyed.push(Keyed { call, arguments, number, idempotent });
-                    }
-                    Err(reason) => {
-                        refused = Some((at, reason));
-                        break;
-                    }
-                }
+        let (mut keyed, mut ready) = (Vec::new(), 0);
+        let refused = calls.iter_mut().try_for_each(|call| {
+            let index = self.given + ready;
+            let earlier = self.keys.as_ref().filter(|_| call.caching().is_none());
+            let earlier = earlier.map(|keys| keys.earlier.has_other_builds());
+            let arguments = (earlier == Some(true)).then(|| call.arguments.clone());
+            self.complete_key(call, index)?;
+            if let (Some(keys), Some(_)) = (&self.keys, earlier) {
+                let idempotent = policy_of(&self.defaults().policy, call)?.idempotent;
+                keyed.push(Keyed {
+                    call,
+                    index,
+                    arguments,
+                    number: keys.last_number(),
+                    idempotent,
+                });
             }
-            keys.earlier.find(keyed, cluster)?;
+            ready += 1;
+            Ok(())
+        });
+        // A call that is repeated alone would lack its context.
+        let may_repeat = self.defaults().shared.context.is_empty();
+        if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
+            keys.earlier.find(keyed, cluster, &mut |reused| {
+                if may_repeat && reused.idempotent {
+                    self.cached.doubt(reused.call, reused.index, &self.inbox);
+                }
+            })?;
         }
-        let before = refused.as_ref().map_or(calls.len(), |(at, _)| *at);
+        // The calls before one that is refused are sent.
+        calls.truncate(ready);
+        validate(&mut calls, self.backend.cluster());
         let mut unsent = 0;
-        for call in &mut calls[..before] {
-            unsent += usize::from(self.give(call, false)? == Added::Stopped);
+        for call in &mut calls {
+            unsent += usize::from(self.give_keyed(call, false)? == Added::Stopped);
         }
-        refused.map_or(Ok(unsent), |(_, reason)| Err(reason))
+        refused.map(|()| unsent)
     }
 }

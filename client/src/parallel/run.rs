@@ -240,17 +240,30 @@ impl Run {
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
     pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
+        self.complete_key(call, self.given)?;
+        self.give_keyed(call, last)
+    }
+
+    /// Gives the call with this `index` its final key in the cache, if it needs one. This must happen only once.
+    #[inline]
+    pub(super) fn complete_key(&mut self, call: &mut Call, index: usize) -> Result<(), Reason> {
         if call.arguments.has_key() {
-            self.cached.give(call, self.given)?;
+            self.cached.give(call, index, &self.inbox)?;
         }
         if let Some(keys) = &mut self.keys {
-            keys.give(call, &self.defaults.shared.label, self.given)?;
-            if self.given == 0
+            keys.give(call, &self.defaults.shared.label, index)?;
+            if index == 0
                 && let Some(cluster) = self.backend.cluster()
             {
                 cluster.session().warn_without_cache();
             }
         }
+        Ok(())
+    }
+
+    /// As [`give`](Self::give), after [`complete_key`](Self::complete_key).
+    #[inline]
+    pub(super) fn give_keyed(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
         let target = match self.last_plain {
             Some(target) if ptr::eq(target.entry, call.entry) && call.patch().is_none() => target,
             _ => self.place(call)?,

@@ -15,7 +15,8 @@ const COUNTS: &str = "BUILDS_COUNTS";
 fn program() {
     let Some(counts) = std::env::var_os(COUNTS).map(PathBuf::from) else { return };
     let calls: u64 = std::env::var("CALLS").unwrap().parse().unwrap();
-    let parallel = Parallel::new().resume("stages").idempotent(std::env::var("ONCE").is_err());
+    let parallel = Parallel::new().resume("stages").env("MODE", "fast");
+    let parallel = parallel.idempotent(std::env::var("ONCE").is_err());
     // Each number comes twice.
     let items = || (0..calls).map(|n| (n / 2, counts.clone()));
     let first = parallel.map(items(), |(n, counts)| tally(&counts).min(1) + n).unwrap();

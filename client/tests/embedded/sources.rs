@@ -47,6 +47,19 @@ fn call_starts_while_the_source_blocks() {
 }
 
 #[allhands::test]
+fn lookups_use_the_keys_that_hold_the_variables() {
+    let (directory, counts) = file();
+    let cluster =
+        Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
+    let parallel = Parallel::new().on(&cluster).env("MODE", "fast");
+    for (is_good, computed) in [(true, 3), (true, 3), (false, 6)] {
+        let calls = (0..3).map(|n| note::delayed(n, &counts).cache_validation(move |_| is_good));
+        parallel.run(calls).unwrap();
+        assert_eq!(counted(&counts), computed);
+    }
+}
+
+#[allhands::test]
 #[expect(clippy::disallowed_methods, reason = "the source is to be slow")]
 fn finished_result_is_handed_out_before_the_window_is_full() {
     // Filling this window would take days.

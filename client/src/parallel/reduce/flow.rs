@@ -47,7 +47,7 @@ impl Flow {
     ) -> Result<Self> {
         let plan = Plan { options, stop_after: None, errors_count: false, shared };
         let (cluster, calls) = (OnCluster::open(plan, false)?, Intake::new(source, false));
-        cluster.run.outcomes.run.inbox.leave_long();
+        cluster.run.outcomes.run.inbox.leave_long(true);
         let display = options.display(calls.left(source));
         let merged = Merged::new(pass_on, &cluster.run.outcomes.run, options);
         Ok(Self { cluster: Some(cluster), calls, merged, display, stop_after })

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::function::Arg;
-use crate::function::call::{Call, ParallelOptions, Source};
+use crate::function::call::{Call, Given, ParallelOptions, Source};
 use crate::function::delayed::{self, Delayed};
 use crate::parallel::Options;
 use crate::parallel::run::Run;
@@ -27,32 +27,42 @@ pub(super) fn pass_on<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> 
 
 pub(super) struct Merged {
     pass_on: PassOn,
-    base: Arc<ParallelOptions>,
-    cluster: Option<Cluster>,
+    options: Options,
+    env: Vec<(String, String)>,
+    /// The options of submitted calls, once there is one: it may take reading files.
+    base: Option<Arc<ParallelOptions>>,
     /// Why a call could not be submitted. The source has ended there.
     pub(super) refused: Option<Error>,
 }
 
 impl Merged {
-    /// The calls get the options of `run`.
+    /// The calls go to the cluster of `run`, and get its variables.
     pub(super) fn new(pass_on: PassOn, run: &Run, options: &Options) -> Self {
-        let base = ParallelOptions::new(&options.policy, &run.defaults().env, options.call.clone());
-        let cluster = run.backend.cluster().cloned();
-        Self { pass_on, base: Arc::new(base), cluster, refused: None }
+        let mut options = options.clone();
+        options.cluster = run.backend.cluster().cloned();
+        Self { pass_on, options, env: run.defaults().env.clone(), base: None, refused: None }
+    }
+
+    fn submit(&mut self, mut call: Call) -> Result<Call> {
+        let Options { policy, env, files, call: number, cluster, .. } = &self.options;
+        if self.base.is_none() {
+            let base = ParallelOptions::new(policy, &self.env, number.clone());
+            self.base = Some(Arc::new(ParallelOptions { given: Given::of(env, files)?, ..base }));
+        }
+        call.patch_mut().base.clone_from(&self.base);
+        (self.pass_on)(call, cluster.as_ref())
     }
 }
 
 impl Source for (&mut Merged, &mut (dyn Source + '_)) {
     fn next(&mut self) -> Option<Call> {
         let (merged, source) = self;
-        let mut call = merged.refused.is_none().then(|| source.next())??;
+        let call = merged.refused.is_none().then(|| source.next())??;
         let of_task = call.entry.task().is_some_and(|task| task.policy.equal_calls.is_some());
         if !of_task && call.patch().is_none_or(|patch| patch.equal_calls.is_none()) {
             return Some(call);
         }
-        call.patch_mut().base = Some(Arc::clone(&merged.base));
-        let passed = (merged.pass_on)(call, merged.cluster.as_ref());
-        passed.map_err(|error| merged.refused = Some(error)).ok()
+        merged.submit(call).map_err(|error| merged.refused = Some(error)).ok()
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {

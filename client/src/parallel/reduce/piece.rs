@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result, TaskError, TaskErrorKind};
 use crate::function::Arg;
-use crate::payload::{Codec, DecodeError, decode};
+use crate::payload::{Codec, DecodeError, decode_written};
 use crate::shared::Shared;
 
 /// A result on its way to the task that combines it.
@@ -24,7 +24,7 @@ pub(super) struct Long {
 impl Long {
     fn read<R: Arg>(&self) -> Result<Result<R, DecodeError>> {
         let codec = Codec::from_byte(self.codec).expect("it was a codec when the result came");
-        Ok(decode(codec, self.bytes.load()?))
+        Ok(decode_written(codec, self.bytes.load()?))
     }
 }
 
