@@ -44,7 +44,7 @@ pub fn enter_if_executor() {
 /// [`shutdown`](crate::shutdown) at the end.
 pub fn init() {
     enter_if_executor();
-    entered::note(Vec::new);
+    entered::note(|| std::env::args_os().skip(1).collect());
 }
 
 /// Calls [`init`], and returns a guard for the rest of `main`.

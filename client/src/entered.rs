@@ -4,7 +4,11 @@
 //! a test) never returns. Without that statement, each slot would run a copy of the whole program. So the client checks
 //! a flag before it lets anything be started.
 
+use std::ffi::OsString;
 use std::sync::OnceLock;
+
+use allhands_session::program::SCRIPT;
+use allhands_store::{command_line, moment};
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -13,32 +17,37 @@ use crate::error::{Error, ErrorKind, Result};
 pub static TESTS: [&'static str];
 
 /// The command-line arguments with which a copy of this program reaches the entry statement.
-static ENTERED: OnceLock<Vec<String>> = OnceLock::new();
+static ENTERED: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Records that this process has passed the entry statement, and the arguments with which a copy reaches it.
-pub(crate) fn note(arguments: impl FnOnce() -> Vec<String>) {
+pub(crate) fn note(arguments: impl FnOnce() -> Vec<OsString>) {
     ENTERED.get_or_init(arguments);
 }
 
 /// The harness arguments that run only the test `path`. The harness names tests without their crate.
-pub(crate) fn test_arguments(path: &str) -> Vec<String> {
+pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
     let name = path.split_once("::").map_or(path, |(_, name)| name);
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
-    ["--exact", name].into_iter().chain(flags).map(str::to_owned).collect()
+    ["--exact", name].into_iter().chain(flags).map(OsString::from).collect()
 }
 
-/// Returns the arguments with which a copy of this program becomes an executor.
+/// Returns the arguments with which a copy of this program becomes an executor. From now on, calls carry them.
 ///
 /// # Errors
 /// The program has no entry statement, or this process is itself an executor.
-pub(crate) fn check() -> Result<Vec<String>> {
+pub(crate) fn check() -> Result<Vec<OsString>> {
     allhands_executor::refuse_cluster_api();
     if allhands_executor::is_executor() {
         return Err(Error::new(ErrorKind::InExecutor));
     }
     let by_a_test = || TESTS.first().map(|path| test_arguments(path));
     let arguments = ENTERED.get().cloned().or_else(by_a_test);
-    arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))
+    let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
+    if SCRIPT.get().is_none() {
+        command_line::set(&arguments);
+        moment::follow();
+    }
+    Ok(arguments)
 }
 
 #[cfg(test)]

@@ -258,7 +258,7 @@ pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunc
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
     _ = SCRIPT.set(script);
-    entered::note(|| arguments);
+    entered::note(|| arguments.into_iter().map(Into::into).collect());
 }
 
 /// Names the job of the next session. By default it has the program's name.

@@ -31,6 +31,7 @@ pub mod submits;
 pub mod thread;
 mod workers;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{RecvError, SyncSender, sync_channel};
@@ -79,9 +80,9 @@ pub struct EmbeddedConfig {
     pub cache: PathBuf,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
-    /// Arguments with which this program becomes an executor: none, or those that make a test binary
-    /// run just the test that enters.
-    pub arguments: Vec<String>,
+    /// Arguments with which this program becomes an executor: its own, or those that make a test
+    /// binary run just the test that enters.
+    pub arguments: Vec<OsString>,
 }
 
 /// The callers' side of a session.

@@ -10,6 +10,7 @@ use std::sync::{LazyLock, Mutex, OnceLock};
 
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
+use allhands_store::command_line;
 use allhands_store::program::{id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -46,8 +47,8 @@ impl Executable {
     /// # Errors
     /// The file cannot be read, or is not one that the cluster can run.
     pub fn hashed() -> io::Result<Self> {
-        let file = match SCRIPT.get() {
-            Some(script) => file_of(script)?,
+        let mut file = match SCRIPT.get() {
+            Some(script) => file_of(script.text.as_bytes())?,
             None => File::open("/proc/self/exe")?,
         };
         let mut bytes = Vec::new();
@@ -56,6 +57,10 @@ impl Executable {
             Some(_) => None,
             None => allhands_store::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
         };
+        if let Some(appendix) = command_line::appendix() {
+            bytes.extend(appendix);
+            file = file_of(&bytes)?;
+        }
         let manifest = Manifest::of(&bytes).map_err(io::Error::other)?;
         let program = program(id_of(&manifest), manifest.bytes(), glibc);
         Ok(Self { file, manifest: Some(manifest), program })
@@ -101,9 +106,9 @@ pub fn own_id() -> Option<ProgramId> {
     *ID
 }
 
-fn file_of(script: &Script) -> io::Result<File> {
-    let mut file = File::from(memfd_create("allhands-script", MemfdFlags::CLOEXEC)?);
-    file.write_all(script.text.as_bytes())?;
+fn file_of(bytes: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("allhands-program", MemfdFlags::CLOEXEC)?);
+    file.write_all(bytes)?;
     file.rewind()?;
     Ok(file)
 }

@@ -10,6 +10,7 @@ use allhands_calls::submission::{Key, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor::surroundings;
 use allhands_scheduler::client::Purpose;
+use allhands_store::moment::Moment;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};
@@ -20,11 +21,12 @@ use crate::prepare::{Offloader, Prepared, caller_of};
 /// A longer argument is stored once, as for a `Parallel`.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 
-/// Submitted calls share a batch if they have the same function and options.
+/// Submitted calls share a batch if they have the same function and options, and the same variables and directory.
 #[derive(Debug, Clone)]
 struct BatchKey {
     entry: &'static Entry,
     patch: Option<Patch>,
+    moment: Option<Moment>,
 }
 
 impl Key for BatchKey {
@@ -32,7 +34,7 @@ impl Key for BatchKey {
         let other: &dyn Any = other;
         other
             .downcast_ref::<Self>()
-            .is_some_and(|other| ptr::eq(self.entry, other.entry) && self.patch == other.patch)
+            .is_some_and(|other| ptr::eq(self.entry, other.entry) && self.patch == other.patch && self.moment == other.moment)
     }
 
     fn group(&self) -> Option<&str> {
@@ -70,7 +72,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         Prepared::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(fail)?;
     let maps = prepared.maps.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
-        key: &BatchKey { entry: call.entry, patch: call.patch().cloned() },
+        key: &BatchKey { entry: call.entry, patch: call.patch().cloned(), moment: Moment::now() },
         function: Some(call.entry),
         codec: call.codec().byte(),
         tag: argument_tag(0, prepared.stand_ins()),

@@ -160,7 +160,7 @@ fn program_and_task_run_submit_cancel_and_detach_calls_in_bytes() {
         slots: 2,
         cache: folder.path().join("cache"),
         cache_bytes: 1 << 20,
-        arguments: ["--exact", name].into_iter().chain(flags).map(str::to_owned).collect(),
+        arguments: ["--exact", name].into_iter().chain(flags).map(Into::into).collect(),
     };
     let running = start(Source::Embedded(cluster), Absence::default()).unwrap();
     let session: Arc<dyn Caller> = Arc::clone(&running.session) as _;

@@ -10,24 +10,31 @@
 //! * [`frames`] are the records of a history's files, and of a [`spool`] of results.
 //! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses.
 //!   [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`elf`] and [`glibc`] read glibc versions.
+//! * [`command_line`] and [`moment`] bring a program's arguments, variables and directory to its executors, with the help of
+//!   [`hex`]. [`last_words`] prints a panic that aborts.
 //!
-//! Only `cell.rs`, `children.rs`, `futexes.rs`, `map.rs`, `mapped.rs`, `room.rs`, `stack.rs` and `table.rs` use `unsafe`.
+//! Only `cell.rs`, `children.rs`, `futexes.rs`, `last_words.rs`, `map.rs`, `mapped.rs`, `moment.rs`, `room.rs`, `stack.rs` and
+//! `table.rs` use `unsafe`.
 
 pub mod blobs;
 mod buffer;
 pub mod cell;
 pub mod children;
+pub mod command_line;
 pub mod disk;
 pub mod elf;
 mod file_system;
 pub mod frames;
 pub mod futexes;
 pub mod glibc;
+pub mod hex;
 pub mod in_place;
+pub mod last_words;
 pub mod lock;
 pub mod machine;
 pub mod map;
 mod mapped;
+pub mod moment;
 pub mod open_files;
 pub mod passing;
 pub mod pieces;

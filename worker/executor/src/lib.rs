@@ -39,7 +39,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::wire::executor::{BROKEN, REFUSES, SOCKET_VARIABLE};
-use allhands_store::{open_files, stack};
+use allhands_store::{command_line, open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
 use program::Program;
@@ -75,6 +75,9 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     let Some((worker, socket)) = parent_worker() else {
         return false;
     };
+    if let Err(error) = command_line::adopt() {
+        exit_with(REFUSES, &format!("cannot start the program with its command line: {error}"));
+    }
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
         exit_with(BROKEN, &format!("cannot tie this process's lifetime to the worker: {error}"));

@@ -1,6 +1,7 @@
 //! Catches panics of tasks, with their message, location and backtrace.
 //!
 //! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it defers to the previous hook.
+//! A panic that cannot unwind, as under `panic = "abort"`, is printed as the last words of the process, which the task's error quotes.
 
 use std::any::Any;
 use std::backtrace::Backtrace;
@@ -10,12 +11,16 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use allhands_common::failure::Cause;
+use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
+use allhands_store::last_words;
 
 /// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and repeats add nothing.
 const BACKTRACES_MAX: u32 = 32;
 
 /// Kept length of a backtrace and of a message, in bytes.
 const TEXT_BYTES_MAX: usize = 4 << 10;
+
+const NO_STRING: &str = "the panic payload is not a string";
 
 static BACKTRACES: AtomicU32 = AtomicU32::new(0);
 
@@ -34,11 +39,13 @@ pub fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let before = std::panic::take_hook();
-        std::panic::set_hook(Box::new(
-            move |info| {
-                if IN_TASK.get() { note(info) } else { before(info) }
-            },
-        ));
+        std::panic::set_hook(Box::new(move |info| {
+            // On another thread of a task, a long backtrace may push the message out of the quoted output.
+            if IN_TASK.get() || crate::is_executor() {
+                last_words::leave(words(info));
+            }
+            if IN_TASK.get() { note(info) } else { before(info) }
+        }));
     });
 }
 
@@ -51,6 +58,14 @@ pub fn catch<T>(task: impl FnOnce() -> T) -> Result<T, Cause> {
     let answer = catch_unwind(AssertUnwindSafe(task)).map_err(cause);
     IN_TASK.set(outer);
     answer
+}
+
+/// The place and the message of a panic, short enough to be quoted whole.
+fn words(info: &PanicHookInfo<'_>) -> String {
+    let location = info.location().map(ToString::to_string).unwrap_or_default();
+    let message = info.payload_as_str().unwrap_or(NO_STRING);
+    let message = &message[..message.floor_char_boundary(STDERR_TAIL_BYTES_MAX / 2)];
+    format!("a task panicked at {location}: {message}\n")
 }
 
 fn note(info: &PanicHookInfo<'_>) {
@@ -69,7 +84,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .downcast_ref::<&str>()
         .map(ToString::to_string)
         .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "the panic payload is not a string".to_owned());
+        .unwrap_or_else(|| NO_STRING.to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
     let noted = PANIC_SITE.take();

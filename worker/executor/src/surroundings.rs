@@ -1,8 +1,8 @@
 //! Gives tasks the calling program's working directory, locale, time zone and log level.
 //!
-//! These travel as environment variables. Executors of an embedded cluster inherit the program's whole environment anyway.
+//! These travel as environment variables. Executors of an embedded cluster get the program's whole [`Moment`] instead.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -10,6 +10,8 @@ use std::sync::LazyLock;
 
 use allhands_common::settings::{FILES_TREE, root_variable};
 use allhands_common::wire::note::{ECHO, Level, Line};
+use allhands_store::moment::{self, Moment};
+use allhands_store::{command_line, hex};
 use log::{LevelFilter, Log, Metadata, Record};
 use rustix::process::{Resource, getrlimit};
 
@@ -84,24 +86,18 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
     if elsewhere {
         all.extend(std::env::current_dir().ok().map(|path| match path.to_str() {
             Some(text) => (DIRECTORY, text.to_owned()),
-            None => (DIRECTORY_HEX, hex(path.as_os_str())),
+            None => (DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
         }));
         all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
         if std::env::var_os("TZ").is_none() {
             all.extend(ZONE.clone().map(|zone| ("TZ", zone)));
         }
         all.push((STACK, STACK_OF_MAIN.to_string()));
+        all.extend(command_line::variable());
+    } else {
+        all.extend(Moment::now().map(|now| (moment::VARIABLE, now.value())));
     }
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
-}
-
-fn hex(text: &OsStr) -> String {
-    text.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
-}
-
-fn of_hex(digits: &str) -> Option<OsString> {
-    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().map(OsString::from_vec)
 }
 
 /// The most verbose level that the program logs, with `log` or `tracing`.
@@ -131,7 +127,7 @@ pub fn install() -> Result<(), &'static str> {
              worker",
         );
     }
-    let in_hex = || of_hex(&std::env::var(DIRECTORY_HEX).ok()?);
+    let in_hex = || hex::decode(&std::env::var(DIRECTORY_HEX).ok()?).map(OsString::from_vec);
     if let Some(directory) = std::env::var_os(DIRECTORY).or_else(in_hex) {
         let mut path = root.unwrap_or_default();
         path.push(directory);
@@ -178,12 +174,6 @@ impl Log for ToProgram {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn non_utf8_working_directory_round_trips_as_hex() {
-        let name = OsStr::from_bytes(b"/old/caf\xe9");
-        assert_eq!(of_hex(&hex(name)).as_deref(), Some(name));
-    }
 
     #[test]
     fn time_zone_is_derived_from_a_zoneinfo_symlink() {

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
-use allhands_store::{open_files, spool};
+use allhands_store::{moment, open_files, spool};
 
 use super::{PoolConfig, gpus};
 use crate::helper;
@@ -30,6 +30,9 @@ const THREAD_VARIABLES: [&str; 10] = [
     "POLARS_MAX_THREADS",
     "TOKIO_WORKER_THREADS",
 ];
+
+/// The executable of this process. The path stays right when a build replaces the file.
+const OWN: &str = "/proc/self/exe";
 
 /// How long a program may take from its start to `init()`.
 const START_MAX: Duration = Duration::from_secs(30);
@@ -64,7 +67,6 @@ pub enum Launch {
 #[derive(Debug, Clone)]
 pub struct ExecutorCommand {
     pub exe: PathBuf,
-    /// Empty, except in tests.
     pub args: Vec<OsString>,
     pub environment: Environment,
     /// Whether executors describe their calls, for a history.
@@ -74,12 +76,11 @@ pub struct ExecutorCommand {
 }
 
 impl ExecutorCommand {
-    /// This very program with these arguments: the embedded cluster's executors. `/proc/self/exe`
-    /// stays right when the file is replaced by a build.
+    /// This very program with these arguments: the embedded cluster's executors.
     pub fn own(args: impl IntoIterator<Item: Into<OsString>>) -> Self {
         let args = args.into_iter().map(Into::into).collect();
         Self {
-            exe: "/proc/self/exe".into(),
+            exe: OWN.into(),
             args,
             environment: Environment::Inherited,
             has_history: false,
@@ -91,7 +92,7 @@ impl ExecutorCommand {
 /// Which variables an executor gets besides its job's and the pool's.
 #[derive(Debug, Clone)]
 pub enum Environment {
-    /// Those of this process: test runners and `LD_LIBRARY_PATH` rely on it.
+    /// Those of this process, as they were at the call: test runners and `LD_LIBRARY_PATH` rely on it.
     Inherited,
     /// These alone.
     Cleared(Vec<(OsString, OsString)>),
@@ -122,12 +123,19 @@ pub struct Stored {
 impl PoolConfig {
     /// The command of an executor that is to connect to `socket` and keeps its temporary files in `tmpdir`, or else where this process does.
     pub(super) fn command(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Command {
+        let mut is_restored = false;
         let mut command = match &self.launch {
             Launch::Own(own) => {
                 let mut command = Command::new(&own.exe);
                 command.args(&own.args);
-                if let Environment::Cleared(variables) = &own.environment {
-                    command.env_clear().envs(variables.iter().cloned());
+                if own.exe == Path::new(OWN) {
+                    command.arg0(std::env::args_os().next().unwrap_or_default());
+                }
+                match &own.environment {
+                    Environment::Inherited => is_restored = moment::restore(&spawn.env, &mut command),
+                    Environment::Cleared(variables) => {
+                        command.env_clear().envs(variables.iter().cloned());
+                    }
                 }
                 command.envs(own.cache.iter().map(|cache| (spool::CACHE_VARIABLE, cache)));
                 command
@@ -138,7 +146,12 @@ impl PoolConfig {
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
             // The user's setting for the whole program takes precedence.
-            if !matches!(&self.launch, Launch::Own(own) if own.environment.has(variable)) {
+            let is_set = match &self.launch {
+                _ if is_restored => command.get_envs().any(|(name, _)| name == variable),
+                Launch::Own(own) => own.environment.has(variable),
+                Launch::Stored(_) => false,
+            };
+            if !is_set {
                 command.env(variable, &cpus);
             }
         }

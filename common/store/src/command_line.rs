@@ -1,0 +1,70 @@
+//! Brings a program's command line to its executors on other machines.
+//!
+//! A worker of any release starts the program without arguments. The executor finds them in a variable of its batch, and starts
+//! itself again with them. Every batch repeats its variables, so a long command line is appended to the executable instead.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::OnceLock;
+
+use crate::hex;
+
+/// Holds the command line in hexadecimal, or `@` and the length of the appendix.
+const VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
+
+/// The longest command line in a variable. A task's single calls cost a coordinator about as much without it.
+const VARIABLE_BYTES_MAX: usize = 1 << 10;
+
+const OWN: &str = "/proc/self/exe";
+
+/// The name and the arguments, with a zero byte between them.
+static LINE: OnceLock<Vec<u8>> = OnceLock::new();
+
+/// Has executors start with this program's name and `arguments`. Only the first call counts.
+pub fn set(arguments: &[OsString]) {
+    LINE.get_or_init(|| {
+        let name = std::env::args_os().next().unwrap_or_default();
+        let words = [&name].into_iter().chain(arguments).map(|word| word.as_bytes());
+        words.collect::<Vec<_>>().join(&0)
+    });
+}
+
+/// The bytes that workers must get after those of the executable, if any.
+pub fn appendix() -> Option<&'static [u8]> {
+    LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
+}
+
+/// The variable for this program's batches.
+pub fn variable() -> Option<(&'static str, String)> {
+    let value = match appendix() {
+        Some(line) => format!("@{}", line.len()),
+        None => hex::encode(LINE.get()?),
+    };
+    Some((VARIABLE, value))
+}
+
+/// In an executor that lacks its program's command line: replaces this process with one that has it.
+///
+/// # Errors
+/// The command line cannot be read, or the program cannot be started with it.
+pub fn adopt() -> io::Result<()> {
+    let Ok(value) = std::env::var(VARIABLE) else { return Ok(()) };
+    let line = match value.strip_prefix('@') {
+        Some(bytes) => appended(bytes.parse().map_err(io::Error::other)?)?,
+        None => hex::decode(&value).ok_or(io::ErrorKind::InvalidData)?,
+    };
+    let mut words = line.split(|byte| *byte == 0).map(OsStr::from_bytes);
+    let name = words.next().unwrap_or_default();
+    Err(Command::new(OWN).arg0(name).args(words).env_remove(VARIABLE).exec())
+}
+
+fn appended(bytes: u32) -> io::Result<Vec<u8>> {
+    let (mut file, mut line) = (File::open(OWN)?, Vec::new());
+    file.seek(SeekFrom::End(-i64::from(bytes)))?;
+    file.read_to_end(&mut line)?;
+    Ok(line)
+}

@@ -1,0 +1,22 @@
+//! Bytes as hexadecimal text, because the variables of a batch must be UTF-8.
+
+/// Two digits for each byte.
+pub fn encode(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+}
+
+/// The bytes that [`encode`] was given.
+pub fn decode(digits: &str) -> Option<Vec<u8>> {
+    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn bytes_that_are_not_utf8_round_trip() {
+        let name = b"/old/caf\xe9\0";
+        assert_eq!(super::decode(&super::encode(name)).as_deref(), Some(&name[..]));
+    }
+}

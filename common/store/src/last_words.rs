@@ -1,0 +1,53 @@
+//! Prints a panic that was not printed, if it then aborts the process.
+//!
+//! A panic hook cannot tell whether its panic will unwind: that depends on how the final program was linked.
+
+#![expect(unsafe_code, reason = "neither std nor rustix handles signals")]
+
+use std::cell::RefCell;
+use std::mem::MaybeUninit;
+use std::ptr;
+use std::sync::{Once, OnceLock};
+
+thread_local! {
+    static WORDS: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+/// The action for SIGABRT before [`leave`] replaced it.
+static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
+
+/// Has `words` printed if this thread aborts the process while it panics. Call it in a panic hook.
+pub fn leave(words: String) {
+    static INSTALLED: Once = Once::new();
+    // This fails only while the thread ends.
+    _ = WORDS.try_with(|there| there.replace(words));
+    INSTALLED.call_once(|| {
+        let mut before = MaybeUninit::uninit();
+        // SAFETY: `before` has room for the current action, and a null action changes nothing.
+        if unsafe { libc::sigaction(libc::SIGABRT, ptr::null(), before.as_mut_ptr()) } != 0 {
+            return;
+        }
+        // SAFETY: `sigaction` returned 0, so it has initialised `before`.
+        PREVIOUS_ACTION.get_or_init(|| unsafe { before.assume_init() });
+        let handler = on_abort as extern "C" fn(libc::c_int) as libc::sighandler_t;
+        // SAFETY: the handler has the right signature, takes no lock, and allocates nothing.
+        unsafe { libc::signal(libc::SIGABRT, handler) };
+    });
+}
+
+/// Prints the words, and passes the signal on to the previous action.
+extern "C" fn on_abort(signal: libc::c_int) {
+    if std::thread::panicking() {
+        _ = WORDS.try_with(|words| {
+            let Ok(words) = words.try_borrow() else { return };
+            // SAFETY: the pointer and the length are those of a borrowed string.
+            unsafe { libc::write(libc::STDERR_FILENO, words.as_ptr().cast(), words.len()) };
+        });
+    }
+    if let Some(before) = PREVIOUS_ACTION.get() {
+        // SAFETY: the action is the one that `sigaction` returned.
+        unsafe { libc::sigaction(signal, before, ptr::null_mut()) };
+        // SAFETY: it has no preconditions.
+        unsafe { libc::raise(signal) };
+    }
+}

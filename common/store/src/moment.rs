@@ -1,0 +1,134 @@
+//! The variables and the working directory that this program had when it made a call.
+//!
+//! Each distinct state gets a number, which is a variable of the call's batch. So calls of different states never share an
+//! executor, and the embedded worker, which is in this process, looks the state up when it starts one. No value leaves the process.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use rustix::fs::{AtFlags, CWD};
+
+/// The variable that holds the number.
+pub const VARIABLE: &str = "ALLHANDS_MOMENT";
+
+/// The number of a state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Moment(usize);
+
+type Variables = BTreeMap<OsString, OsString>;
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct State {
+    /// The differences from [`Moments::first`]. `None` is a removed variable.
+    changes: Vec<(OsString, Option<OsString>)>,
+    directory: Directory,
+}
+
+/// The path, device and inode. A directory that was removed and made again is another one.
+type Directory = Option<(PathBuf, u64, u64)>;
+
+/// All states so far. They are never dropped, because a worker may start an executor for a call at any time.
+#[derive(Debug, Default)]
+struct Moments {
+    first: Variables,
+    states: Vec<Arc<State>>,
+    numbers: BTreeMap<Arc<State>, Moment>,
+    /// The state of the last call, and the addresses of its variables.
+    last: Option<(Moment, Vec<usize>)>,
+}
+
+static MOMENTS: OnceLock<Mutex<Moments>> = OnceLock::new();
+
+fn moments() -> Option<MutexGuard<'static, Moments>> {
+    Some(MOMENTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// Makes [`Moment::now`] work. An interpreter does not call it, because its calls bring their changes themselves.
+pub fn follow() {
+    MOMENTS.get_or_init(|| Mutex::new(Moments { first: variables(), ..Moments::default() }));
+}
+
+fn variables() -> Variables {
+    std::env::vars_os().collect()
+}
+
+fn directory() -> Directory {
+    let status = rustix::fs::statat(CWD, c"", AtFlags::EMPTY_PATH).ok()?;
+    Some((std::env::current_dir().ok()?, status.st_dev, status.st_ino))
+}
+
+/// The addresses of the variables' strings. Copying the strings would take several times as long as the rest of a `submit`.
+///
+/// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal variables.
+#[expect(unsafe_code, reason = "std can only copy the variables")]
+fn addresses() -> Option<impl Iterator<Item = usize>> {
+    unsafe extern "C" {
+        static mut environ: *const *const libc::c_char;
+    }
+    // SAFETY: a program that changes its variables must ensure that no other thread reads them, as `set_var` demands.
+    let mut next = unsafe { environ };
+    let read = move || {
+        // SAFETY: as above. The list ends with a null pointer, and `next` does not move past that.
+        let string = unsafe { *next };
+        (!string.is_null()).then(|| {
+            next = next.wrapping_add(1);
+            string.addr()
+        })
+    };
+    (cfg!(target_env = "gnu") && !next.is_null()).then(|| std::iter::from_fn(read))
+}
+
+impl Moment {
+    /// The present state. `None` before [`follow`].
+    pub fn now() -> Option<Self> {
+        let (mut all, directory) = (moments()?, directory());
+        if let Some((last, seen)) = &all.last
+            && all.states[last.0].directory == directory
+            && addresses().is_some_and(|now| now.eq(seen.iter().copied()))
+        {
+            return Some(*last);
+        }
+        let seen = addresses().map(Iterator::collect);
+        let Moments { first, states, numbers, last } = &mut *all;
+        let now = variables();
+        let removed = first.keys().filter(|name| !now.contains_key(*name));
+        let mut changes: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
+        let set = now.into_iter().filter(|(name, value)| first.get(name) != Some(value));
+        changes.extend(set.map(|(name, value)| (name, Some(value))));
+        let state = Arc::new(State { changes, directory });
+        let moment = *numbers.entry(state).or_insert_with_key(|state| {
+            states.push(Arc::clone(state));
+            Self(states.len() - 1)
+        });
+        *last = seen.map(|seen| (moment, seen));
+        Some(moment)
+    }
+
+    /// The value of [`VARIABLE`].
+    pub fn value(self) -> String {
+        self.0.to_string()
+    }
+}
+
+/// Gives `command` the state that the variables of a batch name, in place of the present one. Returns whether they name one.
+pub fn restore(env: &[(String, String)], command: &mut Command) -> bool {
+    let named = env.iter().find(|(name, _)| name == VARIABLE);
+    let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
+    let (Some(number), Some(all)) = (number, moments()) else { return false };
+    let Some(state) = all.states.get(number) else { return false };
+    command.env_clear().envs(&all.first);
+    for (name, value) in &state.changes {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    // A program may be in a directory that it cannot reach by its path. The executor then inherits it.
+    if let Some((path, ..)) = state.directory.as_ref().filter(|(path, ..)| path.is_dir()) {
+        command.current_dir(path);
+    }
+    true
+}
