@@ -14,7 +14,8 @@ use allhands_session::listeners;
 /// Returns the context of the task that runs on this thread.
 ///
 /// Outside a task, and under `n_jobs(1)`, the context is empty: its ids are `None`, and it is never
-/// cancelled.
+/// cancelled. So it is on a thread that a task has started, until that [enters](Context::enter) the
+/// task's context.
 ///
 /// ```
 /// fn render(frame: u32) -> Option<Vec<u8>> {
@@ -40,6 +41,30 @@ pub struct Context {
 }
 
 impl Context {
+    /// Calls `work` as a part of this context's task, on a thread that the task has started.
+    ///
+    /// Such a thread may call and [`put`](crate::put) without this, as long as only one task of the
+    /// process can own it. Tasks that share a process, as with [`Prefer::Threads`](crate::Prefer),
+    /// need it. It also gives the thread the task's [`context`] and logger.
+    ///
+    /// ```no_run
+    /// # use allhands::{Failure, delayed};
+    /// # fn weight(n: u64) -> u64 { n }
+    /// fn total(n: u64) -> Result<u64, Failure> {
+    ///     let context = allhands::context();
+    ///     let call = move || context.enter(|| Ok(delayed(weight)(n).submit()?.result()?));
+    ///     std::thread::spawn(call).join().expect("it does not panic")
+    /// }
+    /// ```
+    ///
+    /// Once the task has ended, calls for it fail. An empty context only calls `work`.
+    pub fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
+        match &self.token {
+            Some(token) => token.enter(work),
+            None => work(),
+        }
+    }
+
     /// The task's id, which is the same in every try.
     pub fn task(&self) -> Option<TaskId> {
         self.token.as_ref().map(|token| token.task)

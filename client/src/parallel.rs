@@ -5,6 +5,7 @@
 //! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
 //! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
+//! * `initializer` prepares the processes of a call.
 //! * `resume` gives the calls of a named run their keys in the cache. `cached` serves the calls of cached functions.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
@@ -17,6 +18,7 @@ pub(crate) mod batch;
 mod cached;
 mod gather;
 mod groups;
+mod initializer;
 mod inline;
 mod iter;
 pub(crate) mod map;

@@ -110,6 +110,15 @@ impl Policy {
         self.idempotent && self.caching.is_none()
     }
 
+    /// Whether only a cluster can follow it. A caller's own thread cannot be stopped, holds no resources, and has no cache.
+    pub fn needs_cluster(&self) -> bool {
+        self.timeout_ms.or(self.deadline_ms).or(self.task_deadline_ms).is_some()
+            || self.caching.is_some()
+            || self.group.is_some()
+            || self.detached
+            || self.resources != Resources::default()
+    }
+
     /// The cap on tasks that run at once, on a cluster of `slots`.
     pub fn cap(&self, slots: u32) -> u32 {
         match u32::try_from(self.n_jobs) {

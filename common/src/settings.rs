@@ -16,6 +16,12 @@ pub const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 /// The variable that holds a batch's [affinity](BatchSpec::affinity), in hexadecimal.
 pub const AFFINITY: &str = "ALLHANDS_AFFINITY";
 
+/// The variable by which a program says that its executors can have a wide cell, for many threads.
+pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
+
+/// The variable that holds the function that prepares an executor, with its arguments.
+pub const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
+
 /// The variable that names the [tree](crate::wire::tree) of the program's Python environment.
 pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
 

@@ -60,7 +60,8 @@ use temporary::JobDirectories;
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
-    PIECES_MAX <= allhands_store::cell::SLOTS,
+    PIECES_MAX <= allhands_store::cell::SLOTS
+        && allhands_scheduler::WIDE_PIECES_MAX <= allhands_store::cell::WIDE,
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 

@@ -97,6 +97,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         load::program_over_the_limit_is_notified_and_admitted_later,
         limits::tasks_use_the_working_directory_of_the_program,
         surroundings::tasks_inherit_locale_time_zone_stack_and_logger,
+        surroundings::tasks_have_the_command_line_and_the_initializer,
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,
         memory::tasks_that_do_not_fit_in_worker_memory_together_run_one_at_a_time,
         memory::only_the_task_that_exceeds_its_control_group_fails,
@@ -173,7 +174,8 @@ fn trial((name, test): (&'static str, fn())) -> Trial {
 
 #[allhands::main]
 fn main() {
-    let words: Vec<String> = std::env::args().skip(1).collect();
+    let words: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into()).collect();
     match words.first().map_or("", String::as_str) {
         faults::AS_CLIENT => return faults::be_client(&words[1]),
         faults::AS_SLEEPER => return faults::be_sleeper(&words[1]),
@@ -183,6 +185,7 @@ fn main() {
         cached::AS_CALLER => return cached::be_caller(&words[1], &words[2]),
         record::AS_PRINTER => return record::be_printer(&words[1]),
         surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
+        surroundings::AS_COMPARER => return surroundings::be_comparer(),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),
         memory::AS_HEAVY => return memory::be_heavy(&words[1..]),

@@ -1,6 +1,10 @@
 //! What a task finds around it on a real cluster, for a program that was started with variables and limits of its own.
 
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use allhands::prelude::*;
 
@@ -59,4 +63,46 @@ pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     assert!(out.lines().any(is_logged), "the line names its task: {out}");
     // The first run has said that the program travels.
     assert_eq!(report().1, "");
+}
+
+/// First word of this program when it compares what its tasks find with what it has.
+pub(crate) const AS_COMPARER: &str = "comparer";
+
+static TABLE: OnceLock<String> = OnceLock::new();
+
+fn found(depth: u8) -> (Vec<OsString>, usize) {
+    match depth {
+        0 => (std::env::args_os().collect(), TABLE.get().map_or(0, String::len)),
+        _ => Parallel::new().map([depth - 1; 4], found).unwrap().remove(3),
+    }
+}
+
+pub(crate) fn be_comparer() {
+    let (words, _) = found(0);
+    assert_eq!(delayed(found)(0).submit().unwrap().result().unwrap().0, words);
+    for length in [10, 5 << 20] {
+        let set = |table: String| TABLE.set(table).unwrap();
+        let parallel = Parallel::new().initializer(set, ("x".repeat(length),));
+        let all = parallel.map([2, 0], found).unwrap();
+        assert!(all.iter().all(|one| *one == (words.clone(), length)));
+    }
+    Parallel::new()
+        .map([()], |()| Parallel::new().resume("inner").map([0], found).is_ok())
+        .unwrap();
+}
+
+/// Also a command line that is not UTF-8, or too long for a batch.
+pub(crate) fn tasks_have_the_command_line_and_the_initializer() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    let cache = tempfile::tempdir().unwrap();
+    for (is_embedded, files) in [(true, 10_000), (false, 1), (false, 10_000)] {
+        let mut comparer = Command::new(std::env::current_exe().unwrap());
+        comparer.arg0("by another name").args([AS_COMPARER, ""]).arg(OsStr::from_bytes(b"caf\xe9"));
+        comparer.args((0..files).map(|n| format!("data/{n}.csv")));
+        comparer.env("ALLHANDS_CACHE", cache.path()).env_remove("ALLHANDS_CLUSTER");
+        comparer.envs((!is_embedded).then(|| ("ALLHANDS_CLUSTER", dev.dir())));
+        let (code, out, errors) = run(&mut comparer);
+        assert_eq!(code, Some(0), "{out}{errors}");
+        assert!(errors.contains("`resume` has no effect inside a task"), "{errors}");
+    }
 }

@@ -42,6 +42,8 @@ pub(crate) enum Reason {
     SpecTooLarge { bytes: usize, limit: usize },
     /// An option is invalid.
     Option(&'static str),
+    /// The initializer cannot be sent.
+    Initializer(String),
 }
 
 /// Outcomes that came before a call failed, still encoded.
@@ -105,6 +107,7 @@ impl RunError {
             | Reason::Function { .. }
             | Reason::TooLarge { .. }
             | Reason::SpecTooLarge { .. }
+            | Reason::Initializer(_)
             | Reason::Option(_) => None,
         }
     }
@@ -127,6 +130,7 @@ impl RunError {
             | Reason::Function { .. }
             | Reason::TooLarge { .. }
             | Reason::SpecTooLarge { .. }
+            | Reason::Initializer(_)
             | Reason::Option(_) => false,
         }
     }
@@ -184,6 +188,7 @@ impl fmt::Display for RunError {
                  can read"
             ),
             Reason::Option(text) => f.write_str(text),
+            Reason::Initializer(text) => f.write_str(text),
         }
     }
 }

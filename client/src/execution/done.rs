@@ -17,7 +17,8 @@ static DUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
             _ = catch_unwind(AssertUnwindSafe(callback));
         }
     };
-    std::thread::Builder::new().name("allhands-done".into()).spawn(run).ok().map(|_| due)
+    let thread = std::thread::Builder::new().name("allhands-done".into());
+    allhands_store::own_threads::spawn(thread, run).ok().map(|_| due)
 });
 
 /// Runs `callback` on the callback thread, or here if that thread could not start.

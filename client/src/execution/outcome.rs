@@ -113,9 +113,11 @@ pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
             let reason = "the task that waits for it was cancelled".into();
             TaskErrorKind::Ended(Cause::Cancelled { reason })
         }
-        TaskCallError::AnotherThread | TaskCallError::TooManyCalls | TaskCallError::NoThread => {
-            TaskErrorKind::Cluster(Arc::new(home::not_here(error)))
-        }
+        TaskCallError::AnotherThread
+        | TaskCallError::UnknownTask
+        | TaskCallError::Ended
+        | TaskCallError::TooManyCalls
+        | TaskCallError::NoThread => TaskErrorKind::Cluster(Arc::new(home::not_here(error))),
     }
 }
 

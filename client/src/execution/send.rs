@@ -32,9 +32,11 @@ struct BatchKey {
 impl Key for BatchKey {
     fn is_same(&self, other: &dyn Key) -> bool {
         let other: &dyn Any = other;
-        other
-            .downcast_ref::<Self>()
-            .is_some_and(|other| ptr::eq(self.entry, other.entry) && self.patch == other.patch && self.moment == other.moment)
+        other.downcast_ref::<Self>().is_some_and(|other| {
+            ptr::eq(self.entry, other.entry)
+                && self.patch == other.patch
+                && self.moment == other.moment
+        })
     }
 
     fn group(&self) -> Option<&str> {

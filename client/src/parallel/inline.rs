@@ -1,25 +1,27 @@
 //! `n_jobs(1)`: tasks run in the caller's thread, for debugging. Arguments and results are encoded and
-//! decoded as they are on a cluster, so that a fault of a serde type shows here as well.
+//! decoded as they are on a cluster, so that a fault of a serde type shows here as well. A call with an
+//! option that a thread cannot honour goes to the cluster.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task;
 use allhands_calls::context;
+use allhands_calls::inbox::Wanted;
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::named;
 use allhands_common::failure::Cause;
 use allhands_common::id::BatchId;
 use allhands_common::limit::SEGMENT_BYTES_TARGET;
 use allhands_common::policy::Policy;
-use allhands_common::segment::{DONE, ERROR, Segment, SegmentBuilder};
+use allhands_common::segment::{DONE, ERROR, FAILED, Segment, SegmentBuilder};
 use allhands_executor::{judge, panics};
 use bytes::Bytes;
 
-use super::run::{MapContext, Plan, policy_of};
-use crate::cluster::Cluster;
+use super::Options;
+use super::run::{MapContext, Plan, Run, policy_of};
 use crate::error::{Finished, Reason, TaskError, TaskErrorKind};
 use crate::execution::fill;
 use crate::function::call::Call;
@@ -30,8 +32,7 @@ use crate::shared::put::inline_on;
 
 /// Runs tasks one after the other.
 pub(super) struct Inline {
-    policy: Policy,
-    begun: Instant,
+    options: Options,
     shared: MapContext,
     /// Whether a function's own `Err` counts as a failure.
     errors_count: bool,
@@ -43,8 +44,6 @@ pub(super) struct Inline {
     out: Vec<u8>,
     /// Arrays that the last result refers to.
     named: Vec<Arc<Mapping>>,
-    /// The cluster in which tasks put arrays, if the call names one.
-    cluster: Option<Cluster>,
 }
 
 /// A task's error, unless its value was decoded.
@@ -53,18 +52,15 @@ type Ran = Result<(), TaskError>;
 impl Inline {
     pub(super) fn new(Plan { options, errors_count, shared, .. }: Plan<'_>) -> Self {
         panics::install();
-        let policy = options.policy.clone();
         let batch = context::name_batch();
         Self {
-            policy,
-            begun: Instant::now(),
+            options: options.clone(),
             shared,
             errors_count,
             batch,
             given: 0,
             out: Vec::new(),
             named: Vec::new(),
-            cluster: options.cluster.clone(),
         }
     }
 
@@ -75,24 +71,16 @@ impl Inline {
         if let Some(source) = call.take_error() {
             return Err(Reason::Argument { index, source });
         }
-        let policy = policy_of(&self.policy, &call)?;
+        let policy = policy_of(&self.options.policy, &call)?;
+        if policy.needs_cluster() {
+            return self.on_cluster(call, index, decode);
+        }
         let (mut tries, mut failures) = (0, 0);
-        let given = Instant::now();
         if let Some(delay_ms) = policy.delay_ms {
             back_off(Duration::from_millis(delay_ms));
         }
         loop {
             tries += 1;
-            if let Some(limit_ms) = policy.task_deadline_ms
-                && given.elapsed() >= Duration::from_millis(limit_ms)
-            {
-                return Ok(self.ended(&call, index, Cause::DeadlinePassed { limit_ms }, tries - 1));
-            }
-            if let Some(limit_ms) = policy.deadline_ms
-                && self.begun.elapsed() >= Duration::from_millis(limit_ms)
-            {
-                return Ok(self.ended(&call, index, Cause::DeadlinePassed { limit_ms }, tries - 1));
-            }
             let status = self.call(&call, &policy);
             let again = policy.idempotent && failures < policy.retries;
             match status {
@@ -130,6 +118,39 @@ impl Inline {
         }
     }
 
+    /// Like [`run`](Self::run), on the cluster.
+    #[cold]
+    fn on_cluster(
+        &mut self,
+        mut call: Call,
+        index: usize,
+        decode: Decode<'_>,
+    ) -> Result<Ran, Reason> {
+        let Self { options, shared, errors_count, out, named, .. } = self;
+        call.validate(options.cluster.as_ref());
+        let plan =
+            Plan { options, stop_after: None, errors_count: *errors_count, shared: shared.clone() };
+        let mut run = Run::open(plan, true).map_err(|error| Reason::Cluster(error.into()))?;
+        // Errors show the call's index, but the job expects only one task.
+        run.given = index;
+        let given = run.give(&mut call, true);
+        run.given = 1;
+        given?;
+        run.seal();
+        while !run.wait(Wanted::End, None).has(Wanted::End, run.inbox.rules()) {}
+        run.cluster_error().map_or(Ok(()), |error| Err(Reason::Cluster(error)))?;
+        let arrived = std::mem::take(&mut run.inbox.mail().arrived);
+        let Some(arrived) = arrived.front() else { return Ok(Err(run.missing(0, 0))) };
+        named.clear();
+        run.recheck(0, arrived.range, &arrived.outcomes);
+        let read = run.read(arrived, 0, index, &mut |codec, bytes| {
+            bytes.clone_into(out);
+            decode(codec, bytes)
+        });
+        let is_failure = *errors_count && matches!(arrived.outcomes.value(0), Some((FAILED, _)));
+        Ok(if is_failure { Err(run.failure(arrived, 0, index)) } else { read })
+    }
+
     /// Whether the call's `retry_when` predicate, if any, allows another try.
     fn may_be_tried_again(
         &self,
@@ -158,7 +179,7 @@ impl Inline {
                 || {
                     let out = &mut self.out;
                     let mut run = |args: &[&[u8]]| panics::catch(|| run(call.codec(), args, out));
-                    inline_on(self.cluster.as_ref(), || match &filled {
+                    inline_on(self.options.cluster.as_ref(), || match &filled {
                         None => call.arguments.with_slices(run),
                         Some(filled) => {
                             let args: Vec<&[u8]> = filled.iter().map(|string| &**string).collect();

@@ -2,16 +2,18 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use allhands_calls::arrays::handles::NamedArray;
 use allhands_calls::inbox::CallNumber;
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
-use allhands_common::settings::FILES_TREE;
+use allhands_common::settings::{FILES_TREE, MANY_THREADS};
 use allhands_executor as executor;
 use allhands_session::data_plane::trees;
 
+use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
@@ -46,6 +48,10 @@ pub(crate) struct Options {
     pub(crate) policy: Policy,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Vec<PathBuf>,
+    /// The call that prepares each process, or why it cannot be sent.
+    pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
+    /// Whether a Rust program prefers threads. An interpreter's executors have a lower limit on them.
+    pub(super) has_many_threads: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program takes these calls up.
     pub(crate) resume: Option<String>,
@@ -79,10 +85,12 @@ impl Options {
         Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::of(policy) }
     }
 
-    /// The variables of tasks on `cluster`, with those that name the files.
+    /// The variables of tasks on `cluster`, with those that name the files and the initializer. Adds the arrays that the tasks
+    /// need for that to `named`, which must be kept until they have ended.
     pub(super) fn variables(
         &self,
         cluster: Option<&Cluster>,
+        named: &mut Vec<NamedArray>,
     ) -> crate::Result<Vec<(String, String)>> {
         let mut env = self.env.clone();
         if !self.files.is_empty()
@@ -91,7 +99,18 @@ impl Options {
             env.push((FILES_TREE.to_owned(), trees::files(&self.files)?));
             env.extend(plane.persist_trees(&env)?);
         }
+        if let Some(Ok(initializer)) = &self.initializer {
+            env.push(initializer.variable(cluster, named)?);
+        }
+        if self.has_many_threads {
+            env.push((MANY_THREADS.to_owned(), "1".to_owned()));
+        }
         Ok(env)
+    }
+
+    /// A digest of the initializer's name and arguments, if there is one. The results of tasks depend on it.
+    pub(crate) fn initializer_digest(&self) -> Option<&[u8; 32]> {
+        Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
 
     pub(crate) const fn of(policy: Policy) -> Self {
@@ -100,6 +119,8 @@ impl Options {
             policy,
             env: Vec::new(),
             files: Vec::new(),
+            initializer: None,
+            has_many_threads: false,
             name: None,
             resume: None,
             keep_ms: KEEP_MS,
@@ -118,9 +139,23 @@ impl Options {
         Display::of(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
     }
 
-    /// Whether tasks run in the caller's thread, unless their results are cached.
+    /// Whether tasks run in the caller's thread, as far as these options allow. A call's own options may not.
     pub(super) fn inline(&self) -> bool {
-        self.policy.n_jobs == 1 && self.run_name().is_none()
+        let is_elsewhere = |cluster: &Cluster| cluster.data().data_plane().is_some();
+        self.policy.n_jobs == 1
+            && !self.policy.needs_cluster()
+            && self.env.is_empty()
+            && self.files.is_empty()
+            && self.initializer.is_none()
+            && self.replicas.is_none()
+            && self.run_name().is_none()
+            && !self.cluster.as_ref().is_some_and(is_elsewhere)
+    }
+
+    /// How many threads the call asks for by number, unless `pre_dispatch` holds calls back.
+    pub(super) fn threads(&self) -> usize {
+        let wanted = usize::try_from(self.policy.n_jobs).unwrap_or(0);
+        if self.has_many_threads && self.pre_dispatch.is_none() { wanted } else { 0 }
     }
 
     /// The name of the run, if it can be taken up again. The calls of a task end with it.
@@ -136,6 +171,12 @@ impl Options {
                 "the variable ALLHANDS_N_JOBS must be a non-zero integer: the number of tasks \
                  that may run at once, or -1 for all slots",
             ));
+        }
+        if let Some(Err(why)) = &self.initializer {
+            return Err(Reason::Initializer(why.clone()));
+        }
+        if executor::is_executor() {
+            self.warn_in_task();
         }
         if policy.n_jobs == 0 {
             return Err(Reason::Option(
@@ -178,6 +219,27 @@ impl Options {
         Ok(())
     }
 
+    /// Says once which options a task cannot have. Earlier releases accepted them, so they are no error.
+    fn warn_in_task(&self) {
+        static TOLD: [Once; 2] = [const { Once::new() }; 2];
+        if self.resume.is_some() {
+            TOLD[0].call_once(|| {
+                executor::tasks::notice(
+                    "`resume` has no effect inside a task, whose calls end with the program: set \
+                     it on the program's own `Parallel`, or cache the function",
+                );
+            });
+        }
+        if !self.files.is_empty() && executor::surroundings::is_elsewhere() {
+            TOLD[1].call_once(|| {
+                executor::tasks::notice(
+                    "`files` sends nothing from inside a task, whose calls get the files of the \
+                     task: name them in the program's own `Parallel`",
+                );
+            });
+        }
+    }
+
     /// Rejects options that are not allowed inside a task.
     pub(super) fn check_in_task(&self) -> Result<(), Reason> {
         match self.replicas {
@@ -214,12 +276,12 @@ impl<M: OnError> Parallel<M> {
     ///
     /// The default is the environment variable `ALLHANDS_N_JOBS`, or else `-1`.
     ///
-    /// With `1`, arguments and results are still encoded and decoded. Timeouts, [`env`](Self::env)
-    /// and options about slots have no effect.
-    ///
-    /// The cache lives in the cluster, so the first call decides what `1` means. If that call is
-    /// cached, all calls run on the cluster, one at a time. Otherwise all run on the caller's
-    /// thread, and none uses the cache.
+    /// With `1`, arguments and results are still encoded and decoded. Calls run on the cluster, one
+    /// at a time, if they have an option that a thread cannot honour: [`env`](Self::env),
+    /// [`files`](Self::files), [`initializer`](Self::initializer), [`timeout`](Self::timeout),
+    /// [`deadline`](Self::deadline), [`resources`](Self::resources), [`group`](Self::group),
+    /// [`replicas`](Self::replicas), [`resume`](Self::resume), a cache, or [`on`](Self::on) with a
+    /// cluster that is not embedded. If the first call has one, all calls run there.
     pub fn n_jobs(mut self, n: i32) -> Self {
         self.options.policy.n_jobs = n;
         self.options.is_n_jobs_invalid = false;
@@ -227,9 +289,10 @@ impl<M: OnError> Parallel<M> {
     }
 
     /// Chooses between processes (the default) and threads in one process. Threads suit tasks that
-    /// wait more than they compute.
+    /// wait more than they compute. They get their [`n_jobs`](Self::n_jobs), up to 4,096 on each worker.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
         self.options.policy.prefer = prefer;
+        self.options.has_many_threads = prefer == Prefer::Threads;
         self
     }
 
@@ -281,8 +344,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Limits how long each task may run, from its start on the executor. Has no effect with
-    /// `n_jobs(1)`.
+    /// Limits how long each task may run, from its start on the executor.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.policy.timeout_ms = Some(millis(timeout));
         self
@@ -343,8 +405,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds an environment variable for the tasks. Has no effect with `n_jobs(1)`, where tasks see
-    /// this process's own environment.
+    /// Adds an environment variable for the tasks.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.env.push((name.into(), value.into()));
         self
@@ -381,7 +442,7 @@ impl<M: OnError> Parallel<M> {
     /// A call is the same only if the build of the program, its arguments, its context, the working directory,
     /// [`env`](Self::env) and the contents of its [`files`](Self::files) are. Equal calls of one
     /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
-    /// option has no effect inside a task, nor on [`reduce`](Self::reduce) and [`fold`](Self::fold).
+    /// option has no effect inside a task, where it prints a warning, nor on [`reduce`](Self::reduce) and [`fold`](Self::fold).
     pub fn resume(mut self, name: impl Into<String>) -> Self {
         let name = self.options.resume.insert(name.into());
         self.options.name.get_or_insert_with(|| name.clone());

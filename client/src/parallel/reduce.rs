@@ -158,16 +158,18 @@ impl<M: OnError> Parallel<M> {
     fn tree(&self) -> Result<Tree<'_>> {
         self.options.check(self.mode.stop_after()).map_err(super::fail)?;
         let Options { policy, files, cluster, .. } = &self.options;
-        let needs_default =
-            cluster.is_none() && !files.is_empty() && !allhands_executor::is_executor();
+        let needs_default = cluster.is_none()
+            && (!files.is_empty() || self.options.initializer.is_some())
+            && !allhands_executor::is_executor();
         let default = needs_default.then(Cluster::from_env).transpose()?;
-        let mut env = self.options.variables(cluster.as_ref().or(default.as_ref()))?;
+        let mut _named = Vec::new();
+        let mut env = self.options.variables(cluster.as_ref().or(default.as_ref()), &mut _named)?;
         let given = Given::of(&self.options.env, files)?;
         env.extend(given.as_ref().map(Given::variable));
         let base =
             ParallelOptions { given, ..ParallelOptions::new(policy, &env, Some(Arc::default())) };
         let is_plain = base.policy == Policy::default() && env.is_empty();
-        Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
+        Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)), _named })
     }
 }
 
@@ -175,6 +177,7 @@ impl<M: OnError> Parallel<M> {
 struct Tree<'a> {
     cluster: Option<&'a Cluster>,
     base: Option<Arc<ParallelOptions>>,
+    _named: Vec<allhands_calls::arrays::handles::NamedArray>,
 }
 
 impl Tree<'_> {

@@ -49,6 +49,7 @@ impl Keys {
         // The same relative path is another file in another directory.
         let directory = std::env::current_dir().ok();
         shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
+        options.initializer_digest().into_iter().for_each(|digest| _ = shared.update(digest));
         if !options.files.is_empty() {
             shared.update(&digest_files(&options.files)?);
         }

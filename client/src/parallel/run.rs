@@ -64,6 +64,8 @@ pub(crate) struct Run {
     /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
     told: bool,
     groups: Groups,
+    /// How many threaded calls may wait for each other, and so must be in flight whatever their size.
+    threads: usize,
     /// Its share of the job's total. `None` in a task, and once all its tasks are given.
     planned: Option<plan::Plan>,
     /// Set in a named run.
@@ -143,7 +145,7 @@ pub(super) enum Added {
 impl Run {
     /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being taken one by one.
     pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
-        let Plan { options, stop_after, errors_count, shared } = plan;
+        let Plan { options, stop_after, errors_count, mut shared } = plan;
         let mut policy = options.policy.clone();
         let unreadable = |error| RunError::new(Reason::Cluster(error), Finished::default());
         let keys = Keys::of(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
@@ -163,7 +165,8 @@ impl Run {
             inbox.mail().slots = backend.slots();
         }
         let mut cached = CachedCalls::of(options);
-        let mut own = options.variables(backend.cluster()).map_err(unreadable)?;
+        let mut own =
+            options.variables(backend.cluster(), &mut shared.named).map_err(unreadable)?;
         own.extend(cached.variable().map_err(unreadable)?);
         let env = surroundings::environment(elsewhere).into_iter().chain(own).collect();
         let name = options.name.clone();
@@ -185,6 +188,7 @@ impl Run {
             released: 0,
             told: false,
             groups,
+            threads: options.threads(),
             planned,
             keys,
             cached,
@@ -458,7 +462,7 @@ impl Run {
     /// group.
     pub(super) fn least_ahead(&self) -> usize {
         let size = self.defaults.policy.batch_size.map_or(0, |size| size as usize);
-        size.saturating_mul(self.parts.len().max(1)).max(self.groups.size)
+        size.saturating_mul(self.parts.len().max(1)).max(self.groups.size + self.threads)
     }
 
     /// Prevents a deadlock before the caller waits. With several parts and a fixed `batch_size`, the caller may wait

@@ -10,12 +10,6 @@ fn square(n: u64) -> u64 {
     n * n
 }
 
-#[expect(clippy::disallowed_methods, reason = "the task is to take time")]
-fn slowly(n: u64) -> u64 {
-    std::thread::sleep(std::time::Duration::from_millis(5));
-    n
-}
-
 fn fails_at_three(n: u64) -> u64 {
     assert!(n != 3, "three is too much");
     n

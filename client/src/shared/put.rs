@@ -2,11 +2,13 @@
 
 use std::cell::RefCell;
 use std::io::Read;
+use std::sync::Arc;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::wire::executor::Begun;
-use allhands_executor::{self as executor, tasks};
+use allhands_executor as executor;
+use allhands_executor::tasks::{self, TaskCallError};
 use bytemuck::Pod;
 
 use super::Shared;
@@ -29,8 +31,10 @@ pub(super) enum Destination {
 impl Destination {
     pub(super) fn here() -> Result<Self> {
         if executor::is_executor() {
-            let this = tasks::this().ok_or_else(|| Error::new(ErrorKind::NoTask))?;
-            return Ok(Self::Worker(this.begun));
+            return tasks::owner().map(Self::Worker).map_err(|why| match why {
+                TaskCallError::AnotherThread => Error::new(ErrorKind::NoTask),
+                why => Error::new(ErrorKind::InTask(why.to_string())),
+            });
         }
         match INLINE.with_borrow(Clone::clone) {
             Some(cluster) => Ok(Self::Cluster(cluster)),
@@ -78,8 +82,8 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
 /// ```
 ///
 /// # Errors
-/// There is no room for the array, or the cluster is unavailable. In an executor, this also fails
-/// on a thread that is not running a task.
+/// There is no room for the array, or the cluster is unavailable. This also fails on a thread of a
+/// task that [cannot be known](crate::Context::enter).
 pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
     match Destination::here()? {
         Destination::Cluster(cluster) => cluster.put(elements),
@@ -89,6 +93,11 @@ pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
         }
     }
+}
+
+/// Stores `bytes` in `cluster` or, in a task, with the worker.
+pub(crate) fn store(bytes: &[u8], cluster: Option<&Cluster>) -> Result<Arc<Mapping>> {
+    inline_on(cluster, || put(bytes)).map(|stored| Arc::clone(&stored.mapping))
 }
 
 impl Cluster {

@@ -61,8 +61,8 @@ impl<T: Pod> ArrayWriter<T> {
     /// Starts a one-dimensional array.
     ///
     /// # Errors
-    /// The cluster is unavailable, or the system refuses a pipe or a thread. In an executor, this
-    /// also fails on a thread that is not running a task.
+    /// The cluster is unavailable, or the system refuses a pipe or a thread. This also fails on a
+    /// thread of a task that [cannot be known](crate::Context::enter).
     pub fn new() -> Result<Self> {
         Self::of_rows(&[])
     }

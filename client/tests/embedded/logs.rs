@@ -172,8 +172,8 @@ fn task_knows_its_job_and_deadline() {
     let whole = Parallel::new().deadline(200 * second).timeout(900 * second);
     let whole = whole.run([knows::delayed(())]).unwrap()[0].1.unwrap();
     assert!((100_000..=200_001).contains(&whole), "{whole}");
-    // Inline there is no job, and nobody would end it.
-    let inline = within.n_jobs(1).run([knows::delayed(())]).unwrap();
+    // Inline there is no job.
+    let inline = Parallel::new().n_jobs(1).run([knows::delayed(())]).unwrap();
     assert_eq!(inline, [(None, None)]);
     let results: Vec<u64> = Parallel::new().n_jobs(1).run([short::delayed(3)]).unwrap();
     assert_eq!(results, [3]);

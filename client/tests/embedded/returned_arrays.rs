@@ -213,16 +213,6 @@ fn task_that_opens_too_many_array_writers_gets_a_recoverable_error() {
 }
 
 #[allhands::test]
-fn thread_spawned_by_a_task_cannot_store_arrays() {
-    let cluster = embedded();
-    let elsewhere = |_: u64| {
-        std::thread::spawn(|| allhands::put(&[1u8]).unwrap_err().to_string()).join().unwrap()
-    };
-    let results = Parallel::new().on(&cluster).map([0u64], elsewhere).unwrap();
-    assert!(results[0].contains("a thread that a task has spawned"), "{results:?}");
-}
-
-#[allhands::test]
 fn returned_array_is_readable_after_cluster_shutdown_only_if_already_loaded() {
     let cluster = embedded();
     let array = Parallel::new().on(&cluster).run([delayed(made)(1)]).unwrap().remove(0);

@@ -326,29 +326,38 @@ fn deeply_and_widely_nested_tasks_complete_on_one_core() {
     assert_eq!(cluster.submit(wide::delayed(300)).unwrap().ok().unwrap(), 300);
 }
 
-/// Asks on another thread than its own, where nobody can wait.
+/// Asks on a thread that has the context of a task that has ended.
 #[allhands::task]
 fn asks_elsewhere(never: Execution<u64>) -> Vec<String> {
+    static FIRST: std::sync::OnceLock<allhands::Context> = std::sync::OnceLock::new();
+    let context = FIRST.get_or_init(allhands::context);
+    if context.task() == allhands::context().task() {
+        return Vec::new();
+    }
     let all = [never.clone(), never];
     let elsewhere = std::thread::spawn(move || {
-        let waited = wait(&all, Until::First);
-        assert_eq!((waited.done, waited.open), (vec![0, 1], vec![]));
-        let (first, result) = select(&all, true).unwrap();
-        assert_eq!(first, 0);
-        let each = as_completed(&all).map(|(place, result)| (place, result.unwrap_err()));
-        let each: Vec<String> = each.map(|(place, error)| format!("{place}: {error}")).collect();
-        [each, vec![result.unwrap_err().to_string()]].concat()
+        context.enter(|| {
+            let waited = wait(&all, Until::First);
+            assert_eq!((waited.done, waited.open), (vec![0, 1], vec![]));
+            let (first, result) = select(&all, true).unwrap();
+            assert_eq!(first, 0);
+            let each = as_completed(&all).map(|(place, result)| (place, result.unwrap_err()));
+            let each: Vec<String> =
+                each.map(|(place, error)| format!("{place}: {error}")).collect();
+            [each, vec![result.unwrap_err().to_string()]].concat()
+        })
     });
     elsewhere.join().unwrap()
 }
 
 #[allhands::test]
-fn waiting_for_tasks_from_a_thread_spawned_by_a_task_is_an_error() {
+fn thread_cannot_wait_in_the_name_of_a_task_that_has_ended() {
     let cluster = one_slot();
     let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
+    cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap().result().unwrap();
     let errors = cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap();
     let errors = errors.result_timeout(PATIENCE).unwrap();
-    assert!(errors.iter().all(|error| error.contains("on the task's own thread")), "{errors:?}");
+    assert!(errors.iter().all(|error| error.contains("worked for has ended")), "{errors:?}");
     assert!(errors[0].starts_with("0: ") && errors[1].starts_with("1: ") && errors.len() == 3);
     assert!(!never.done(), "nobody has cancelled it");
     never.cancel();

@@ -57,7 +57,7 @@ use crate::hashed::HashMap;
 use crate::sorted::{SortedMap, SortedSet};
 pub use direct::{ClientEvent, JobClient};
 pub use samples::{ExecutorSample, Sample};
-pub use schedule::PIECES_MAX;
+pub use schedule::{PIECES_MAX, WIDE_PIECES_MAX, pieces_max};
 
 /// How long a worker without a leader keeps running its tasks.
 const ORPHAN_GRACE: Duration = Duration::from_secs(600);
@@ -137,6 +137,13 @@ pub enum ExecutorEvent {
         returned: TaskRange,
         /// How long the task ran before it blocked, in microseconds, if known.
         run_us: Option<u64>,
+    },
+    /// A task that is about to block wants the process to itself until it ends, because its threads may make calls.
+    Reserves {
+        attempt: AttemptId,
+        index: u32,
+        /// Whether such threads have made calls. If not, few further processes are worth it.
+        is_needed: bool,
     },
     /// A blocked task goes on. Its outcome comes as `Outcomes`.
     Resumed { attempt: AttemptId, index: u32 },

@@ -33,7 +33,7 @@ use planted::planted;
 pub use action::{Action, Asker};
 pub use agent::{
     Agent, AgentAction, AgentConfig, AgentEvent, ClientEvent, ExecutorEvent, ExecutorSample,
-    JobClient, Load, PIECES_MAX, Sample, Share, Spawn,
+    JobClient, Load, PIECES_MAX, Sample, Share, Spawn, WIDE_PIECES_MAX, pieces_max,
 };
 pub use command::{Charge, Command, Entry};
 pub use dispatch::{Config, Dispatcher, Ending, Explanation, Violation};

@@ -45,7 +45,10 @@ pub const REFUSES: i32 = 78;
 pub const BROKEN: i32 = 71;
 
 /// Version of these messages and of the cell.
-pub const VERSION: u16 = 12;
+pub const VERSION: u16 = 13;
+
+/// The first version whose workers know [`FromExecutor::Reserve`].
+pub const RESERVE_VERSION: u16 = 13;
 
 /// The first version whose workers know [`BlobRequest::Result`].
 pub const RESULT_VERSION: u16 = 12;
@@ -217,6 +220,9 @@ pub enum FromExecutor {
     Look { of: Awaited },
     /// A task of a [recorded](Common::recorded) batch starts. `text` is its function and arguments.
     Begins { task: Begun, text: String },
+    /// A task that is about to block may have threads, and asks that no other task starts here until it ends. `is_needed` says
+    /// that such threads have made calls.
+    Reserve { task: Begun, is_needed: bool },
 }
 
 /// A batch submitted by a task.
@@ -351,6 +357,7 @@ impl Carries for FromExecutor {
             | Self::Notes(_)
             | Self::Hears
             | Self::Begins { .. }
+            | Self::Reserve { .. }
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::CancelJob { .. }

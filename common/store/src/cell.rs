@@ -14,7 +14,8 @@
 //! A *load* is a range of tasks given to the executor, which holds at most 32. The worker numbers them. Load `sequence`
 //! uses slot `sequence % 32`, which the worker arms again once that slot's load has finished. `index` counts from the
 //! load's first task. A *lane* is a thread of the executor that runs tasks. An executor with n lanes uses the first n +
-//! 16 entries. The extra ones are for tasks that resume after waiting.
+//! 16 entries. The extra ones are for tasks that resume after waiting. A *wide* cell, for many threads, has 4,096 slots and 4,112
+//! lanes. The length of the file tells which it is.
 //!
 //! Both numbers of a slot are one atomic word. One compare-and-swap either takes a task (raises `next`, below `limit`)
 //! or gives tasks back (lowers `limit`, not below `next`). So each task is run or given back, never both. User code can
@@ -39,8 +40,12 @@ pub const LANES_BEYOND: u32 = 16;
 /// Most loads of one executor. Short loads queue, so the executor need not wait for a message after each.
 pub const SLOTS: usize = 32;
 
+/// Most loads and most task threads with a wide cell. Only the pages that are used take memory.
+pub const WIDE: usize = 4096;
+
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
-const CELL_BYTES: usize = size_of::<Layout>();
+const CELL_BYTES: usize = size_of::<Line>() * (1 + SLOTS + (LANES_MAX + LANES_BEYOND) as usize);
+const WIDE_BYTES: usize = size_of::<Line>() * (1 + 2 * WIDE + LANES_BEYOND as usize);
 
 /// A cell that cannot be made or mapped.
 #[derive(Debug, thiserror::Error)]
@@ -56,26 +61,10 @@ pub enum CellError {
     NotACell(&'static str),
 }
 
-#[repr(C)]
-struct Layout {
-    head: Head,
-    slots: [Slot; SLOTS],
-    lanes: [Lane; (LANES_MAX + LANES_BEYOND) as usize],
-}
-
+/// The head, a slot or a lane. Only a lane uses more than the first word.
 #[repr(C, align(64))]
-struct Head {
-    magic: AtomicU64,
-}
-
-#[repr(C, align(64))]
-struct Slot {
-    window: AtomicU64,
-}
-
-#[repr(C, align(64))]
-struct Lane {
-    current: AtomicU64,
+struct Line {
+    word: AtomicU64,
     started_us: AtomicU64,
     /// 0 if the executor gives no stacks.
     thread: AtomicU64,
@@ -95,6 +84,8 @@ pub struct Running {
 pub struct Cell {
     map: MmapRaw,
     memory: OwnedFd,
+    /// A power of two.
+    slots: usize,
 }
 
 impl Cell {
@@ -103,14 +94,26 @@ impl Cell {
     /// # Errors
     /// When there is no memory or no descriptor left.
     pub fn create() -> Result<Self, CellError> {
+        Self::of_length(CELL_BYTES)
+    }
+
+    /// Like [`Self::create`], for a wide cell. Programs of earlier releases refuse it.
+    ///
+    /// # Errors
+    /// As for [`Self::create`].
+    pub fn create_wide() -> Result<Self, CellError> {
+        Self::of_length(WIDE_BYTES)
+    }
+
+    fn of_length(bytes: usize) -> Result<Self, CellError> {
         let system = |what| move |error: rustix::io::Errno| CellError::System(what, error.into());
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let memory = rustix::fs::memfd_create(c"allhands-cell", flags).map_err(system("make"))?;
-        rustix::fs::ftruncate(&memory, CELL_BYTES as u64).map_err(system("size"))?;
+        rustix::fs::ftruncate(&memory, bytes as u64).map_err(system("size"))?;
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL;
         rustix::fs::fcntl_add_seals(&memory, seals).map_err(system("lock the size of"))?;
         let cell = Self::map(memory)?;
-        cell.layout().head.magic.store(MAGIC, Ordering::Release);
+        cell.lines()[0].word.store(MAGIC, Ordering::Release);
         Ok(cell)
     }
 
@@ -131,7 +134,7 @@ impl Cell {
             ));
         }
         let cell = Self::map(memory)?;
-        match cell.layout().head.magic.load(Ordering::Acquire) {
+        match cell.lines()[0].word.load(Ordering::Acquire) {
             MAGIC => Ok(cell),
             _ => Err(CellError::NotACell("the file's magic number is wrong")),
         }
@@ -139,10 +142,22 @@ impl Cell {
 
     fn map(memory: OwnedFd) -> Result<Self, CellError> {
         let map = MmapRaw::map_raw(&memory).map_err(|error| CellError::System("map", error))?;
-        if map.len() != CELL_BYTES {
-            return Err(CellError::NotACell("the file's length is wrong"));
-        }
-        Ok(Self { map, memory })
+        let slots = match map.len() {
+            CELL_BYTES => SLOTS,
+            WIDE_BYTES => WIDE,
+            _ => return Err(CellError::NotACell("the file's length is wrong")),
+        };
+        Ok(Self { map, memory, slots })
+    }
+
+    /// Most loads at a time.
+    pub const fn slots(&self) -> usize {
+        self.slots
+    }
+
+    /// Most task threads.
+    pub fn lanes_max(&self) -> u32 {
+        self.lanes().len() as u32 - LANES_BEYOND
     }
 
     /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the load.
@@ -178,7 +193,7 @@ impl Cell {
     /// Notes that `lane` runs nothing. Executor only, when its load has no task left for it.
     pub fn rest(&self, lane: u32) {
         // Keep the start time: the worker may be reading it.
-        self.lane(lane).current.store(0, Ordering::Release);
+        self.lane(lane).word.store(0, Ordering::Release);
     }
 
     /// Notes that the task in `lane` has returned, so the remaining work does not count towards its timeout. Executor only.
@@ -206,7 +221,7 @@ impl Cell {
     pub fn go_on(&self, lane: u32, Running { sequence, index, started_us }: Running) {
         let lane = self.lane(lane);
         lane.started_us.store(started_us, Ordering::Release);
-        lane.current.store(u64::from(sequence) << 32 | u64::from(index + 1), Ordering::Release);
+        lane.word.store(u64::from(sequence) << 32 | u64::from(index + 1), Ordering::Release);
     }
 
     /// Notes the thread that runs the tasks of `lane`. Executor only.
@@ -220,8 +235,8 @@ impl Cell {
     /// The thread that runs task `index` of load `sequence`, if the executor says.
     pub fn thread_of(&self, lanes: u32, sequence: u32, index: u32) -> Option<Pid> {
         let current = u64::from(sequence) << 32 | u64::from(index + 1);
-        let mut lanes = self.layout().lanes.iter().take((lanes + LANES_BEYOND) as usize);
-        let lane = lanes.find(|lane| lane.current.load(Ordering::Acquire) == current)?;
+        let mut lanes = self.lanes().iter().take((lanes + LANES_BEYOND) as usize);
+        let lane = lanes.find(|lane| lane.word.load(Ordering::Acquire) == current)?;
         Pid::from_raw(i32::try_from(lane.thread.load(Ordering::Acquire)).ok()?)
     }
 
@@ -250,11 +265,11 @@ impl Cell {
 
     /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may be left out.
     pub fn running(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
-        self.layout().lanes.iter().take((lanes + LANES_BEYOND) as usize).filter_map(|lane| {
-            let current = lane.current.load(Ordering::Acquire);
+        self.lanes().iter().take((lanes + LANES_BEYOND) as usize).filter_map(|lane| {
+            let current = lane.word.load(Ordering::Acquire);
             let started_us = lane.started_us.load(Ordering::Acquire);
             // Otherwise `started_us` may belong to another task, and this one could seem overdue.
-            let is_of_it = lane.current.load(Ordering::Relaxed) == current;
+            let is_of_it = lane.word.load(Ordering::Relaxed) == current;
             let index = (current as u32).checked_sub(1).filter(|_| is_of_it)?;
             Some(Running { sequence: (current >> 32) as u32, index, started_us })
         })
@@ -262,22 +277,27 @@ impl Cell {
 
     #[inline]
     fn window(&self, sequence: u32) -> &AtomicU64 {
-        &self.layout().slots[sequence as usize % SLOTS].window
+        &self.lines()[1 + (sequence as usize & (self.slots - 1))].word
     }
 
     #[inline]
-    fn lane(&self, lane: u32) -> &Lane {
-        &self.layout().lanes[lane as usize]
+    fn lane(&self, lane: u32) -> &Line {
+        &self.lanes()[lane as usize]
+    }
+
+    #[inline]
+    fn lanes(&self) -> &[Line] {
+        &self.lines()[1 + self.slots..]
     }
 
     #[inline]
     #[expect(unsafe_code, reason = "memory that another process writes is seen through a pointer")]
-    fn layout(&self) -> &Layout {
-        let layout = self.map.as_ptr().cast::<Layout>();
-        // SAFETY: the map is CELL_BYTES long (checked in `map`), aligned to a page, and lives as long as
-        // `self`; the memfd is sealed against shrinking, so every byte stays there. `Layout` is made of
+    fn lines(&self) -> &[Line] {
+        let (first, lines) = (self.map.as_ptr().cast::<Line>(), self.map.len() / size_of::<Line>());
+        // SAFETY: the map has room for so many lines, is aligned to a page, and lives as long as
+        // `self`; the memfd is sealed against shrinking, so every byte stays there. `Line` is made of
         // atomics only: any bit pattern is valid and the other process may write at any time.
-        unsafe { &*layout }
+        unsafe { std::slice::from_raw_parts(first, lines) }
     }
 }
 
@@ -290,7 +310,7 @@ impl AsFd for Cell {
 
 impl fmt::Debug for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let slots = (0..SLOTS as u32).map(|sequence| self.taken(sequence));
+        let slots = (0..self.slots as u32).map(|sequence| self.taken(sequence));
         let armed: Vec<(u32, u32)> = slots.filter(|(_, limit)| *limit > 0).collect();
         f.debug_struct("Cell").field("slots", &armed).finish_non_exhaustive()
     }

@@ -9,6 +9,8 @@ use std::mem::MaybeUninit;
 use std::ptr;
 use std::sync::{Once, OnceLock};
 
+use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
+
 thread_local! {
     static WORDS: RefCell<String> = const { RefCell::new(String::new()) };
 }
@@ -16,11 +18,17 @@ thread_local! {
 /// The action for SIGABRT before [`leave`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Has `words` printed if this thread aborts the process while it panics. Call it in a panic hook.
-pub fn leave(words: String) {
+/// Has `words` printed if this thread aborts the process while it panics. Call it in a panic hook. Earlier words
+/// stay, because a panic that cannot unwind raises another.
+pub fn leave(words: &str) {
     static INSTALLED: Once = Once::new();
     // This fails only while the thread ends.
-    _ = WORDS.try_with(|there| there.replace(words));
+    _ = WORDS.try_with(|all| {
+        let mut all = all.borrow_mut();
+        all.push_str(words);
+        let excess = all.ceil_char_boundary(all.len().saturating_sub(STDERR_TAIL_BYTES_MAX));
+        all.drain(..excess);
+    });
     INSTALLED.call_once(|| {
         let mut before = MaybeUninit::uninit();
         // SAFETY: `before` has room for the current action, and a null action changes nothing.
@@ -33,6 +41,11 @@ pub fn leave(words: String) {
         // SAFETY: the handler has the right signature, takes no lock, and allocates nothing.
         unsafe { libc::signal(libc::SIGABRT, handler) };
     });
+}
+
+/// Drops the words of a panic that was caught.
+pub fn forget() {
+    WORDS.take();
 }
 
 /// Prints the words, and passes the signal on to the previous action.

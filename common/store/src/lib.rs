@@ -12,10 +12,12 @@
 //!   [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`elf`] and [`glibc`] read glibc versions.
 //! * [`command_line`] and [`moment`] bring a program's arguments, variables and directory to its executors, with the help of
 //!   [`hex`]. [`last_words`] prints a panic that aborts.
+//! * [`own_threads`] tells an executor's threads from those of its tasks, and [`asleep`] what a thread waits for.
 //!
 //! Only `cell.rs`, `children.rs`, `futexes.rs`, `last_words.rs`, `map.rs`, `mapped.rs`, `moment.rs`, `room.rs`, `stack.rs` and
 //! `table.rs` use `unsafe`.
 
+pub mod asleep;
 pub mod blobs;
 mod buffer;
 pub mod cell;
@@ -36,6 +38,7 @@ pub mod map;
 mod mapped;
 pub mod moment;
 pub mod open_files;
+pub mod own_threads;
 pub mod passing;
 pub mod pieces;
 pub mod priority;

@@ -15,6 +15,7 @@ use allhands_common::limit::RANGE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{Begun, FromExecutor, Outcomes, Part};
+use allhands_store::own_threads;
 
 use crate::link::Writer;
 use crate::watch;
@@ -131,10 +132,9 @@ impl Collector {
         };
         let shared = Arc::new(Shared(Mutex::new(state)));
         let theirs = Arc::clone(&shared);
-        let thread = std::thread::Builder::new()
-            .name("allhands-flush".into())
-            .stack_size(256 << 10)
-            .spawn(move || flush_for_ever(&theirs))?;
+        let thread = std::thread::Builder::new().name("allhands-flush".into());
+        let thread =
+            own_threads::spawn(thread.stack_size(256 << 10), move || flush_for_ever(&theirs))?;
         Ok(Self { shared, flusher: thread.thread().clone() })
     }
 

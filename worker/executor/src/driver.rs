@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::thread;
 
+use allhands_store::own_threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The runtime of the background thread, which lives as long as the process.
@@ -11,10 +12,8 @@ pub(crate) fn runtime() -> &'static Handle {
     DRIVER.get_or_init(|| {
         let runtime = new_runtime();
         let handle = runtime.handle().clone();
-        let driver = thread::Builder::new()
-            .name("allhands-async".into())
-            .spawn(move || runtime.block_on(std::future::pending::<()>()));
-        match driver {
+        let drive = move || runtime.block_on(std::future::pending::<()>());
+        match own_threads::spawn(thread::Builder::new().name("allhands-async".into()), drive) {
             Ok(_) => handle,
             Err(error) => {
                 panic!("cannot start a thread for async tasks: {error}; raise `ulimit -u`")

@@ -12,6 +12,7 @@
 //! * `panics` turns a panic into a cause, `judge` runs the user's retry predicates, `last_error` holds the text of a task's error.
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
 //! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
+//! * `initializer` runs the program's function that prepares the process.
 //! * `surroundings` gives the process the directory, locale and log level of the calling program.
 //!
 //! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor had taken.
@@ -19,6 +20,7 @@
 pub mod calls;
 mod collect;
 mod driver;
+pub mod initializer;
 pub mod judge;
 pub mod last_error;
 mod link;

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
-use allhands_common::settings::{ISOLATION, Isolation};
+use allhands_common::settings::{ISOLATION, Isolation, MANY_THREADS};
 use allhands_common::wire::executor::{
-    FromExecutor, HEADER_BYTES, ISOLATION_VERSION, OLDEST_VERSION, ToExecutor, VERSION, read_frame,
-    read_header, write_frame,
+    FromExecutor, HEADER_BYTES, ISOLATION_VERSION, OLDEST_VERSION, RESERVE_VERSION, ToExecutor,
+    VERSION, read_frame, read_header, write_frame,
 };
-use allhands_store::cell::{Cell, LANES_MAX};
+use allhands_store::cell::{Cell, SLOTS};
 use allhands_store::passing;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -36,6 +36,10 @@ pub(super) struct Link {
     pub(super) lanes: u32,
     /// Whether no task may start here while another is blocked.
     pub(super) is_exclusive: bool,
+    /// Whether the worker knows [`FromExecutor::Reserve`].
+    pub(super) may_reserve: bool,
+    /// Whether the worker has ignored [`MANY_THREADS`], and that may matter.
+    pub(super) lacks_threads: bool,
 }
 
 /// Connects to `socket` and performs the handshake.
@@ -58,13 +62,6 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         );
         return Err(io::Error::other(words));
     }
-    if !(1..=LANES_MAX).contains(&lanes) {
-        let words = format!(
-            "the worker asks for {lanes} task threads, but this program supports 1 to \
-             {LANES_MAX}: use the same release of allhands for both"
-        );
-        return Err(io::Error::other(words));
-    }
     let mut files = files.into_iter();
     let (Some(cell), Some(blob_fd)) = (files.next(), files.next()) else {
         return Err(io::Error::other(
@@ -73,11 +70,22 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         ));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
+    let most = cell.lanes_max();
+    if !(1..=most).contains(&lanes) {
+        let words = format!(
+            "the worker asks for {lanes} task threads, but this program supports 1 to \
+             {most}: use the same release of allhands for both"
+        );
+        return Err(io::Error::other(words));
+    }
     blob_socket::open(blob_fd, version);
     let isolation = std::env::var(ISOLATION).ok().and_then(|value| Isolation::parse(&value));
     // An earlier worker would offer the same task again and again.
     let is_exclusive = isolation == Some(Isolation::Task) && version >= ISOLATION_VERSION;
-    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
+    let may_reserve = version >= RESERVE_VERSION;
+    let lacks_threads =
+        lanes as usize > SLOTS && cell.slots() == SLOTS && std::env::var_os(MANY_THREADS).is_some();
+    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive, may_reserve, lacks_threads })
 }
 
 /// Reads frames.

@@ -42,7 +42,7 @@ pub fn install() {
         std::panic::set_hook(Box::new(move |info| {
             // On another thread of a task, a long backtrace may push the message out of the quoted output.
             if IN_TASK.get() || crate::is_executor() {
-                last_words::leave(words(info));
+                last_words::leave(&words(info));
             }
             if IN_TASK.get() { note(info) } else { before(info) }
         }));
@@ -87,8 +87,12 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .unwrap_or_else(|| NO_STRING.to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
+    last_words::forget();
     let noted = PANIC_SITE.take();
-    let unknown = || "an unknown place (the program has replaced the panic hook)".to_owned();
+    let unknown = || {
+        "an unknown place (on another thread, or the program has replaced the panic hook)"
+            .to_owned()
+    };
     let (location, backtrace) =
         noted.map_or_else(|| (unknown(), String::new()), |noted| (noted.location, noted.backtrace));
     Cause::Panicked { message: cut(text), location, backtrace }

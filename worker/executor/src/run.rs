@@ -4,6 +4,7 @@
 //! * `load` and `call` run tasks; `fill` resolves arguments that are stored elsewhere.
 //! * `tasks` is a running task's interface to the cluster; `waiters` tracks what tasks wait for; `futures` lets `async` tasks
 //!   wait without a thread.
+//! * `seats` has the state that a task's threads share; `stalls` frees the slot of a task that is stuck behind a blocked one.
 //! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
 
 pub(crate) mod call;
@@ -13,6 +14,8 @@ mod lanes;
 mod load;
 mod notes;
 mod rate_limit;
+mod seats;
+mod stalls;
 mod stubs;
 pub mod tasks;
 pub(crate) mod threads;

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use allhands_store::cell::Cell;
 use allhands_store::stack::{self, Describe};
+use rustix::process::Pid;
 
 use crate::panics;
 
@@ -15,10 +16,10 @@ pub(crate) fn answer(socket: &Path, describe: Option<Describe>) -> Option<RawFd>
     Some(stack::answer(File::options().append(true).open(stack::path(socket)).ok()?, describe))
 }
 
-/// Tells the worker that this thread runs the tasks of `lane`.
-pub(crate) fn enter(cell: &Cell, lane: u32) {
+/// Tells the worker which thread runs the tasks of `lane`.
+pub(crate) fn enter(cell: &Cell, lane: u32, thread: impl FnOnce() -> Pid) {
     if stack::is_answered() {
-        cell.set_thread(lane, rustix::thread::gettid());
+        cell.set_thread(lane, thread());
     }
 }
 

@@ -100,6 +100,11 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
+/// Whether this executor was started by a worker of a real cluster.
+pub fn is_elsewhere() -> bool {
+    std::env::var_os(STACK).is_some()
+}
+
 /// The most verbose level that the program logs, with `log` or `tracing`.
 fn level() -> LevelFilter {
     let of_tracing = match tracing::level_filters::LevelFilter::current().into_level() {

@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 
+use allhands_store::own_threads;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{
@@ -63,12 +64,11 @@ pub(super) fn bind_to(worker: Pid) -> io::Result<()> {
 /// Ends this process and all of its group when the other end of `socket`, or `worker`, is gone.
 pub(super) fn watch(worker: Pid, socket: OwnedFd) -> io::Result<()> {
     let process = pidfd_open(worker, PidfdFlags::empty()).ok();
-    std::thread::Builder::new().name("allhands-watch".into()).stack_size(64 << 10).spawn(
-        move || {
-            wait(&socket, process.as_ref());
-            end_group();
-        },
-    )?;
+    let thread = std::thread::Builder::new().name("allhands-watch".into()).stack_size(64 << 10);
+    own_threads::spawn(thread, move || {
+        wait(&socket, process.as_ref());
+        end_group();
+    })?;
     Ok(set_parent_process_death_signal(None)?)
 }
 

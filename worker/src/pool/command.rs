@@ -132,7 +132,9 @@ impl PoolConfig {
                     command.arg0(std::env::args_os().next().unwrap_or_default());
                 }
                 match &own.environment {
-                    Environment::Inherited => is_restored = moment::restore(&spawn.env, &mut command),
+                    Environment::Inherited => {
+                        is_restored = moment::restore(&spawn.env, &mut command)
+                    }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());
                     }

@@ -10,14 +10,14 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::executor::{self, Begun, ToExecutor};
-use allhands_store::cell::{CellError, LANES_MAX, SLOTS};
+use allhands_store::cell::CellError;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use super::blob_socket::LentFiles;
 use super::outbox::Outbox;
-use allhands_scheduler::{Load, Share, Spawn};
+use allhands_scheduler::{Load, PIECES_MAX, Share, Spawn, pieces_max};
 
 /// The shared state of one executor.
 #[derive(Debug)]
@@ -83,10 +83,14 @@ pub(super) enum KillReason {
 
 impl ExecutorHandle {
     pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
-        let lanes = u32::from(spawn.threads).clamp(1, LANES_MAX);
+        let cell = match pieces_max(&spawn.env, spawn.threads.into()) {
+            PIECES_MAX => allhands_store::cell::Cell::create()?,
+            _ => allhands_store::cell::Cell::create_wide()?,
+        };
+        let lanes = u32::from(spawn.threads).clamp(1, cell.lanes_max());
         Ok(Self {
             executor: spawn.executor,
-            cell: allhands_store::cell::Cell::create()?,
+            cell,
             lanes,
             outbox: Outbox::default(),
             process: Cell::default(),
@@ -160,8 +164,8 @@ impl ExecutorHandle {
     /// The next sequence number whose slot in the cell is free. With several lanes, loads can end out of order.
     fn free_sequence(&self) -> u32 {
         let loads = self.loads.borrow();
-        debug_assert!(loads.len() < SLOTS, "too many loads for {}", self.executor);
-        let slot = |sequence: u32| sequence as usize % SLOTS;
+        debug_assert!(loads.len() < self.cell.slots(), "too many loads for {}", self.executor);
+        let slot = |sequence: u32| sequence as usize % self.cell.slots();
         let begun = self.begun.borrow();
         let taken = |sequence: u32| {
             let tasks = Begun { sequence, place: 0 }..=Begun { sequence, place: u32::MAX };

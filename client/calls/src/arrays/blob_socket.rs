@@ -21,6 +21,7 @@ use allhands_common::wire::executor::{
     WRITERS_MAX,
 };
 use allhands_store::map::FileRange;
+use allhands_store::own_threads;
 use allhands_store::passing;
 use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{
@@ -55,7 +56,7 @@ fn evict_when_crowded(socket: &'static OwnedFd) {
             }
         };
         // Without this thread, the worker waits until these mappings are evicted.
-        _ = thread.spawn(listen);
+        _ = own_threads::spawn(thread, listen);
     });
 }
 

@@ -6,6 +6,7 @@ use std::slice;
 use std::sync::Arc;
 
 use allhands_common::caching::{CacheAnswer, CacheKey, CacheQuestion, CachedResult};
+use allhands_common::policy::Policy;
 use allhands_executor as executor;
 use allhands_session::thread::PATIENCE;
 
@@ -99,11 +100,13 @@ pub(crate) struct Validated {
 }
 
 impl Validated {
-    /// `inline` is ignored if the first call is cached, because only a cluster has a cache.
+    /// `inline` is ignored if the first call [needs a cluster](Policy::needs_cluster).
     pub(crate) fn new(source: &mut dyn Source, on: Option<Cluster>, inline: bool) -> Self {
         let mut calls = Self { ahead: VecDeque::new(), on, inline };
         if inline && let Some(first) = source.next() {
-            calls.inline = first.caching().is_none();
+            let mut policy = Policy::default();
+            first.apply_policy(&mut policy);
+            calls.inline = !policy.needs_cluster();
             match calls.inline || first.judged().is_none() {
                 true => calls.ahead.push_back(first),
                 false => calls.look(first, source),

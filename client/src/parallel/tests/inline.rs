@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use super::{Odd, even, fails_at_three, slowly, square};
+use super::{Odd, even, fails_at_three, square};
 use crate::prelude::*;
 use crate::{Cause, TaskErrorKind, TryError};
 
@@ -109,12 +109,6 @@ fn failed_task_is_retried_and_its_error_gives_the_number_of_tries() {
     TRIES.store(0, Ordering::Relaxed);
     let error = patient.idempotent(false).run([delayed(third_time)(())]).unwrap_err();
     assert_eq!(error.task().unwrap().tries(), 1);
-}
-
-#[test]
-fn sequential_run_fails_when_its_deadline_passes() {
-    let error = inline().deadline(Duration::from_millis(12)).map(0..100u64, slowly).unwrap_err();
-    assert!(matches!(error.task().unwrap().cause(), Some(Cause::DeadlinePassed { limit_ms: 12 })));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use alloc::string::String;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 
-use super::{Agent, PIECES_MAX};
+use super::Agent;
 use crate::Violation;
 
 fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
@@ -34,7 +34,7 @@ impl Agent {
                 return broken("a slow start holds no slot", format!("{id}"));
             }
             let loads = executor.loads().len();
-            if loads > PIECES_MAX {
+            if loads > executor.kind.pieces_max() {
                 return broken("an executor has a slot for each piece", format!("{id}: {loads}"));
             }
             if !executor.suspended.is_listed_right() {

@@ -20,6 +20,7 @@ use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
 use super::memory::{End, Footprint};
 use super::samples::Watched;
+use super::schedule::pieces_max;
 use super::starts::Phase;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
@@ -33,6 +34,9 @@ const IDLE: Duration = Duration::from_secs(300);
 
 /// The same while there are too many, as after tasks have waited in processes of their own, or after slow starts.
 const IDLE_IN_EXCESS: Duration = Duration::from_secs(10);
+
+/// Most executors that blocked tasks have to themselves for the calls of their threads. Each takes some MiB and six files.
+const RESERVED_MAX: usize = 256;
 
 /// A process that runs a program.
 #[derive(Debug)]
@@ -49,6 +53,8 @@ pub(super) struct Executor {
     expected_ns: u64,
     /// Started tasks that are blocked.
     pub(super) suspended: Suspended,
+    /// The task that has the process to itself until it ends.
+    pub(super) reserved_by: Option<TaskKey>,
     /// Outcomes that tasks watch without blocking. `repeated` is the last one for which the leader was asked again.
     pub(super) watching: Suspended,
     pub(super) repeated: Option<Awaited>,
@@ -124,6 +130,13 @@ pub(super) struct ExecutorKind {
     pub(super) is_exclusive: bool,
 }
 
+impl ExecutorKind {
+    /// How many pieces such an executor holds.
+    pub(super) fn pieces_max(&self) -> usize {
+        pieces_max(&self.env, self.threads.into())
+    }
+}
+
 impl Executor {
     pub(super) fn new(
         kind: ExecutorKind,
@@ -140,6 +153,7 @@ impl Executor {
             loads: VecDeque::new(),
             expected_ns: 0,
             suspended: Suspended::default(),
+            reserved_by: None,
             watching: Suspended::default(),
             repeated: None,
             resumed: SortedSet::new(),
@@ -204,9 +218,9 @@ impl Executor {
         self.kind.job.is_some() && !self.has_lost_job && has_affinity()
     }
 
-    /// Whether a blocked task keeps other tasks out of it.
+    /// Whether a task that has blocked keeps other tasks out of it.
     pub(super) fn is_reserved(&self) -> bool {
-        self.kind.is_exclusive && !self.suspended.is_empty()
+        self.kind.is_exclusive && !self.suspended.is_empty() || self.reserved_by.is_some()
     }
 
     /// When it is stopped, if it gets no work and may be `idle` for so long.
@@ -275,6 +289,7 @@ impl Agent {
                     theirs.for_each(|loaded| loaded.open.remove(range));
                     executor.since = now;
                     let theirs = (attempt, range.start)..(attempt, range.end);
+                    executor.reserved_by.take_if(|task| theirs.contains(task));
                     executor.resumed.remove_range(theirs);
                     executor.suspended.remove_all(attempt, range);
                     executor.watching.remove_all(attempt, range);
@@ -293,6 +308,17 @@ impl Agent {
                     executor.is_notified = true;
                 }
                 self.block(id, (attempt, index), on, run_us, returned, now);
+            }
+            ExecutorEvent::Reserves { attempt, index, is_needed } => {
+                let most = if is_needed { RESERVED_MAX } else { self.executors_max() };
+                let reserved = self
+                    .executors
+                    .iter()
+                    .filter(|(other, one)| **other != id && one.is_reserved())
+                    .count();
+                if let Some(executor) = self.executors.get_mut(&id).filter(|_| reserved < most) {
+                    executor.reserved_by = Some((attempt, index));
+                }
             }
             ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
             ExecutorEvent::Called(child) => self.call(id, child),

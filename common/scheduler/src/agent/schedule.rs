@@ -1,13 +1,14 @@
 //! Which piece goes to which executor.
 
 use alloc::collections::VecDeque;
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
-use allhands_common::settings::{CACHE_STEP, Isolation};
+use allhands_common::settings::{CACHE_STEP, Isolation, MANY_THREADS};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{RangeEnd, Shared};
 
@@ -17,6 +18,16 @@ use super::{Agent, AgentAction, Load, ProgramState, Spawn, gpus};
 
 /// The most pieces that one executor holds: its cell has a slot for each.
 pub const PIECES_MAX: usize = 32;
+
+/// The same with a wide cell.
+pub const WIDE_PIECES_MAX: usize = 4096;
+
+/// The most pieces of an executor with these variables and threads. Calls that arrive one by one are a piece each, and may all
+/// have to run at once.
+pub fn pieces_max(env: &[(String, String)], threads: u32) -> usize {
+    let is_wide = threads as usize > PIECES_MAX && env.iter().any(|(name, _)| name == MANY_THREADS);
+    if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
+}
 
 /// Pieces queue at one executor up to this expected run time, which is about the cost of a few messages.
 const SHORT_NS: u64 = 1_000_000;
@@ -120,7 +131,7 @@ impl Agent {
     fn has_room(&self, executor: &Executor, piece: Piece) -> bool {
         match executor.loads().len() {
             1 => true,
-            0 | PIECES_MAX.. => false,
+            loads if loads == 0 || loads >= executor.kind.pieces_max() => false,
             // The leader sends more only for idle threads.
             _ if executor.kind.threads > 1 => true,
             _ => self

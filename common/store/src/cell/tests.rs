@@ -13,10 +13,7 @@ fn twice() -> (Cell, Cell) {
 
 #[test]
 fn shared_memory_layout_matches_golden_bytes() {
-    assert_eq!(
-        (size_of::<Layout>(), size_of::<Slot>(), size_of::<Lane>()),
-        (64 + 32 * 64 + (256 + 16) * 64, 64, 64)
-    );
+    assert_eq!((CELL_BYTES, size_of::<Line>()), (64 + 32 * 64 + (256 + 16) * 64, 64));
     let (cell, other) = twice();
     cell.arm(7, 3);
     assert_eq!(other.take(7, 2, false), Some(0));

@@ -25,7 +25,6 @@ use allhands_common::segment::{ERROR, Segment};
 use allhands_scheduler::client::End;
 use bytes::Bytes;
 
-use super::park;
 use crate::tasks::{self, Awaiting, Called};
 
 /// The calls that a task has made with one `Parallel`.
@@ -202,17 +201,23 @@ impl Children {
         }
     }
 
-    /// Unless `wanted` is here, blocks the task until something arrives or `patience` has passed.
+    /// Unless `wanted` is here, blocks the task until it is or `patience` has passed. It does not resume in between, so it cannot
+    /// be taken for the owner of another task's thread.
     fn wait_for(self: &Arc<Self>, wanted: Wanted, patience: Option<Duration>) {
         let deadline = patience.and_then(|patience| Instant::now().checked_add(patience));
         Signal::with_own(|signal, waker| {
-            let waited = match self.wants(wanted, waker) {
-                Some(on) if !on.is_empty() => park(signal, on, deadline),
+            let Some(on) = self.wants(wanted, waker) else { return };
+            if on.is_empty() {
                 // Outcomes already on their way arrive without a request.
-                Some(_) => Ok(signal.wait(deadline)),
-                None => return,
+                signal.wait(deadline);
+                return;
+            }
+            let wakes = Arc::clone(signal);
+            let wait = || {
+                let further = signal.wait(deadline).then(|| self.wants(wanted, waker));
+                further.flatten().filter(|on| !on.is_empty())
             };
-            if let Err(error) = waited {
+            if let Err(error) = tasks::block_while(on, Box::new(move || wakes.give()), wait) {
                 self.inbox.end(0, End::InTask(error.to_string()));
             }
         });

@@ -22,8 +22,9 @@ use allhands_common::failure::Cause;
 use super::call::{self, Call, Completion};
 use super::fill::Filled;
 use super::lanes::ActiveLoad;
-use super::tasks::{Current, Pause, TaskCallError, TaskLocals};
+use super::tasks::{Current, Handle, TaskCallError};
 use super::threads::Executor;
+use super::waiters::WaitId;
 use crate::program::{CallFuture, CallStatus, Codec};
 use crate::{driver, panics};
 
@@ -34,10 +35,9 @@ pub(super) struct FutureTask {
     active: Arc<ActiveLoad>,
     codec: Codec,
     arrays: Carried,
-    /// State that moves with the task from thread to thread.
-    locals: TaskLocals,
-    /// When the task was suspended.
-    pause: Pause,
+    task: Handle,
+    /// The wait for which the task was suspended.
+    wait: WaitId,
 }
 
 /// The waker of a [`FutureTask`]. It owns the task while that is suspended.
@@ -110,8 +110,8 @@ impl FutureTask {
             active: Arc::clone(current.active()),
             codec,
             arrays,
-            locals: TaskLocals::default(),
-            pause: Pause::default(),
+            task: current.handle(),
+            wait: 0,
         })
     }
 
@@ -125,8 +125,8 @@ impl FutureTask {
     }
 
     /// Makes this the current task of this thread, which holds `lane`.
-    pub(super) fn enter(&mut self, lane: u32) -> Rc<Current> {
-        Current::restore(&self.active, lane, std::mem::take(&mut self.locals))
+    pub(super) fn enter(&self, lane: u32) -> Rc<Current> {
+        Current::restore(&self.task, lane)
     }
 
     /// Resumes the task. Returns like [`begin`].
@@ -136,8 +136,7 @@ impl FutureTask {
         out: &mut Vec<u8>,
         names: &mut Vec<u8>,
     ) -> Option<Completion> {
-        // A cancelled task finds out at its await point.
-        _ = current.resume(&self.waker.executor, current.lane(), self.pause);
+        current.resume(&self.waker.executor, self.wait);
         self.drive(current, out, names)
     }
 
@@ -218,7 +217,7 @@ impl FutureTask {
         let executor = &waker.executor;
         let wakes = Arc::clone(&waker);
         match current.set_aside(executor, on, Box::new(move || wakes.wake_by_ref())) {
-            Ok((pause, locals)) => (self.pause, self.locals) = (pause, locals),
+            Ok(wait) => self.wait = wait,
             Err(why) => return Err((self, why)),
         }
         waker.leave(self);
@@ -237,6 +236,8 @@ impl FutureTask {
             (
                 Ok(()),
                 TaskCallError::AnotherThread
+                | TaskCallError::UnknownTask
+                | TaskCallError::Ended
                 | TaskCallError::TooManyCalls
                 | TaskCallError::NoThread,
             ) => Cause::Program { message: why.to_string() },

@@ -289,18 +289,31 @@ impl Lanes {
 
     /// Waits for a lane to resume this thread's task in, ahead of new tasks.
     pub(super) fn resume(&self) -> u32 {
+        self.wait_for_lane(false).unwrap_or_default()
+    }
+
+    /// Like [`Self::resume`], but gives up if even the extra lanes are taken.
+    pub(super) fn resume_unless_full(&self) -> Option<u32> {
+        self.wait_for_lane(true)
+    }
+
+    fn wait_for_lane(&self, may_give_up: bool) -> Option<u32> {
         let mut state = self.state();
         self.come_ahead(&mut state);
         state.resuming += 1;
         let lane = loop {
             match self.lane_ahead(&mut state) {
-                Some(lane) => break lane,
+                None if may_give_up && state.free.is_empty() => {
+                    self.ahead.fetch_sub(1, Ordering::Relaxed);
+                    break None;
+                }
                 None => state = self.wait_ahead(state),
+                lane => break lane,
             }
         };
         state.resuming -= 1;
         state.any_begins &= !self.is_main();
-        state.threads += 1;
+        state.threads += u32::from(lane.is_some());
         self.pass_on(state);
         lane
     }

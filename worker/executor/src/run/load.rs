@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use allhands_calls::context;
 use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::Earlier;
+use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment,
 };
+use allhands_common::settings::INITIALIZER;
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use allhands_store::spool;
 use bytes::Bytes;
@@ -24,10 +26,10 @@ use super::fill::GivenOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
 use super::stubs;
-use super::tasks::{self, Current};
+use super::tasks::Current;
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome, Urgency};
-use crate::{last_error, program, watch};
+use crate::{initializer, last_error, program, watch};
 
 /// How many errors of a load are formatted if only the history wants them.
 const ERROR_TEXTS_MAX: u32 = 256;
@@ -266,8 +268,8 @@ impl Load {
         // A kill from before this load must not count against its first task.
         self.die_with_subprocess(executor);
         executor.outcomes.take_up(self.sequence);
-        let current = Current::enter(active, lane);
-        crate::stacks::enter(&executor.cell, lane);
+        let current = Current::enter(active, lane, executor);
+        crate::stacks::enter(&executor.cell, lane, rustix::thread::gettid);
         let mut worked = LoadExit::Exhausted;
         let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
         // A lock must not be held while other lanes need it, or while arguments are fetched.
@@ -276,7 +278,7 @@ impl Load {
             true => program::run_many(tasks),
             false => tasks(),
         }
-        tasks::leave();
+        current.leave(executor);
         executor.cell.rest(current.lane());
         context::clear();
         (worked, current.lane())
@@ -292,6 +294,7 @@ impl Load {
         let several = executor.is_several();
         let (mut at, mut names) = (0, Vec::new());
         let mut describes = self.batch.recorded;
+        let mut is_prepared = executor.is_prepared.load(Ordering::Acquire);
         loop {
             let Some(index) = executor.cell.take(self.sequence, lane, self.timed) else {
                 return LoadExit::Exhausted;
@@ -306,7 +309,10 @@ impl Load {
             current.begin(index);
             let started = several.then(Instant::now);
             let fetched = Stub::of(segment).map(|stub| stubs::fetch(stub, self.task(index).index));
+            let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
+            is_prepared = unprepared.is_none();
             let arguments = match &fetched {
+                _ if let Some(cause) = &unprepared => Err(&**cause),
                 None => Ok((segment, index - tasks.start)),
                 Some(Ok((segment, row))) => Ok((segment, *row)),
                 Some(Err(cause)) => Err(cause),
@@ -338,7 +344,7 @@ impl Load {
             };
             self.die_with_subprocess(executor);
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
-            if current.has_waited() {
+            if current.end(executor) {
                 self.end_late(current, codec, ended, out, &names, executor);
                 return LoadExit::Waited;
             }
@@ -363,6 +369,24 @@ impl Load {
                 return LoadExit::Yielded;
             }
         }
+    }
+
+    /// Does what precedes the first task of the process, as a part of that task. Returns why tasks cannot run, if so.
+    #[cold]
+    fn prepare(&self, current: &Current, executor: &Arc<Executor>) -> Option<Box<Cause>> {
+        if executor.lacks_threads.swap(false, Ordering::Relaxed) {
+            super::tasks::notice(
+                "a worker of an earlier release runs at most 256 threaded calls at once, or 32 if \
+                 they arrive one by one; if more wait for each other, upgrade the cluster",
+            );
+        }
+        let failed =
+            self.env().iter().rfind(|(name, _)| name == INITIALIZER).and_then(|(_, value)| {
+                current.untimed(executor, || initializer::run(value, self.batch.id).err())
+            });
+        last_error::want(self.says_errors());
+        executor.is_prepared.fetch_or(failed.is_none(), Ordering::Release);
+        failed.map(Box::new)
     }
 
     /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its tasks run again.
@@ -429,9 +453,9 @@ impl Load {
     /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds afterwards.
     pub(super) fn resume(
         &self,
-        mut future: Box<FutureTask>,
+        future: Box<FutureTask>,
         lane: u32,
-        executor: &Executor,
+        executor: &Arc<Executor>,
     ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
         last_error::want(self.says_errors());
@@ -439,9 +463,10 @@ impl Load {
         let current = future.enter(lane);
         if let Some(ended) = future.resume(&current, &mut out, &mut names) {
             self.die_with_subprocess(executor);
+            current.end(executor);
             self.end_late(&current, codec, ended, &mut out, &names, executor);
         }
-        tasks::leave();
+        current.leave(executor);
         executor.cell.rest(current.lane());
         context::clear();
         current.lane()

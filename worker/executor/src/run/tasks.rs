@@ -8,7 +8,7 @@ mod calls;
 mod waits;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::fmt;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
@@ -16,21 +16,22 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
-use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::executor::{Begun, FromExecutor};
-use allhands_common::wire::note::Line;
-use allhands_store::cell::Running;
-use allhands_store::cell::monotonic_us;
-use calls::{CALLS_MAX, Calls};
+use allhands_common::wire::note::{Level, Line, PRINTED};
+use allhands_store::cell::{Running, monotonic_us};
+use allhands_store::own_threads;
+use calls::CALLS_MAX;
 
 use super::lanes::ActiveLoad;
+use super::seats::{Held, Seat};
 use super::threads::Executor;
-use super::waiters::{AtEnd, OnOutcome, WaiterId, Wake};
+use super::waiters::{AtEnd, OnOutcome, WaitId, WaiterId, Wake};
 
+pub(super) use calls::Calls;
 pub use calls::{Called, crowding, still_open, submit};
-pub use waits::block;
 pub(crate) use waits::yielding;
+pub use waits::{block, block_while};
 
 /// How long a task may poll for a missing outcome before it yields its lane.
 const LOOKS_MAX: Duration = Duration::from_millis(20);
@@ -38,28 +39,27 @@ const LOOKS_MAX: Duration = Duration::from_millis(20);
 /// The executor of this process.
 static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
 
-/// The task of a thread.
+/// The task of a thread that has a lane.
 pub(super) struct Current {
-    active: Arc<ActiveLoad>,
-    lane: Cell<u32>,
+    seat: Arc<Seat>,
     place: Cell<u32>,
-    /// Whether the task has used this module, so that the fields below need a reset.
-    asked: Cell<bool>,
-    /// Whether the task has blocked, and so has left its load.
-    waited: Cell<bool>,
-    calls: RefCell<Calls>,
-    /// Outcomes that its futures await, whichever task requested them first.
-    awaited: RefCell<BTreeSet<Awaited>>,
-    /// Outcomes that the worker will deliver without another request.
-    watched: RefCell<BTreeSet<Awaited>>,
+    /// The thread's lane between tasks. While one runs, its seat knows.
+    lane: Cell<u32>,
     /// Whether its future is being polled by code that suspends the task on the outcomes it awaits.
     polled: Cell<bool>,
-    /// Since when the task has been polling for missing outcomes while holding its lane.
-    in_vain: Cell<Option<Instant>>,
+}
+
+/// A task, for any thread that acts for it.
+#[derive(Clone)]
+pub(super) struct Handle {
+    seat: Arc<Seat>,
+    place: u32,
 }
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Current>>> = const { RefCell::new(None) };
+    /// The task whose context this thread has entered.
+    static ENTERED: RefCell<Option<Handle>> = const { RefCell::new(None) };
 }
 
 /// Makes `executor` available to the tasks of this process.
@@ -69,57 +69,39 @@ pub(super) fn open(executor: &Arc<Executor>) {
 
 impl Current {
     /// Sets up this thread to run tasks of `active` in `lane`.
-    pub(super) fn enter(active: &Arc<ActiveLoad>, lane: u32) -> Rc<Self> {
-        let current = Rc::new(Self {
-            active: Arc::clone(active),
-            lane: Cell::new(lane),
-            place: Cell::new(0),
-            asked: Cell::new(false),
-            waited: Cell::new(false),
-            calls: RefCell::default(),
-            awaited: RefCell::default(),
-            watched: RefCell::default(),
-            polled: Cell::new(false),
-            in_vain: Cell::new(None),
-        });
+    pub(super) fn enter(active: &Arc<ActiveLoad>, lane: u32, executor: &Executor) -> Rc<Self> {
+        let seat = Seat::new(active, lane);
+        executor.seats.add(&seat);
+        Self::restore(&Handle { seat, place: 0 }, lane)
+    }
+
+    /// Sets up this thread to resume a suspended task in `lane`.
+    pub(super) fn restore(task: &Handle, lane: u32) -> Rc<Self> {
+        let Handle { seat, place } = task.clone();
+        let current =
+            Rc::new(Self { seat, place: place.into(), lane: lane.into(), polled: false.into() });
         CURRENT.set(Some(Rc::clone(&current)));
         current
+    }
+
+    /// Undoes [`Self::enter`]. A suspended task keeps the seat.
+    pub(super) fn leave(&self, executor: &Executor) {
+        if CURRENT.take().is_some() {
+            executor.seats.remove(&self.seat);
+        }
     }
 
     /// The task at `place` of the load begins.
     #[inline]
     pub(super) fn begin(&self, place: u32) {
         self.place.set(place);
-        if self.asked.replace(false) {
-            self.forget_last();
-        }
+        self.seat.begin(place);
     }
 
-    /// Clears the state that the previous task left.
-    #[cold]
-    fn forget_last(&self) {
-        self.in_vain.set(None);
-        self.calls.take();
-        self.awaited.take();
-        self.watched.take();
-    }
-
-    fn say_watched(&self, executor: &Executor, mut of: Vec<Awaited>) {
-        let mut watched = self.watched.borrow_mut();
-        of.retain(|of| watched.insert(*of));
-        for of in of.chunks(WATCHED_MAX) {
-            let (task, of) = (self.begun(), of.to_vec());
-            executor.outcomes.say(FromExecutor::Watch { task, of });
-        }
-    }
-
-    /// Returns the outcomes to list in the `Blocked` message. Those beyond its limit are watched instead, which is sent only
-    /// once.
-    fn names_of(&self, executor: &Executor, mut on: Vec<Awaited>) -> Vec<Awaited> {
-        if on.len() > BLOCKED_ON_MAX {
-            self.say_watched(executor, on.split_off(BLOCKED_ON_MAX));
-        }
-        on
+    /// The task ends. Returns whether it has blocked, and so has left its load.
+    #[inline]
+    pub(super) fn end(&self, executor: &Arc<Executor>) -> bool {
+        self.seat.end(executor, self.place.get()).map(|lane| self.lane.set(lane)).is_some()
     }
 
     /// Calls `poll`, which polls the future of its task.
@@ -135,66 +117,142 @@ impl Current {
         poll()
     }
 
-    /// The lane that its thread has.
+    /// The lane that its thread has, once the task has ended or was suspended.
     pub(super) fn lane(&self) -> u32 {
         self.lane.get()
     }
 
-    /// Whether the task that ends has waited.
-    #[inline]
-    pub(super) fn has_waited(&self) -> bool {
-        self.waited.get()
-    }
-
     pub(super) fn begun(&self) -> Begun {
-        Begun { sequence: self.active.load.sequence, place: self.place.get() }
+        Begun { sequence: self.active().load.sequence, place: self.place.get() }
     }
 
     /// The load that the task belongs to.
-    pub(super) const fn active(&self) -> &Arc<ActiveLoad> {
-        &self.active
+    pub(super) fn active(&self) -> &Arc<ActiveLoad> {
+        &self.seat.active
     }
 
-    fn task(&self) -> TaskId {
-        self.active.load.task(self.place.get())
+    pub(super) fn handle(&self) -> Handle {
+        Handle { seat: Arc::clone(&self.seat), place: self.place.get() }
+    }
+
+    fn lock<'a>(&'a self, executor: &'a Arc<Executor>) -> Held<'a> {
+        self.seat.lock(executor, self.place.get())
+    }
+
+    /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no longer wants, are excluded:
+    /// for those it keeps its lane and its timeout keeps running.
+    pub(super) fn awaits(&self, executor: &Arc<Executor>) -> Vec<Awaited> {
+        executor.waiters.awaited_of(&mut self.lock(executor).state.awaited)
+    }
+
+    /// Suspends the task on `on` and detaches it from this thread, which keeps its lane.
+    ///
+    /// # Errors
+    /// The task was cancelled, or the reader thread cannot be started.
+    pub(super) fn set_aside(
+        &self,
+        executor: &Arc<Executor>,
+        on: Vec<Awaited>,
+        wake: Wake,
+    ) -> Result<WaitId, TaskCallError> {
+        let (wait, lane) = self.lock(executor).set_aside(on, wake)?;
+        self.lane.set(lane);
+        CURRENT.set(None);
+        Ok(wait)
+    }
+
+    /// Resumes the suspended task on this thread. If it was cancelled, it finds out at its await point.
+    pub(super) fn resume(&self, executor: &Arc<Executor>, wait: WaitId) {
+        _ = self.lock(executor).end_wait(wait, Some(self.lane()));
+    }
+
+    /// Calls `work`, whose time does not count towards the task's timeout.
+    pub(super) fn untimed<R>(&self, executor: &Arc<Executor>, work: impl FnOnce() -> R) -> R {
+        has_returned();
+        let done = work();
+        let held = self.lock(executor);
+        let Begun { sequence, place: index } = held.task;
+        let running = Running { sequence, index, started_us: monotonic_us() };
+        held.lane().into_iter().for_each(|lane| executor.cell.go_on(lane, running));
+        done
+    }
+}
+
+impl Handle {
+    /// The task that this thread runs, or whose context it has entered.
+    fn named() -> Option<Self> {
+        current().map(|current| current.handle()).or_else(|| ENTERED.with_borrow(Clone::clone))
+    }
+
+    /// The task for which this thread acts: the named one, or else the only one that can own the thread.
+    fn of_thread() -> Result<Self, TaskCallError> {
+        if let Some(named) = Self::named() {
+            return Ok(named);
+        }
+        let executor = EXECUTOR.get().filter(|executor| executor.is_native);
+        let executor = executor.ok_or(TaskCallError::AnotherThread)?;
+        if own_threads::is_own() {
+            return Err(TaskCallError::UnknownTask);
+        }
+        let (seat, place) = executor.seats.owner(!executor.is_several())?;
+        Ok(Self { seat, place })
+    }
+
+    fn hold(&self) -> Result<Held<'_>, TaskCallError> {
+        self.seat.hold(EXECUTOR.get().ok_or(TaskCallError::AnotherThread)?, self.place)
     }
 
     /// When the task will be ended, by its timeout or its deadline, as of now.
     fn deadline(&self) -> Option<Instant> {
-        let deadline = self.active.load.deadline(self.place.get());
+        let deadline = self.seat.active.load.deadline(self.place);
         self.times_out().into_iter().chain(deadline).min()
     }
 
     /// When the task's timeout expires. The worker uses the same clock.
     fn times_out(&self) -> Option<Instant> {
-        let timeout_ms = self.active.load.timeout_ms()?;
-        let started_us = EXECUTOR.get()?.cell.started_us(self.lane());
-        let ran = Duration::from_micros(monotonic_us().saturating_sub(started_us));
-        Instant::now().checked_add(Duration::from_millis(timeout_ms).saturating_sub(ran))
+        let timeout = Duration::from_millis(self.seat.active.load.timeout_ms()?);
+        Instant::now().checked_add(timeout.saturating_sub(self.hold().ok()?.run_time()))
     }
 }
 
-/// Clears this thread's current task.
-pub(super) fn leave() {
-    CURRENT.set(None);
+impl fmt::Debug for Handle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.seat.active.load.task(self.place).fmt(f)
+    }
 }
 
-/// This thread's task. Marks its state as used.
+/// The task that this thread runs.
 fn current() -> Option<Rc<Current>> {
-    let current = CURRENT.with_borrow(Clone::clone)?;
-    current.asked.set(true);
-    Some(current)
+    CURRENT.with_borrow(Clone::clone)
+}
+
+/// Calls `act` with the task for which this thread acts. The task cannot end meanwhile.
+fn with_task<R>(act: impl FnOnce(&mut Held<'_>) -> R) -> Result<R, TaskCallError> {
+    Ok(act(&mut Handle::of_thread()?.hold()?))
 }
 
 /// Why a task cannot submit or wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TaskCallError {
-    /// The caller is not on the task's own thread.
+    /// The caller is not on the task's own thread, in an interpreter.
     #[error(
         "executions must be submitted and awaited on the task's own thread: do that before or \
          after the work is spread over threads"
     )]
     AnotherThread,
+    /// The caller is on a thread that may belong to several tasks.
+    #[error(
+        "cannot tell which task this thread works for, because tasks share its process: take `let \
+         context = allhands::context();` on the task's own thread, and make this call inside \
+         `context.enter(|| ...)`"
+    )]
+    UnknownTask,
+    /// The caller is on a thread that has outlived its task.
+    #[error(
+        "the task that this thread worked for has ended: let a task join its threads before it \
+         returns"
+    )]
+    Ended,
     /// The task was cancelled.
     #[error("the task was cancelled while it waited")]
     Cancelled,
@@ -219,11 +277,23 @@ pub enum TaskCallError {
 /// # Errors
 /// No task runs on this thread, or it was cancelled.
 pub fn is_polled() -> Result<bool, TaskCallError> {
-    match current() {
-        None => Err(TaskCallError::AnotherThread),
-        Some(current) if was_cancelled(current.begun()) => Err(TaskCallError::Cancelled),
-        Some(current) => Ok(current.polled.get()),
+    if was_cancelled(owner()?) {
+        return Err(TaskCallError::Cancelled);
     }
+    Ok(current().is_some_and(|current| current.polled.get()))
+}
+
+/// The task for which this thread acts.
+///
+/// # Errors
+/// It is not known, or has ended.
+pub fn owner() -> Result<Begun, TaskCallError> {
+    with_task(|held| held.task)
+}
+
+/// The job of that task.
+pub fn job() -> Option<JobId> {
+    with_task(|held| held.seat.active.load.job()).ok()
 }
 
 /// Whether a cancellation of `task` has been received.
@@ -255,8 +325,8 @@ pub fn awaiting(of: impl Into<Vec<Awaited>>) -> Awaiting {
     if let Some(executor) = EXECUTOR.get() {
         executor.waiters.begin_to_await(&of);
     }
-    if let Some(current) = current() {
-        current.awaited.borrow_mut().extend(&of);
+    if let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) {
+        current.lock(executor).state.awaited.extend(&of);
     }
     Awaiting(of)
 }
@@ -275,13 +345,12 @@ impl Drop for Awaiting {
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
 pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), TaskCallError> {
-    let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(TaskCallError::AnotherThread);
-    };
-    executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-    executor.waiters.at_end(current.begun(), at_end);
-    current.say_watched(executor, vec![of]);
-    Ok(())
+    with_task(|held| {
+        held.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
+        held.executor.waiters.at_end(held.task, at_end);
+        held.watch(vec![of]);
+        Ok(())
+    })?
 }
 
 /// Like [`watch`] for many outcomes, without a callback.
@@ -289,20 +358,16 @@ pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), TaskCallError> {
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
 pub fn watch_all(of: Vec<Awaited>) -> Result<(), TaskCallError> {
-    let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(TaskCallError::AnotherThread);
-    };
-    executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-    current.say_watched(executor, of);
-    Ok(())
+    with_task(|held| {
+        held.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
+        held.watch(of);
+        Ok(())
+    })?
 }
 
 /// Forgets that these outcomes are watched, so that a later [`watch`] requests them again.
 pub fn unwatch(of: impl Iterator<Item = Awaited>) {
-    if let Some(current) = current() {
-        let mut watched = current.watched.borrow_mut();
-        of.for_each(|of| _ = watched.remove(&of));
-    }
+    _ = with_task(|held| of.for_each(|of| _ = held.state.watched.remove(&of)));
 }
 
 /// Checks for a requested outcome without blocking: either it is delivered, or `not_yet` is called. The task keeps its lane.
@@ -310,25 +375,19 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
 pub fn look(of: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
-    let (Some(_), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(TaskCallError::AnotherThread);
-    };
-    executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-    executor.waiters.look(of, not_yet);
-    executor.outcomes.say(FromExecutor::Look { of });
-    Ok(())
+    with_task(|Held { executor, .. }| {
+        executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
+        executor.waiters.look(of, not_yet);
+        executor.outcomes.say(FromExecutor::Look { of });
+        Ok(())
+    })?
 }
 
 /// Records an unsuccessful [`look`]. Returns `true` if the task has polled for so long that it should yield: the call that it
 /// polls may need its slot.
 pub fn looked_in_vain() -> bool {
-    current().is_some_and(|current| match current.in_vain.get() {
-        Some(since) => since.elapsed() >= LOOKS_MAX,
-        None => {
-            current.in_vain.set(Some(Instant::now()));
-            false
-        }
-    })
+    let since = with_task(|held| *held.state.in_vain.get_or_insert_with(Instant::now));
+    since.is_ok_and(|since| since.elapsed() >= LOOKS_MAX)
 }
 
 /// Cancels those of `tasks` that have not ended.
@@ -349,20 +408,29 @@ pub fn retire() {
 
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn has_returned() {
-    if let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) {
-        executor.cell.returned(current.lane());
-    }
+    _ = with_task(|held| held.lane().map(|lane| held.executor.cell.returned(lane)));
 }
 
-/// The task that runs on this thread.
+/// The task that runs on this thread, or whose context it has [entered](Token::enter).
 pub fn this() -> Option<Token> {
-    current().map(|current| Token {
-        begun: current.begun(),
-        task: current.task(),
-        attempt: current.active.load.attempt(),
-        job: current.active.load.job(),
-        deadline: current.deadline(),
+    let handle = Handle::named()?;
+    let load = &handle.seat.active.load;
+    Some(Token {
+        begun: Begun { sequence: load.sequence, place: handle.place },
+        task: load.task(handle.place),
+        attempt: load.attempt(),
+        job: load.job(),
+        deadline: handle.deadline(),
+        handle,
     })
+}
+
+/// Prints a notice on the standard error of the program whose task this thread acts for.
+pub fn notice(text: &str) {
+    let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED, &"stderr")]);
+    if let (Ok(task), Some(executor)) = (owner(), EXECUTOR.get()) {
+        executor.notes.line(executor, task, line);
+    }
 }
 
 /// Which task of this process runs on this thread.
@@ -372,7 +440,7 @@ pub fn number() -> Option<Begun> {
 
 /// Whether the task of this thread has called others.
 pub(super) fn has_called() -> bool {
-    current().is_some_and(|current| !current.calls.borrow().is_empty())
+    with_task(|held| !held.state.calls.is_empty()).unwrap_or(false)
 }
 
 /// A handle on a running task of this process.
@@ -384,9 +452,23 @@ pub struct Token {
     pub job: JobId,
     /// When the task will be ended if it still runs, as known when the token was made.
     pub deadline: Option<Instant>,
+    handle: Handle,
 }
 
 impl Token {
+    /// Calls `work`, during which this thread acts for the task.
+    pub fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
+        /// Restores the previous task, even after a panic.
+        struct Restore(Option<Handle>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                ENTERED.set(self.0.take());
+            }
+        }
+        let _restore = Restore(ENTERED.replace(Some(self.handle.clone())));
+        work()
+    }
+
     /// Sends a log line.
     pub fn log(&self, line: Line) {
         if let Some(executor) = EXECUTOR.get() {
@@ -424,98 +506,5 @@ impl Token {
     pub fn wake_when_cancelled(&self, waker: &Waker) -> bool {
         let Some(executor) = EXECUTOR.get() else { return false };
         executor.waiters.wake_when_cancelled(self.begun, waker)
-    }
-}
-
-/// When a blocked task started, and when it blocked, by the cell's clock.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Pause {
-    started_us: u64,
-    since_us: u64,
-}
-
-/// The state of a task that moves with it from thread to thread.
-#[derive(Default)]
-pub(super) struct TaskLocals {
-    place: u32,
-    calls: Calls,
-    awaited: BTreeSet<Awaited>,
-    watched: BTreeSet<Awaited>,
-}
-
-impl Current {
-    /// Sets up this thread to resume a suspended task in `lane`.
-    pub(super) fn restore(active: &Arc<ActiveLoad>, lane: u32, locals: TaskLocals) -> Rc<Self> {
-        let current = Self::enter(active, lane);
-        let TaskLocals { place, calls, awaited, watched } = locals;
-        current.place.set(place);
-        current.waited.set(true);
-        current.calls.replace(calls);
-        current.awaited.replace(awaited);
-        current.watched.replace(watched);
-        current
-    }
-
-    /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no longer wants, are excluded:
-    /// for those it keeps its lane and its timeout keeps running.
-    pub(super) fn awaits(&self, executor: &Executor) -> Vec<Awaited> {
-        executor.waiters.awaited_of(&mut self.awaited.borrow_mut())
-    }
-
-    /// Prepares the task to block. `wake` must end the wait; it is called if the task is cancelled.
-    fn pause(&self, executor: &Executor, wake: Wake) -> Result<Pause, TaskCallError> {
-        if !executor.waiters.park(self.begun(), wake) {
-            return Err(TaskCallError::Cancelled);
-        }
-        let started_us = executor.cell.started_us(self.lane.get());
-        Ok(Pause { started_us, since_us: monotonic_us() })
-    }
-
-    /// Suspends the task on `on` and detaches it from this thread, which keeps its lane. Returns the state for resuming it.
-    ///
-    /// # Errors
-    /// The task was cancelled, or the reader thread cannot be started.
-    pub(super) fn set_aside(
-        &self,
-        executor: &Arc<Executor>,
-        on: Vec<Awaited>,
-        wake: Wake,
-    ) -> Result<(Pause, TaskLocals), TaskCallError> {
-        let (task, lane) = (self.begun(), self.lane.get());
-        let pause = self.pause(executor, wake)?;
-        let on = self.names_of(executor, on);
-        if executor.set_aside(&self.active, lane, self.waited.get(), task, on).is_err() {
-            executor.waiters.unpark(task);
-            return Err(TaskCallError::NoThread);
-        }
-        self.waited.set(true);
-        let (calls, awaited) = (self.calls.take(), self.awaited.take());
-        let watched = self.watched.take();
-        Ok((pause, TaskLocals { place: task.place, calls, awaited, watched }))
-    }
-
-    /// Resumes the task in `lane`.
-    ///
-    /// # Errors
-    /// The task was cancelled.
-    pub(super) fn resume(
-        &self,
-        executor: &Executor,
-        lane: u32,
-        pause: Pause,
-    ) -> Result<(), TaskCallError> {
-        self.lane.set(lane);
-        let task = self.begun();
-        // Time spent blocked does not count towards the timeout.
-        let started_us = match pause.started_us {
-            0 => 0,
-            started => started.saturating_add(monotonic_us() - pause.since_us),
-        };
-        let Begun { sequence, place: index } = task;
-        crate::stacks::enter(&executor.cell, lane);
-        executor.cell.go_on(lane, Running { sequence, index, started_us });
-        executor.outcomes.say(FromExecutor::Resumed { task });
-        self.in_vain.set(None);
-        if executor.waiters.unpark(task) { Ok(()) } else { Err(TaskCallError::Cancelled) }
     }
 }

@@ -16,7 +16,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
 use allhands_store::cell::Cell;
-use allhands_store::futexes;
+use allhands_store::{futexes, own_threads};
 use rustix::process::Pid;
 
 use super::futures::FutureTask;
@@ -24,6 +24,8 @@ use super::lanes::{ActiveLoad, Lanes, Work};
 use super::load::{Batch, Batches, Load, LoadExit};
 use super::notes::Notes;
 use super::rate_limit::RateLimit;
+use super::seats::Seats;
+use super::stalls::Stalls;
 use super::tasks;
 use super::waiters::Waiters;
 use crate::collect::Collector;
@@ -38,10 +40,8 @@ const MANY_THREADS: u32 = 2048;
 fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    thread::Builder::new()
-        .name("allhands-lane".into())
-        .stack_size(surroundings::stack_bytes())
-        .spawn(work)
+    let builder = thread::Builder::new().name("allhands-lane".into());
+    own_threads::spawn(builder.stack_size(surroundings::stack_bytes()), work)
 }
 
 /// What the threads of an executor share.
@@ -50,6 +50,16 @@ pub(super) struct Executor {
     pub(super) outcomes: Collector,
     pub(super) lanes: Lanes,
     pub(super) waiters: Waiters,
+    pub(super) seats: Seats,
+    pub(super) stalls: Stalls,
+    /// Whether the program is no interpreter, which has its own rules for threads and locks.
+    pub(super) is_native: bool,
+    /// Whether a blocked task can ask to have the process to itself.
+    pub(super) may_reserve: bool,
+    /// Whether the program's initializer, if any, has run.
+    pub(super) is_prepared: AtomicBool,
+    /// Whether the program must yet be told that the worker gives it fewer threads than it may want.
+    pub(super) lacks_threads: AtomicBool,
     pub(super) notes: Notes,
     pub(super) rate_limit: RateLimit,
     pub(super) subprocesses: Subprocesses,
@@ -79,7 +89,8 @@ struct WorkerInput {
 pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
-    let ended = spawn(move || run(link, None))?.join();
+    own_threads::adopt();
+    let ended = spawn(move || run(link, None, true))?.join();
     ended.unwrap_or_else(|_| {
         Err(io::Error::other(
             "a thread panicked outside any task; this is probably a bug in allhands",
@@ -95,17 +106,24 @@ pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
     watch::watch(worker, link.reader.socket()?)?;
     // With several lanes this thread only reads.
     let main = (link.lanes == 1).then(|| thread::current().id());
-    run(link, main)
+    run(link, main, false)
 }
 
-fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
-    let Link { reader, writer, cell, worker, lanes, is_exclusive } = link;
+fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
+    let Link { reader, writer, cell, worker, lanes, is_exclusive, may_reserve, lacks_threads } =
+        link;
     panics::install();
     let executor = Arc::new(Executor {
         cell,
         outcomes: Collector::start(writer)?,
         lanes: Lanes::new(lanes, main),
         waiters: Waiters::default(),
+        seats: Seats::default(),
+        stalls: Stalls::default(),
+        is_native,
+        may_reserve: may_reserve && lanes == 1,
+        is_prepared: AtomicBool::new(false),
+        lacks_threads: AtomicBool::new(lacks_threads),
         notes: Notes::default(),
         rate_limit: RateLimit::default(),
         subprocesses: Subprocesses::new(),
@@ -121,6 +139,10 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         for _ in 0..lanes {
             executor.lanes.join();
             executor.spawn_thread()?;
+        }
+        if is_native {
+            // `stalls` knows the reader by this name.
+            _ = rustix::thread::set_name(c"allhands-read");
         }
         return executor.read();
     }
@@ -204,7 +226,7 @@ impl Executor {
     /// Works on a load that this thread has entered, in `lane`.
     fn work(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
         let give_back_rest = || self.cell.lower(active.load.sequence, |next, _| next);
-        if self.is_exclusive && !self.lanes.is_main() {
+        if self.is_exclusive && !self.lanes.is_main() || self.seats.refuses_load() {
             give_back_rest();
         }
         let (mut worked, lane) = active.load.work(active, lane, out, self);
@@ -247,7 +269,8 @@ impl Executor {
 
     /// Starts the dedicated reader thread, unless there is one.
     pub(super) fn start_reader(self: &Arc<Self>) -> io::Result<()> {
-        if self.has_reader.load(Ordering::Relaxed) {
+        // Several threads of a task may get here at once.
+        if self.has_reader.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         let executor = Arc::clone(self);
@@ -259,9 +282,8 @@ impl Executor {
                 exit_with(crate::BROKEN, &format!("cannot take tasks from the worker: {error}"))
             }
         };
-        thread::Builder::new().name("allhands-read".into()).spawn(read)?;
-        self.has_reader.store(true, Ordering::Relaxed);
-        Ok(())
+        let started = own_threads::spawn(thread::Builder::new().name("allhands-read".into()), read);
+        started.map(drop).inspect_err(|_| self.has_reader.store(false, Ordering::Relaxed))
     }
 
     /// Starts the reader thread so that a running task hears of its cancellation. If that fails, the task hears later.

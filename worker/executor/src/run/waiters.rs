@@ -22,6 +22,9 @@ pub(super) type OnOutcome = Box<dyn FnOnce(&Given) + Send>;
 /// Identifies a waiter. Unique among the waiters for one outcome.
 pub(super) type WaiterId = usize;
 
+/// Identifies a wait among those of one task.
+pub(super) type WaitId = u64;
+
 /// Called when a task has ended.
 pub(super) type AtEnd = Box<dyn FnOnce() + Send>;
 
@@ -51,7 +54,7 @@ struct State {
     /// Tasks that have begun and were cancelled.
     cancelled: BTreeSet<Begun>,
     /// Blocked tasks, to be woken if they are cancelled.
-    parked: BTreeMap<Begun, Wake>,
+    parked: BTreeMap<(Begun, WaitId), Wake>,
     /// Wakers of futures that await their task's cancellation.
     wakers: BTreeMap<Begun, Vec<Waker>>,
     /// Callbacks to run when a task ends.
@@ -59,6 +62,12 @@ struct State {
 }
 
 impl State {
+    /// Ends all waits of a task.
+    fn wake(&mut self, task: Begun) {
+        let theirs = self.parked.extract_if((task, 0)..=(task, WaitId::MAX), |_, _| true);
+        theirs.for_each(|(_, wake)| wake());
+    }
+
     /// Reserves room for a call of this size. Returns `false` if there is none.
     fn call(&mut self, bytes: usize) -> bool {
         let fits = self.called_bytes + bytes <= CALLED_BYTES_MAX && self.calls.len() < CALLS_MAX;
@@ -169,20 +178,25 @@ impl Waiters {
     }
 
     /// Registers `wake` for the cancellation of a task that is about to block. Returns `false` if it is already cancelled.
-    pub(super) fn park(&self, task: Begun, wake: Wake) -> bool {
+    pub(super) fn park(&self, task: Begun, wait: WaitId, wake: Wake) -> bool {
         let mut state = self.state();
         let may = !state.cancelled.contains(&task);
         if may {
-            state.parked.insert(task, wake);
+            state.parked.insert((task, wait), wake);
         }
         may
     }
 
     /// Undoes [`Self::park`]. Returns `false` if the task was cancelled.
-    pub(super) fn unpark(&self, task: Begun) -> bool {
+    pub(super) fn unpark(&self, task: Begun, wait: WaitId) -> bool {
         let mut state = self.state();
-        state.parked.remove(&task);
+        state.parked.remove(&(task, wait));
         !state.cancelled.contains(&task)
+    }
+
+    /// Ends the waits of a task that has ended.
+    pub(super) fn wake(&self, task: Begun) {
+        self.state().wake(task);
     }
 
     pub(super) fn is_cancelled(&self, task: Begun) -> bool {
@@ -194,9 +208,7 @@ impl Waiters {
         let mut state = self.state();
         state.cancelled.insert(task);
         self.count(&state);
-        if let Some(wake) = state.parked.get(&task) {
-            wake();
-        }
+        state.wake(task);
         let wakers = state.wakers.remove(&task);
         drop(state);
         wakers.into_iter().flatten().for_each(Waker::wake);

@@ -118,6 +118,12 @@ impl Supervisor {
                     self.emit(ExecutorEvent::Observed(attempt, call)).await;
                 }
             }
+            FromExecutor::Reserve { task, is_needed } => {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
+                    self.emit(ExecutorEvent::Reserves { attempt, index: task.index, is_needed })
+                        .await;
+                }
+            }
             FromExecutor::Hears => self.emit(ExecutorEvent::Hears).await,
             FromExecutor::Look { of } => self.emit(ExecutorEvent::Looks { of }).await,
             FromExecutor::CancelJob { by, group, reason } => {

@@ -4,7 +4,7 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
 
-use crate::agent::PIECES_MAX;
+use crate::agent::pieces_max;
 use crate::dispatch::backlog::cap::CallUsage;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::workers::Worker;
@@ -89,13 +89,16 @@ impl Placer<'_> {
             return None;
         }
         let Class { need, program, .. } = self.workers.class(class)?;
-        let is_full = |worker: &Worker| {
+        let is_full = |worker: &Worker, threads: u32| {
+            let most = pieces_max(&batch.spec.env, threads);
             let may_take = worker.usable()
                 && worker.suits(need, program)
-                && worker.has_room_in(need, None, PIECES_MAX as u32);
-            may_take && worker.attempts.len() < PIECES_MAX && !worker.has_room(need, None, false)
+                && worker.has_room_in(need, None, most as u32);
+            may_take && worker.attempts.len() < most && !worker.has_room(need, None, false)
         };
-        let full = lanes.iter().filter(|(id, _)| self.workers.get(id).is_some_and(is_full));
+        let full = lanes
+            .iter()
+            .filter(|(id, threads)| self.workers.get(id).is_some_and(|it| is_full(it, **threads)));
         full.map(|(worker, threads)| self.threaded(class, id, *worker, *threads))
             .find(|choice| choice.idle_threads > 0)
     }

@@ -1,4 +1,4 @@
-//! Executors of an interpreter, whose tasks have a process to themselves.
+//! Tasks that have a process to themselves: those of an interpreter, and those whose threads call.
 
 use allhands_common::settings::ISOLATION;
 
@@ -33,4 +33,16 @@ fn executor_is_stopped_at_the_end_of_its_job_only_if_the_job_isolates_its_tasks(
         worker.step(Instant(0), AgentEvent::Leader(ToWorker::Jobs(vec![JobId(1)])));
         assert_eq!(worker.other.contains(&AgentAction::Stop { executor: EXECUTOR }), stops);
     }
+}
+
+#[test]
+fn task_whose_threads_call_keeps_its_process_from_new_tasks() {
+    let mut worker = working(Policy::default());
+    let attempt = worker.loads[0].1.attempt;
+    worker.loads.clear();
+    hear(&mut worker, ExecutorEvent::Reserves { attempt, index: 0, is_needed: true });
+    block(&mut worker, task(0, 0));
+    order(&mut worker, 1, 2, vec![run(1, 0, range(1, 4))]);
+    let executors: Vec<_> = worker.loads.iter().map(|(executor, _)| *executor).collect();
+    assert_eq!(executors, [ExecutorId(1)]);
 }

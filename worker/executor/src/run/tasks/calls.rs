@@ -12,7 +12,9 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::wire::executor::{FromExecutor, Submitted};
 use bytes::Bytes;
 
-use super::{EXECUTOR, TaskCallError, current};
+use super::{TaskCallError, with_task};
+use crate::initializer;
+use crate::run::seats::Held;
 
 /// The most calls that one task may make one by one. Every coordinator keeps each until the task has ended, so that a retry
 /// finds it. That costs about 150 bytes a call, or a kilobyte if it has no plain value.
@@ -23,7 +25,7 @@ const OPEN_MAX: usize = 1 << 16;
 
 /// The calls that a task has made.
 #[derive(Debug, Default)]
-pub(super) struct Calls {
+pub(in crate::run) struct Calls {
     /// How often each call was made, by hash.
     of: BTreeMap<[u8; 32], u32>,
     made: u32,
@@ -75,8 +77,8 @@ pub struct Called {
 }
 
 impl Called {
-    /// The hash of functions and arguments.
-    fn hash(&self) -> [u8; 32] {
+    /// The hash of functions and arguments. Where threads call in any order, the variables must count too.
+    fn hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
         for function in &self.spec.functions {
             hasher.update(&function.name.module.to_le_bytes());
@@ -85,6 +87,9 @@ impl Called {
         // A segment encodes its own length.
         hasher.update(&self.cut.segment);
         hasher.update(&self.context);
+        for (name, value) in self.spec.env.iter().filter(|_| with_variables) {
+            hasher.update(name.as_bytes()).update(b"=").update(value.as_bytes()).update(&[0]);
+        }
         *hasher.finalize().as_bytes()
     }
 }
@@ -94,23 +99,26 @@ impl Called {
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
 pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
-    let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(TaskCallError::AnotherThread);
-    };
-    if executor.waiters.was_cancelled(current.begun()) {
+    with_task(|held| submit_for(held, called))?
+}
+
+fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), TaskCallError> {
+    let (executor, load, parent) = (held.executor, &held.seat.active.load, held.task);
+    if executor.waiters.was_cancelled(parent) {
         return Err(TaskCallError::Cancelled);
     }
     // Calls of different rounds get different ids.
-    let earlier = current.active.load.earlier(current.place.get());
+    let earlier = load.earlier(parent.place);
+    let (task, own) = (load.task(parent.place), called.hash(executor.is_native));
     let mut hash = match earlier.map(|earlier| earlier.round).filter(|round| *round > 0) {
-        Some(round) => *blake3::keyed_hash(&called.hash(), &round.to_le_bytes()).as_bytes(),
-        None => called.hash(),
+        Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
+        None => own,
     };
-    let number = current.calls.borrow_mut().add(hash)?;
-    let mut batch = BatchId::of_task(current.task(), &hash, number);
+    let number = held.state.calls.add(hash)?;
+    let mut batch = BatchId::of_task(task, &hash, number);
     while earlier.is_some_and(|earlier| earlier.failed.binary_search(&batch).is_ok()) {
         hash = *blake3::keyed_hash(&hash, &batch.0).as_bytes();
-        batch = BatchId::of_task(current.task(), &hash, number);
+        batch = BatchId::of_task(task, &hash, number);
     }
     let bytes = called.cut.segment.len() + called.context.len();
     if !executor.waiters.has_room(bytes) {
@@ -118,20 +126,21 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
         executor.waiters.wait_for_room(bytes);
     }
     if called.cut.tasks == 1 {
-        current.calls.borrow_mut().open.push_back(batch);
+        held.state.calls.open.push_back(batch);
     }
     let Called { call, mut spec, context, cut, arrays } = called;
     let Cut { tasks, segment, dependencies, .. } = cut;
     let call = call.unwrap_or_else(|| call_number(batch));
     let is_set = |name: &String| spec.env.iter().any(|(other, _)| other == name);
-    let theirs = current.active.load.env().iter().filter(|(name, _)| !is_set(name));
+    let theirs =
+        load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
     let env: Vec<_> = theirs.cloned().collect();
     spec.env.extend(env);
-    let (parent, context, segment) = (current.begun(), context.into(), segment.into());
+    let (context, segment) = (context.into(), segment.into());
     let submitted =
         Submitted { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
     // A call may carry truncated output to other tasks, or into the cache.
-    current.active.load.die_with_subprocess(executor);
+    load.die_with_subprocess(executor);
     executor.outcomes.say(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }
@@ -139,14 +148,12 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
 /// Returns calls to check if this thread's task may have too many unfinished ones. The task must see one of them end before it
 /// makes another. Pass the unfinished ones to [`still_open`].
 pub fn crowding() -> Vec<BatchId> {
-    current().map(|current| current.calls.borrow_mut().take_some_open()).unwrap_or_default()
+    with_task(|held| held.state.calls.take_some_open()).unwrap_or_default()
 }
 
 /// Hands back calls from [`crowding`] that have not ended. They are checked again last.
 pub fn still_open(calls: impl Iterator<Item = BatchId>) {
-    if let Some(current) = current() {
-        current.calls.borrow_mut().late.extend(calls);
-    }
+    _ = with_task(|held| held.state.calls.late.extend(calls));
 }
 
 /// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct from a session's numbers.

@@ -1,17 +1,17 @@
-//! Blocks a task on its own thread, which gives up its lane meanwhile.
+//! Blocks a thread of a task. The task gives up its lane meanwhile.
 
 use std::future::Future;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use allhands_common::execution::Awaited;
 
-use super::{Current, EXECUTOR, Pause, TaskCallError, current};
-use crate::run::waiters::Wake;
+use super::{EXECUTOR, Handle, TaskCallError, current, with_task};
+use crate::run::waiters::{WaitId, Wake};
 
 /// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is called if the task is
-/// cancelled.
+/// cancelled or ends.
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled.
@@ -26,34 +26,39 @@ pub fn block<R>(
     Ok(waited)
 }
 
-/// The state of this thread's task while it has no lane.
+/// Like [`block`]. As long as `wait` returns further outcomes, the task stays blocked on those, and `wait` is called again.
+///
+/// # Errors
+/// The task cannot wait, or was cancelled.
+pub fn block_while(
+    on: Vec<Awaited>,
+    wake: Wake,
+    mut wait: impl FnMut() -> Option<Vec<Awaited>>,
+) -> Result<(), TaskCallError> {
+    let blocked = Blocked::begin(on, wake)?;
+    while let Some(on) = wait()
+        && blocked.task.hold()?.change_wait(blocked.wait, on).is_ok()
+    {}
+    blocked.resume()
+}
+
+/// A wait of this thread.
 struct Blocked {
-    current: Rc<Current>,
-    pause: Pause,
+    task: Handle,
+    wait: WaitId,
 }
 
 impl Blocked {
     fn begin(on: Vec<Awaited>, wake: Wake) -> Result<Self, TaskCallError> {
-        let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-            return Err(TaskCallError::AnotherThread);
-        };
-        let pause = current.pause(executor, wake)?;
-        let (task, lane) = (current.begun(), current.lane.get());
-        let on = current.names_of(executor, on);
-        let suspended = executor.suspend(&current.active, lane, current.waited.get(), task, on);
-        if suspended.is_err() {
-            executor.waiters.unpark(task);
-            return Err(TaskCallError::NoThread);
-        }
-        current.waited.set(true);
-        Ok(Self { current, pause })
+        with_task(|held| {
+            let task = Handle { seat: Arc::clone(held.seat), place: held.task.place };
+            Ok(Self { task, wait: held.begin_wait(on, wake)? })
+        })?
     }
 
-    /// Waits for a lane, and resumes the task.
+    /// Waits for a lane and resumes the task, unless another of its threads still waits.
     fn resume(self) -> Result<(), TaskCallError> {
-        let Some(executor) = EXECUTOR.get() else { return Err(TaskCallError::AnotherThread) };
-        let lane = executor.lanes.resume();
-        self.current.resume(executor, lane, self.pause)
+        self.task.hold()?.end_wait(self.wait, None)
     }
 }
 

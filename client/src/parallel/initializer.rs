@@ -1,0 +1,141 @@
+//! [`Parallel::initializer`]: a call that each process makes before its first task.
+
+use std::sync::{Arc, LazyLock};
+
+use allhands_calls::arrays::handles::NamedArray;
+use allhands_common::function::FunctionName;
+use allhands_common::segment::SegmentBuilder;
+use allhands_executor::initializer::{self, Arguments as Place};
+use allhands_executor::{is_executor, tasks};
+use allhands_session::thread::random_id;
+use allhands_store::hex;
+use bytes::Bytes;
+
+use super::{OnError, Parallel};
+use crate::cluster::Cluster;
+use crate::error::{Error, Result};
+use crate::function::call::Call;
+use crate::function::delayed::call;
+use crate::function::into_arg::IntoArgs;
+use crate::function::{Args, Function, NoCapture, Ret};
+use crate::payload::{ArgWriter, Arguments, has_more_than_its_compact_form};
+use crate::shared::put::store;
+
+/// Longer arguments are stored, because every batch repeats its variables.
+const VARIABLE_BYTES_MAX: usize = 1 << 10;
+
+/// The longest name that an error shows.
+const LABEL_BYTES_MAX: usize = 200;
+
+/// The call of an initializer, encoded.
+#[derive(Debug)]
+pub(crate) struct Initializer {
+    /// A digest of the function's name and of the arguments in canonical form. The results of tasks depend on it.
+    pub(crate) digest: [u8; 32],
+    name: FunctionName,
+    label: String,
+    segment: Bytes,
+    /// Arrays that the arguments refer to.
+    named: Vec<NamedArray>,
+}
+
+impl<M: OnError> Parallel<M> {
+    /// Has each process call `f` once, before the first task that it runs for this `Parallel`. Use
+    /// it to set statics, which tasks do not get from `main`.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// static RATE: std::sync::OnceLock<f64> = std::sync::OnceLock::new();
+    ///
+    /// let parallel = Parallel::new().initializer(|rate: f64| RATE.set(rate).unwrap(), (1.19,));
+    /// let gross = parallel.map([10.0, 20.0], |net: f64| net * RATE.get().unwrap())?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// `arguments` is a tuple, as for [`call`], and may have any size. Tasks share a process only
+    /// if their initializers and arguments are the same, so with `n_jobs(1)` they run on the cluster.
+    /// The calls that they make have the same initializer, unless they name another.
+    ///
+    /// If `f` panics or returns an `Err`, the tasks fail with that error. Its time does not count
+    /// towards a [`timeout`](Self::timeout).
+    #[track_caller]
+    pub fn initializer<F, A, K, X>(mut self, f: F, arguments: X) -> Self
+    where
+        F: Function<A> + NoCapture,
+        A: Args,
+        F::Ret: Ret<K>,
+        X: IntoArgs<A>,
+    {
+        let mut canonical = Arguments::for_key(0);
+        let keyed = allhands_calls::promise::named::gather(|| {
+            arguments.put_all(&mut ArgWriter::new(&mut canonical)).map_err(|why| why.to_string())
+        });
+        let made = Initializer::of(call(f, arguments).call, keyed.0.map(|()| canonical));
+        self.options.initializer = Some(made.map(Arc::new));
+        self
+    }
+}
+
+impl Initializer {
+    fn of(mut call: Call, canonical: Result<Arguments, String>) -> Result<Self, String> {
+        let mut label = call.entry.label();
+        label.truncate(label.floor_char_boundary(LABEL_BYTES_MAX));
+        let refused = |why: &dyn std::fmt::Display| format!("the initializer {label}: {why}");
+        call.take_error()
+            .map_or(Ok(()), |error| Err(refused(&allhands_common::chain::chain(&error))))?;
+        if !call.needs().is_empty() {
+            return Err(refused(
+                &"its arguments cannot hold an execution: pass the result instead",
+            ));
+        }
+        let canonical = canonical.map_err(|why| refused(&why))?;
+        let name = call.function_name().map_err(|why| refused(&why))?;
+        let path = call.entry.type_name();
+        // The closures of one function have the same path.
+        let offset = if path.contains("{{closure}}") { name.offset } else { 0 };
+        let mut digest = blake3::Hasher::new_derive_key("allhands 2026 initializer");
+        digest.update(path.as_bytes()).update(&[0]).update(&offset.to_le_bytes());
+        digest.update(canonical.canonical());
+        for (place, (bytes, echo)) in (0..).zip(call.arguments.iter().zip(call.entry.echoes)) {
+            if has_more_than_its_compact_form(bytes, *echo) {
+                digest.update(&[place]).update(blake3::hash(bytes).as_bytes());
+            }
+        }
+        let digest = digest.finalize().into();
+        let mut segment = SegmentBuilder::new(call.codec().byte());
+        segment.push(0, call.arguments.iter().take(call.arguments.arity()));
+        Ok(Self { digest, name, label, segment: segment.finish(), named: call.named().to_vec() })
+    }
+
+    /// The variable for tasks on `cluster` or, with `None`, for the calls of a task. Adds the arrays that they need to `named`.
+    pub(super) fn variable(
+        &self,
+        cluster: Option<&Cluster>,
+        named: &mut Vec<NamedArray>,
+    ) -> Result<(String, String)> {
+        for array in &self.named {
+            cluster.map_or(Ok(()), |cluster| cluster.data().provide(&array.mapping))?;
+            named.push(array.clone());
+        }
+        let place = match self.segment.len() {
+            ..=VARIABLE_BYTES_MAX => Place::Short(&self.segment),
+            _ => {
+                let mapping = store(&self.segment, cluster)?;
+                let blob = mapping.blob().map_err(Error::data)?;
+                named.push(NamedArray { mapping, bytes: 0..blob.bytes });
+                Place::Stored(blob)
+            }
+        };
+        let scope = format!("{}-{}", hex::encode(&self.digest), this_run());
+        Ok(initializer::variable(&scope, self.name, place, &self.label))
+    }
+}
+
+/// Names this run of the program. A later run must not get its processes: the initializer may have read files that have changed.
+fn this_run() -> String {
+    static RUN: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
+    match is_executor() {
+        true => tasks::job().map(|job| job.to_string()).unwrap_or_default(),
+        false => hex::encode(&*RUN),
+    }
+}

@@ -1,0 +1,97 @@
+//! `Parallel::initializer`.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use allhands::prelude::*;
+
+static FACTOR: OnceLock<u64> = OnceLock::new();
+
+/// Panics if it runs twice in a process.
+fn set(factor: u64) {
+    FACTOR.set(factor).unwrap();
+}
+
+fn scaled(n: u64) -> u64 {
+    n * FACTOR.get().unwrap()
+}
+
+#[allhands::test]
+fn each_parallel_finds_what_its_own_initializer_has_set() {
+    for (factor, jobs) in [(2, -1), (3, -1), (2, 1), (4, 1)] {
+        let parallel = Parallel::new().n_jobs(jobs).initializer(set, (factor,));
+        assert_eq!(parallel.map(1..4, scaled).unwrap(), [factor, 2 * factor, 3 * factor]);
+    }
+    let threads = Parallel::new().prefer(Prefer::Threads).n_jobs(4).initializer(set, (5,));
+    assert_eq!(threads.map([1; 8], scaled).unwrap(), [5; 8]);
+    let sum =
+        Parallel::new().initializer(set, (2,)).reduce((1..4).map(delayed(scaled)), |a, b| a + b);
+    assert_eq!(sum.unwrap(), Some(12));
+    assert_eq!(FACTOR.get(), None);
+    assert_eq!(Parallel::new().map([()], |()| FACTOR.get().copied()).unwrap(), [None]);
+}
+
+#[allhands::test]
+fn calls_of_a_task_have_its_initializer_unless_they_name_another() {
+    let nested = |n: u64| {
+        let own = Parallel::new().initializer(set, (10,)).map([n], scaled).unwrap();
+        (delayed(scaled)(n).submit().unwrap().result().unwrap(), own[0])
+    };
+    assert_eq!(Parallel::new().initializer(set, (2,)).map([3], nested).unwrap(), [(6, 30)]);
+}
+
+#[allhands::test]
+fn initializer_may_call_and_have_long_arguments() {
+    let prepare = |text: String, array: Shared<[u64]>| {
+        set(Parallel::new().map([text.len() as u64], |n| n + 1).unwrap()[0] + array[0]);
+    };
+    let cluster = Cluster::embedded().slots(1).start().unwrap();
+    let arguments = ("x".repeat(5_000_000), cluster.put(&[2u64]).unwrap());
+    let started = Parallel::new()
+        .on(&cluster)
+        .initializer(prepare, arguments)
+        .start([1; 4].map(delayed(scaled)));
+    assert_eq!(started.unwrap().wait().unwrap(), [5_000_003; 4]);
+}
+
+fn load(path: PathBuf) -> std::io::Result<()> {
+    std::fs::metadata(path).map(|file| set(file.len()))
+}
+
+#[allhands::test]
+fn failed_initializer_fails_the_tasks_and_runs_again_for_the_next_call() {
+    let (folder, cluster) =
+        (tempfile::tempdir().unwrap(), Cluster::embedded().slots(1).start().unwrap());
+    let path = folder.path().join("model");
+    let parallel = Parallel::new().on(&cluster).initializer(load, (&path,));
+    for result in parallel.run_collect((0..3).map(delayed(scaled))).unwrap() {
+        let error = result.unwrap_err().to_string();
+        assert!(
+            error.contains("initializer::load failed") && error.contains("No such file"),
+            "{error}"
+        );
+    }
+    std::fs::write(&path, "four").unwrap();
+    assert_eq!(parallel.map([1, 2], scaled).unwrap(), [4, 8]);
+
+    let panics = parallel.clone().initializer(|n: u8| assert!(n == 0, "no model"), (1,));
+    let error = panics.map([1], scaled).unwrap_err().to_string();
+    assert!(error.contains("the initializer") && error.contains("no model"), "{error}");
+    let execution = cluster.submit(delayed(|n: u64| n)(1)).unwrap();
+    let error = parallel.initializer(set, (&execution,)).map([1], scaled).unwrap_err().to_string();
+    assert!(error.contains("cannot hold an execution"), "{error}");
+}
+
+#[allhands::test]
+fn named_run_does_not_take_the_results_of_another_initializer() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::embedded().slots(1).cache(folder.path()).start().unwrap();
+    let fails_at_zero = |n: u64| scaled(12 / n);
+    for factor in [2, 3] {
+        let parallel =
+            Parallel::new().on(&cluster).n_jobs(1).resume("scaled").initializer(set, (factor,));
+        // A failed run may be taken up again by the same program.
+        let error = parallel.map([1, 0], fails_at_zero).unwrap_err();
+        assert_eq!(error.partial::<u64>()[0], Some(12 * factor));
+    }
+}

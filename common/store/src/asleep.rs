@@ -1,0 +1,100 @@
+//! What a thread of this process sleeps on, as the kernel reports it.
+
+use std::fs;
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use rustix::process::Pid;
+
+/// A sleep that only another thread of the process can end: it has no time limit, and waits for no file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Asleep {
+    /// On the word at this address: a lock, a channel, or the end of a thread.
+    Futex(u64),
+    /// In an async runtime that has no timer and no socket.
+    Runtime,
+}
+
+impl Asleep {
+    /// `None` if the thread runs, or may wake without another's help.
+    pub fn of(thread: Pid) -> Option<Self> {
+        let line = read(thread, "syscall")?;
+        let mut words = line.split(' ');
+        let call: libc::c_long = words.next()?.parse().ok()?;
+        let mut arguments =
+            words.map(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok());
+        let (first, timeout) = (arguments.next()??, arguments.nth(2)??);
+        if call == libc::SYS_futex {
+            return (timeout == 0).then_some(Self::Futex(first));
+        }
+        (timeout as i32 == -1 && is_idle_epoll(first)).then_some(Self::Runtime)
+    }
+
+    /// Whether it waits for a lock in one of the program's statics.
+    pub fn is_on_static(self) -> bool {
+        static STATICS: LazyLock<Range<u64>> = LazyLock::new(|| statics().unwrap_or(0..0));
+        matches!(self, Self::Futex(address) if STATICS.contains(&address))
+    }
+}
+
+/// Whether all threads of this process are [`Asleep`], except those with these names.
+pub fn are_all(except: &[&str]) -> bool {
+    let Ok(threads) = fs::read_dir("/proc/self/task") else { return false };
+    let ids = threads.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    ids.filter_map(Pid::from_raw).all(|thread| {
+        Asleep::of(thread).is_some()
+            || read(thread, "comm").is_some_and(|name| except.contains(&name.trim_end()))
+    })
+}
+
+fn read(thread: Pid, file: &str) -> Option<String> {
+    fs::read_to_string(format!("/proc/self/task/{}/{file}", thread.as_raw_pid())).ok()
+}
+
+/// Whether `file` is an epoll that watches only what tokio itself registers, under the tokens 0 and 1.
+fn is_idle_epoll(file: u64) -> bool {
+    let text = fs::read_to_string(format!("/proc/self/fdinfo/{file}")).unwrap_or_default();
+    let mut tokens = text.split("data:").skip(1).map(|rest| rest.split_whitespace().next());
+    text.contains("tfd:") && tokens.all(|token| matches!(token, Some("0" | "1")))
+}
+
+/// The addresses from the start of the executable's data to the start of the heap.
+fn statics() -> Option<Range<u64>> {
+    let status = fs::read_to_string("/proc/self/stat").ok()?;
+    // These are the fields 45 and 47 of proc(5). The name, which is the second, may contain spaces.
+    let mut fields = status.rsplit_once(") ")?.1.split(' ').skip(42);
+    Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Mutex, mpsc};
+    use std::thread;
+
+    use super::*;
+
+    fn sleep_on(lock: &Mutex<()>) -> Asleep {
+        let (held, (tell, told)) = (lock.lock(), mpsc::channel());
+        thread::scope(|scope| {
+            scope.spawn(move || {
+                tell.send(rustix::thread::gettid()).unwrap();
+                drop(lock.lock());
+            });
+            let thread = told.recv().unwrap();
+            let on_it = Some(Asleep::Futex(std::ptr::from_ref(lock).addr() as u64));
+            while Asleep::of(thread) != on_it {
+                thread::yield_now();
+            }
+            drop(held);
+            on_it.unwrap()
+        })
+    }
+
+    #[test]
+    fn lock_in_a_static_is_told_from_one_on_the_heap() {
+        static LOCK: Mutex<()> = Mutex::new(());
+        assert!(sleep_on(&LOCK).is_on_static());
+        assert!(!sleep_on(&Box::new(Mutex::new(()))).is_on_static());
+        assert_eq!(Asleep::of(rustix::thread::gettid()), None);
+    }
+}

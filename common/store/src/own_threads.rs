@@ -1,0 +1,53 @@
+//! Tells the threads that allhands has started in an executor from those that tasks have started.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{Builder, JoinHandle};
+
+static STARTED: AtomicU64 = AtomicU64::new(0);
+static ENDED: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    static IS_OWN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Starts a thread of allhands.
+///
+/// # Errors
+/// The system refuses the thread.
+pub fn spawn<T: Send + 'static>(
+    builder: Builder,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    let thread = builder.spawn(|| {
+        IS_OWN.set(true);
+        let done = work();
+        ENDED.fetch_add(1, Ordering::SeqCst);
+        done
+    })?;
+    STARTED.fetch_add(1, Ordering::SeqCst);
+    Ok(thread)
+}
+
+/// Counts this thread, which becomes an executor, and the main thread, which is another one in a test.
+pub fn adopt() {
+    let is_main = rustix::thread::gettid() == rustix::process::getpid();
+    STARTED.fetch_add(if is_main { 1 } else { 2 }, Ordering::SeqCst);
+}
+
+/// Whether [`spawn`] has started this thread.
+pub fn is_own() -> bool {
+    IS_OWN.get()
+}
+
+/// Whether the process may have other threads. `false` is certain; `true` may be due to a thread that just starts or ends.
+pub fn may_have_others() -> bool {
+    static LIST: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/task").ok());
+    let started = STARTED.load(Ordering::SeqCst);
+    let Some(Ok(list)) = LIST.as_ref().map(File::metadata) else { return true };
+    // The directory has two links, and one for each thread.
+    std::os::unix::fs::MetadataExt::nlink(&list) + ENDED.load(Ordering::SeqCst) != started + 2
+}

@@ -1,0 +1,122 @@
+//! Runs the function that prepares a process for the tasks of a `Parallel`.
+//!
+//! The call is a variable of the batch. So a worker of any release keeps tasks with different initializers in different
+//! processes, and the calls of tasks inherit it.
+//!
+//! ```text
+//! scope | module | offset | arguments | label        with spaces between them
+//! ```
+//! The scope only keeps processes apart. The arguments are a segment of one row in hexadecimal, or `@` and the blob that holds it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::arrays::task;
+use allhands_common::blob::BlobRef;
+use allhands_common::failure::Cause;
+use allhands_common::function::FunctionName;
+use allhands_common::id::BatchId;
+use allhands_common::segment::{ARITY_MAX, Segment};
+use allhands_common::settings::INITIALIZER;
+use allhands_store::hex;
+use bytes::Bytes;
+
+use crate::program::{self, CallStatus, Codec};
+use crate::{last_error, panics};
+
+/// How it ended last, and for which batch. Other tasks wait for this lock while it runs.
+static ENDED: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);
+
+static IS_RUNNING: AtomicBool = AtomicBool::new(false);
+
+/// The segment with the arguments of an initializer.
+#[derive(Debug, Clone, Copy)]
+pub enum Arguments<'a> {
+    Short(&'a [u8]),
+    Stored(BlobRef),
+}
+
+/// The variable that has executors call the function `name`, which is shown as `label`. `scope` must have no space.
+pub fn variable(
+    scope: &str,
+    name: FunctionName,
+    arguments: Arguments<'_>,
+    label: &str,
+) -> (String, String) {
+    let arguments = match arguments {
+        Arguments::Short(segment) => hex::encode(segment),
+        Arguments::Stored(blob) => format!("@{}", hex::encode(&blob.to_bytes())),
+    };
+    (INITIALIZER.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
+}
+
+/// Whether a task's call gets this variable of the task. The calls of an initializer must not wait for it in turn.
+pub(crate) fn is_inherited(variable: &str) -> bool {
+    variable != INITIALIZER || !IS_RUNNING.load(Ordering::SeqCst)
+}
+
+/// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has failed for this `batch`.
+///
+/// # Errors
+/// It has failed.
+pub(crate) fn run(value: &str, batch: BatchId) -> Result<(), Cause> {
+    let mut ended = ENDED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, how)) = ended.as_ref().filter(|(of, how)| how.is_ok() || *of == batch) {
+        return how.clone();
+    }
+    let mut words = value.splitn(5, ' ').skip(1);
+    let [module, offset, arguments, label] = [(); 4].map(|()| words.next().unwrap_or_default());
+    IS_RUNNING.store(true, Ordering::SeqCst);
+    let how = call(module, offset, arguments).map_err(|why| {
+        let mut message = format!("the initializer {label} failed: {why}");
+        // A half-finished first run may be the cause of this failure.
+        if let Some((_, Err(Cause::Program { message: first }))) = &*ended
+            && !first.starts_with(&message)
+        {
+            let first = first.lines().next().unwrap_or_default();
+            message = format!("{first}\nrun again in the same process, it failed thus: {why}");
+        }
+        Cause::Program { message }
+    });
+    IS_RUNNING.store(false, Ordering::SeqCst);
+    ended.insert((batch, how)).1.clone()
+}
+
+fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
+    struct Mapped(Arc<Mapping>);
+    impl AsRef<[u8]> for Mapped {
+        fn as_ref(&self) -> &[u8] {
+            self.0.all()
+        }
+    }
+    let damaged = || format!("the variable {INITIALIZER} is damaged: leave it to allhands");
+    let (module, offset) = module.parse().ok().zip(offset.parse().ok()).ok_or_else(damaged)?;
+    let function = program::find(FunctionName { module, offset })?.call();
+    let bytes = hex::decode(arguments.trim_start_matches('@')).ok_or_else(damaged)?;
+    let bytes = match arguments.starts_with('@') {
+        true => Bytes::from_owner(Mapped(mapping::lend_string(&bytes).map_err(text)?)),
+        false => bytes.into(),
+    };
+    let segment = Segment::parse(bytes).map_err(|_| damaged())?;
+    let mut strings = [&[][..]; ARITY_MAX];
+    let row = segment.row(0, &mut strings).zip(Codec::from_byte(segment.codec()));
+    let ((_, arity), codec) = row.ok_or_else(damaged)?;
+    last_error::want(true);
+    let run = || panics::catch(|| function(codec, &strings[..arity], &mut Vec::new()));
+    let is_refused = |ran: &_| matches!(ran, Ok(CallStatus::BadArgument { .. }));
+    match task::run(Vec::new(), run, is_refused).flatten().map_err(text)? {
+        CallStatus::Failed => Err(format!("it returned {}", last_error::take())),
+        CallStatus::BadArgument { position, message } => {
+            Err(text(Cause::BadArgument { position, message }))
+        }
+        CallStatus::BadResult { message } => Err(text(Cause::BadResult { message })),
+        CallStatus::Done | CallStatus::Stored | CallStatus::Forwarded(_) | CallStatus::Again => {
+            Ok(())
+        }
+    }
+}
+
+fn text(cause: Cause) -> String {
+    cause.to_string()
+}

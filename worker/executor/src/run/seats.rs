@@ -1,0 +1,522 @@
+//! The state of a running task, which all its threads share, and the list of the tasks that a thread may belong to.
+//!
+//! A task is blocked while any of its threads waits for an outcome: its own thread may well be waiting for that one.
+//!
+//! A thread that a task has started carries no mark of it, and a pool's threads serve many. So such a thread acts for a task
+//! only if no other could own it. A task that blocks while the process has no such threads is ruled out until it resumes. One that
+//! may have some asks the worker to start no other task here meanwhile. Once there are threads, tasks that were ruled out
+//! resume one after the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use allhands_common::execution::Awaited;
+use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
+use allhands_common::wire::executor::{Begun, FromExecutor};
+use allhands_store::asleep::Asleep;
+use allhands_store::cell::{Running, SLOTS, monotonic_us};
+use allhands_store::own_threads;
+use rustix::process::Pid;
+use rustix::thread::gettid;
+
+use super::lanes::ActiveLoad;
+use super::tasks::{Calls, TaskCallError};
+use super::threads::Executor;
+use super::waiters::{WaitId, Wake};
+
+/// How long a task or a thread waits for other tasks to leave the process. Those may be waiting for it in turn.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The same before any thread has looked for its task. A new thread that is going to call mostly does so at once.
+const FIRST_PATIENCE: Duration = Duration::from_millis(50);
+
+/// Where the tasks of one load run, one after the other. A task that has blocked is the last, and keeps the seat.
+pub(super) struct Seat {
+    pub(super) active: Arc<ActiveLoad>,
+    /// The place of the running task plus one, or 0.
+    running: AtomicU32,
+    /// Whether `state` was used for the running task. If not, its end takes no lock.
+    is_used: AtomicBool,
+    state: Mutex<State>,
+}
+
+pub(super) struct State {
+    /// The lane that the task has, or had before its `pause`.
+    lane: u32,
+    /// The task's own thread.
+    pub(super) thread: Pid,
+    /// Whether the task has blocked, and so has left its load.
+    has_waited: bool,
+    /// Set while the task is blocked.
+    pause: Option<Pause>,
+    /// Whether it wants the process to itself.
+    is_alone: bool,
+    /// Whether it cannot own a thread, and so is not among the [`Seats`].
+    is_ruled_out: bool,
+    /// What each of its waiting threads waits for.
+    waits: BTreeMap<WaitId, Vec<Awaited>>,
+    last_wait: WaitId,
+    /// Set if the task is blocked because its own thread is [stuck](super::stalls) on this.
+    pub(super) stuck: Option<Asleep>,
+    pub(super) calls: Calls,
+    /// Outcomes that its futures await, whichever task requested them first.
+    pub(super) awaited: BTreeSet<Awaited>,
+    /// Outcomes that the worker will deliver without another request.
+    pub(super) watched: BTreeSet<Awaited>,
+    /// Since when the task has been polling for missing outcomes while holding its lane.
+    pub(super) in_vain: Option<Instant>,
+}
+
+/// When a blocked task started, and when it blocked, by the cell's clock.
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    started_us: u64,
+    since_us: u64,
+}
+
+/// The seats of the tasks that may own a thread.
+#[derive(Default)]
+pub(super) struct Seats {
+    list: Mutex<List>,
+    /// Signalled when a seat is removed.
+    left: Condvar,
+    /// Whether a thread has ever had to look for its task here.
+    has_guests: AtomicBool,
+    /// How many more loads are given back, because a task wants the process to itself. Only so many can have been on
+    /// their way. If more come, the worker has no other place for them.
+    refusals: AtomicU32,
+}
+
+#[derive(Default)]
+struct List {
+    by_address: BTreeMap<usize, Arc<Seat>>,
+    removals: u64,
+    /// How many threads wait for a removal.
+    waiting: usize,
+    /// Since when threads have found several tasks.
+    crowded_since: Option<Instant>,
+}
+
+impl List {
+    fn add(&mut self, seat: &Arc<Seat>) {
+        self.by_address.insert(Arc::as_ptr(seat).addr(), Arc::clone(seat));
+    }
+
+    fn running(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
+        let of = |seat: &Arc<Seat>| {
+            Some((Arc::clone(seat), seat.running.load(Ordering::SeqCst).checked_sub(1)?))
+        };
+        self.by_address.values().filter_map(of).take(most).collect()
+    }
+}
+
+impl Seats {
+    fn list(&self) -> MutexGuard<'_, List> {
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait<'a>(&self, mut list: MutexGuard<'a, List>, until: Instant) -> MutexGuard<'a, List> {
+        let left = until.saturating_duration_since(Instant::now());
+        list.waiting += 1;
+        list = self.left.wait_timeout(list, left).unwrap_or_else(PoisonError::into_inner).0;
+        list.waiting -= 1;
+        list
+    }
+
+    pub(super) fn add(&self, seat: &Arc<Seat>) {
+        self.list().add(seat);
+    }
+
+    pub(super) fn remove(&self, seat: &Arc<Seat>) {
+        let mut list = self.list();
+        list.by_address.remove(&Arc::as_ptr(seat).addr());
+        list.removals += 1;
+        if list.waiting > 0 {
+            self.left.notify_all();
+        }
+    }
+
+    /// Adds `seat` when there is no other, or when the others stay.
+    fn add_in_turn(&self, seat: &Arc<Seat>) {
+        let mut list = self.list();
+        let (mut removals, mut until) = (None, Instant::now() + FIRST_PATIENCE);
+        while !list.by_address.is_empty() && Instant::now() < until {
+            list = self.wait(list, until);
+            if self.has_guests.load(Ordering::SeqCst) && removals != Some(list.removals) {
+                (removals, until) = (Some(list.removals), Instant::now() + PATIENCE);
+            }
+        }
+        list.add(seat);
+    }
+
+    /// Up to `most` running tasks, each as its seat and its place.
+    pub(super) fn running(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
+        self.list().running(most)
+    }
+
+    /// The only task that can own this thread. With `may_wait`, other tasks get some time to end.
+    ///
+    /// # Errors
+    /// There is none, or there are several.
+    pub(super) fn owner(&self, may_wait: bool) -> Result<(Arc<Seat>, u32), TaskCallError> {
+        self.has_guests.store(true, Ordering::SeqCst);
+        let mut list = self.list();
+        loop {
+            let mut running = list.running(2);
+            if running.len() < 2 {
+                list.crowded_since = None;
+                return running.pop().ok_or(TaskCallError::Ended);
+            }
+            let until = *list.crowded_since.get_or_insert_with(Instant::now) + PATIENCE;
+            if !may_wait || Instant::now() >= until {
+                return Err(TaskCallError::UnknownTask);
+            }
+            list = self.wait(list, until);
+        }
+    }
+
+    /// Whether a load that is about to start must be given back.
+    pub(super) fn refuses_load(&self) -> bool {
+        let one_less = |left: u32| left.checked_sub(1);
+        self.refusals.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less).is_ok()
+    }
+}
+
+impl Seat {
+    /// A seat for this thread, which holds `lane`.
+    pub(super) fn new(active: &Arc<ActiveLoad>, lane: u32) -> Arc<Self> {
+        thread_local! {
+            static THREAD: Pid = gettid();
+        }
+        let state = State {
+            lane,
+            thread: THREAD.with(|thread| *thread),
+            has_waited: false,
+            pause: None,
+            is_alone: false,
+            is_ruled_out: false,
+            waits: BTreeMap::new(),
+            last_wait: 0,
+            stuck: None,
+            calls: Calls::default(),
+            awaited: BTreeSet::new(),
+            watched: BTreeSet::new(),
+            in_vain: None,
+        };
+        Arc::new(Self {
+            active: Arc::clone(active),
+            running: AtomicU32::new(0),
+            is_used: AtomicBool::new(false),
+            state: Mutex::new(state),
+        })
+    }
+
+    /// The task at `place` of the load begins.
+    #[inline]
+    pub(super) fn begin(&self, place: u32) {
+        self.running.store(place + 1, Ordering::Release);
+    }
+
+    /// Ends the running task for all its threads. If it has blocked, returns the lane that its own thread holds now.
+    #[inline]
+    pub(super) fn end(self: &Arc<Self>, executor: &Arc<Executor>, place: u32) -> Option<u32> {
+        // With `check`, one of the two sees what the other has written.
+        self.running.store(0, Ordering::SeqCst);
+        self.is_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
+    }
+
+    /// Locks the state. Only the task's own thread may use this, because only that knows that the task still runs.
+    pub(super) fn lock<'a>(
+        self: &'a Arc<Self>,
+        executor: &'a Arc<Executor>,
+        place: u32,
+    ) -> Held<'a> {
+        self.held(executor, place, self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Locks the state of the task at `place`, which cannot end meanwhile.
+    ///
+    /// # Errors
+    /// It has ended.
+    pub(super) fn hold<'a>(
+        self: &'a Arc<Self>,
+        executor: &'a Arc<Executor>,
+        place: u32,
+    ) -> Result<Held<'a>, TaskCallError> {
+        self.lock(executor, place).check().ok_or(TaskCallError::Ended)
+    }
+
+    /// Like [`Self::hold`], but gives up if another thread holds the state.
+    pub(super) fn try_hold<'a>(
+        self: &'a Arc<Self>,
+        executor: &'a Arc<Executor>,
+        place: u32,
+    ) -> Option<Held<'a>> {
+        self.held(executor, place, self.state.try_lock().ok()?).check()
+    }
+
+    fn held<'a>(
+        self: &'a Arc<Self>,
+        executor: &'a Arc<Executor>,
+        place: u32,
+        state: MutexGuard<'a, State>,
+    ) -> Held<'a> {
+        self.is_used.store(true, Ordering::SeqCst);
+        let task = Begun { sequence: self.active.load.sequence, place };
+        Held { seat: self, executor, task, state }
+    }
+}
+
+/// A running task, locked.
+pub(super) struct Held<'a> {
+    pub(super) seat: &'a Arc<Seat>,
+    pub(super) executor: &'a Arc<Executor>,
+    pub(super) task: Begun,
+    pub(super) state: MutexGuard<'a, State>,
+}
+
+impl Held<'_> {
+    fn check(self) -> Option<Self> {
+        (self.seat.running.load(Ordering::SeqCst) == self.task.place + 1).then_some(self)
+    }
+
+    #[cold]
+    fn end(mut self) -> Option<u32> {
+        self.executor.waiters.wake(self.task);
+        self.state.stuck = None;
+        self.take_lane();
+        self.executor.stalls.end_waits(std::mem::take(&mut self.state.waits).len());
+        self.set_alone(false);
+        let state = &mut *self.state;
+        (state.calls, state.awaited, state.watched, state.in_vain) = Default::default();
+        self.seat.is_used.store(false, Ordering::SeqCst);
+        state.has_waited.then_some(state.lane)
+    }
+
+    /// The task's lane, unless it is blocked.
+    pub(super) fn lane(&self) -> Option<u32> {
+        self.state.pause.is_none().then_some(self.state.lane)
+    }
+
+    /// How long the task has run, without the time for which it was blocked. Known only if it has a timeout.
+    pub(super) fn run_time(&self) -> Duration {
+        let Pause { started_us, since_us } = self.state.pause.unwrap_or_else(|| self.pause());
+        Duration::from_micros(since_us.saturating_sub(started_us))
+    }
+
+    fn pause(&self) -> Pause {
+        Pause {
+            started_us: self.executor.cell.started_us(self.state.lane),
+            since_us: monotonic_us(),
+        }
+    }
+
+    /// Has the worker deliver these outcomes, unless it was asked before.
+    pub(super) fn watch(&mut self, mut of: Vec<Awaited>) {
+        of.retain(|of| self.state.watched.insert(*of));
+        for of in of.chunks(WATCHED_MAX) {
+            self.executor.outcomes.say(FromExecutor::Watch { task: self.task, of: of.to_vec() });
+        }
+    }
+
+    /// Blocks the task on `on`. `wake` must end the wait; it is called if the task is cancelled or ends.
+    ///
+    /// # Errors
+    /// The task was cancelled, or a thread cannot be started.
+    pub(super) fn begin_wait(
+        &mut self,
+        on: Vec<Awaited>,
+        wake: Wake,
+    ) -> Result<WaitId, TaskCallError> {
+        self.add_wait(on, wake, false)
+    }
+
+    /// Like [`Self::begin_wait`] for a future that leaves its thread. Also returns the lane, which the thread keeps.
+    pub(super) fn set_aside(
+        &mut self,
+        on: Vec<Awaited>,
+        wake: Wake,
+    ) -> Result<(WaitId, u32), TaskCallError> {
+        self.state.stuck = None;
+        self.take_lane();
+        Ok((self.add_wait(on, wake, true)?, self.state.lane))
+    }
+
+    fn add_wait(
+        &mut self,
+        on: Vec<Awaited>,
+        wake: Wake,
+        keeps_lane: bool,
+    ) -> Result<WaitId, TaskCallError> {
+        // Another thread acts for the task, through its context.
+        self.be_present();
+        self.state.last_wait += 1;
+        let id = self.state.last_wait;
+        if !self.executor.waiters.park(self.task, id, wake) {
+            return Err(TaskCallError::Cancelled);
+        }
+        self.state.waits.insert(id, on);
+        if self.block(keeps_lane).is_err() {
+            self.state.waits.remove(&id);
+            self.executor.waiters.unpark(self.task, id);
+            return Err(TaskCallError::NoThread);
+        }
+        self.executor.stalls.begin_wait(self.executor);
+        Ok(id)
+    }
+
+    /// Lets a wait go on, for other outcomes.
+    ///
+    /// # Errors
+    /// The task was cancelled.
+    pub(super) fn change_wait(
+        &mut self,
+        id: WaitId,
+        on: Vec<Awaited>,
+    ) -> Result<(), TaskCallError> {
+        if self.executor.waiters.is_cancelled(self.task) {
+            return Err(TaskCallError::Cancelled);
+        }
+        self.state.waits.insert(id, on);
+        self.block(false).map_err(|_| TaskCallError::NoThread)
+    }
+
+    /// Ends a wait. After the last one the task resumes, which may take a moment. A future brings the `lane` of its new thread.
+    ///
+    /// # Errors
+    /// The task was cancelled.
+    pub(super) fn end_wait(&mut self, id: WaitId, lane: Option<u32>) -> Result<(), TaskCallError> {
+        self.state.waits.remove(&id);
+        if let Some(lane) = lane {
+            self.state.thread = gettid();
+            self.resume(lane);
+        }
+        if self.state.waits.is_empty() {
+            self.state.stuck = None;
+            self.wait_for_turn();
+            self.take_lane();
+        } else {
+            // If that fails, the task keeps its slot until its next wait.
+            _ = self.block(false);
+        }
+        // Only now: the tasks that have all the lanes may be stuck behind this one.
+        self.executor.stalls.end_waits(1);
+        match self.executor.waiters.unpark(self.task, id) {
+            true => Ok(()),
+            false => Err(TaskCallError::Cancelled),
+        }
+    }
+
+    /// Blocks the task, whose own thread is stuck `on` something.
+    pub(super) fn stick(&mut self, on: Asleep) {
+        self.state.stuck = Some(on);
+        if self.block(false).is_err() {
+            self.state.stuck = None;
+        }
+    }
+
+    /// Resumes a task that is no longer stuck, unless it waits or no lane is free.
+    pub(super) fn unstick(&mut self) {
+        if self.state.waits.is_empty() {
+            let Some(lane) = self.executor.lanes.resume_unless_full() else { return };
+            self.resume(lane);
+        }
+        self.state.stuck = None;
+    }
+
+    /// Tells the worker what the task waits for now, and gives up its lane if it has one.
+    fn block(&mut self, keeps_lane: bool) -> io::Result<()> {
+        let (executor, task) = (self.executor, self.task);
+        let mut on: Vec<Awaited> = self.state.waits.values().flatten().copied().collect();
+        if on.len() > BLOCKED_ON_MAX {
+            // A watch is sent only once.
+            self.watch(on.split_off(BLOCKED_ON_MAX));
+        }
+        if self.state.pause.is_some() {
+            executor.outcomes.say(FromExecutor::Resumed { task });
+            self.mind_threads();
+            executor.outcomes.say(FromExecutor::Blocked { task, on, run_us: None });
+            return Ok(());
+        }
+        let (pause, State { lane, has_waited, .. }) = (self.pause(), &*self.state);
+        let (active, lane, has_waited) = (&self.seat.active, *lane, *has_waited);
+        self.mind_threads();
+        let blocked = match keeps_lane {
+            true => executor.set_aside(active, lane, has_waited, task, on),
+            false => executor.suspend(active, lane, has_waited, task, on),
+        };
+        blocked.inspect_err(|_| self.be_present())?;
+        (self.state.pause, self.state.has_waited) = (Some(pause), true);
+        Ok(())
+    }
+
+    /// Before the task blocks: rules it out as the owner of threads, or else asks for the process.
+    fn mind_threads(&mut self) {
+        let Executor { seats, outcomes, is_native, may_reserve, .. } = &**self.executor;
+        if !is_native || self.state.is_ruled_out {
+            return;
+        }
+        let has_threads = own_threads::may_have_others();
+        let is_alone = has_threads && *may_reserve && seats.running(2).len() == 1;
+        self.set_alone(is_alone);
+        if is_alone {
+            let is_needed = seats.has_guests.load(Ordering::SeqCst);
+            outcomes.say(FromExecutor::Reserve { task: self.task, is_needed });
+        } else if !has_threads && self.state.stuck.is_none() {
+            self.state.is_ruled_out = true;
+            seats.remove(self.seat);
+        }
+    }
+
+    /// Sets whether loads are given back. That outlasts a pause: a load may be about to start when the task resumes.
+    fn set_alone(&mut self, is_alone: bool) {
+        if std::mem::replace(&mut self.state.is_alone, is_alone) || is_alone {
+            let refusals = if is_alone { SLOTS as u32 } else { 0 };
+            self.executor.seats.refusals.store(refusals, Ordering::SeqCst);
+        }
+    }
+
+    /// Before a task resumes that was ruled out: lets the threads of another task remain sure whose they are.
+    fn wait_for_turn(&mut self) {
+        let Executor { seats, may_reserve, .. } = &**self.executor;
+        if self.state.is_ruled_out
+            && *may_reserve
+            && (seats.has_guests.load(Ordering::SeqCst) || own_threads::may_have_others())
+        {
+            seats.add_in_turn(self.seat);
+            self.set_alone(true);
+        }
+    }
+
+    /// From now on the task may own threads.
+    fn be_present(&mut self) {
+        if std::mem::take(&mut self.state.is_ruled_out) {
+            self.executor.seats.add(self.seat);
+        }
+    }
+
+    /// Waits for a lane and resumes the task, if it is blocked.
+    fn take_lane(&mut self) {
+        if self.state.pause.is_some() {
+            self.resume(self.executor.lanes.resume());
+        }
+    }
+
+    fn resume(&mut self, lane: u32) {
+        let Executor { cell, outcomes, .. } = &**self.executor;
+        // Time spent blocked does not count towards the timeout.
+        let started_us = match self.state.pause.take() {
+            None | Some(Pause { started_us: 0, .. }) => 0,
+            Some(pause) => pause.started_us.saturating_add(monotonic_us() - pause.since_us),
+        };
+        (self.state.lane, self.state.in_vain) = (lane, None);
+        self.be_present();
+        let Begun { sequence, place: index } = self.task;
+        crate::stacks::enter(cell, lane, || self.state.thread);
+        cell.go_on(lane, Running { sequence, index, started_us });
+        outcomes.say(FromExecutor::Resumed { task: self.task });
+    }
+}
