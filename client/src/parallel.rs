@@ -10,6 +10,7 @@
 //!   thread, behind a `gate`.
 //! * `resume` gives the calls of a named run their keys in the cache, and `earlier` finds the results that it has there.
 //!   `cached` serves the calls of cached functions.
+//! * `initializer` prepares the processes of a call.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
 //!
@@ -24,6 +25,7 @@ mod feed;
 mod gate;
 mod gather;
 mod groups;
+mod initializer;
 mod inline;
 mod intake;
 mod iter;

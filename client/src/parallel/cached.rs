@@ -23,6 +23,7 @@ use crate::payload::{Codec, Decode};
 pub(super) struct CachedCalls {
     env: Vec<(String, String)>,
     files: Vec<PathBuf>,
+    initializer: Option<[u8; 32]>,
     /// Their digest, once it was needed: files may be long.
     given: Option<Option<Given>>,
     /// Whether any call was entered into `doubts`. Others pay for no lock.
@@ -41,13 +42,18 @@ enum Doubt {
 impl CachedCalls {
     pub(super) fn of(options: &Options) -> Self {
         let (env, files) = (options.env.clone(), options.files.clone());
-        Self { env, files, given: None, has_doubts: false, doubts: Mutex::default() }
+        let initializer = options.initializer_digest().copied();
+        Self { env, files, initializer, given: None, has_doubts: false, doubts: Mutex::default() }
     }
 
     fn given(&mut self) -> Result<Option<Given>> {
         match self.given {
             Some(given) => Ok(given),
-            None => Ok(*self.given.insert(Given::of(&self.env, &self.files)?)),
+            None => Ok(*self.given.insert(Given::of(
+                &self.env,
+                &self.files,
+                self.initializer.as_ref(),
+            )?)),
         }
     }
 

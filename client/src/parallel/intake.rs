@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use allhands_common::policy::Policy;
+
 use super::gate::Gate;
 use crate::function::call::{Call, Source};
 
@@ -19,10 +21,15 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// `inline` is ignored if the first call is cached, because only a cluster has a cache.
+    /// `inline` is ignored if the first call [needs a cluster](Policy::needs_cluster).
     pub(super) fn new(source: &mut dyn Source, inline: bool) -> Self {
         let first = if inline { source.next() } else { None };
-        let inline = inline && first.as_ref().is_none_or(|first| first.caching().is_none());
+        let inline = inline
+            && first.as_ref().is_none_or(|first| {
+                let mut policy = Policy::default();
+                first.apply_policy(&mut policy);
+                !policy.needs_cluster()
+            });
         Self { first, inline, gate: None, taken: 0, is_closed: false }
     }
 

@@ -1,6 +1,7 @@
 //! A cached result is not used if its type has changed, or if the call is given something else beside its arguments.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use allhands::Failure;
 use allhands::prelude::*;
@@ -120,5 +121,23 @@ fn variables_and_named_files_are_in_the_key_also_of_the_calls_of_tasks() {
         assert_eq!(parallel.map([path.clone()], nested).unwrap(), [wanted.repeat(2)]);
         assert_eq!(parallel.run([setting::delayed(&path)]).unwrap(), [wanted.as_str()]);
         assert_eq!(parallel.reduce([setting::delayed(&path)], |one, _| one).unwrap(), Some(wanted));
+    }
+}
+
+static FACTOR: OnceLock<u32> = OnceLock::new();
+
+#[allhands::task(cache)]
+fn scaled(number: u32) -> u32 {
+    number * FACTOR.get().unwrap()
+}
+
+#[allhands::test]
+fn initializer_and_its_arguments_are_in_the_key() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::embedded().slots(1).cache(folder.path()).start().unwrap();
+    for factor in [2u32, 3] {
+        let set = |factor: u32| _ = FACTOR.set(factor);
+        let parallel = Parallel::new().on(&cluster).initializer(set, (factor,));
+        assert_eq!(parallel.run([scaled::delayed(10)]).unwrap(), [10 * factor]);
     }
 }

@@ -12,6 +12,7 @@
 //! * `panics` turns a panic into a cause, `judge` runs the user's retry predicates, `last_error` holds the text of a task's error.
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
 //! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
+//! * `initializer` runs the program's function that prepares the process.
 //! * `surroundings` gives the process the directory, locale and log level of the calling program.
 //!
 //! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor had taken.
@@ -19,6 +20,7 @@
 pub mod calls;
 mod collect;
 mod driver;
+pub mod initializer;
 pub mod judge;
 pub mod last_error;
 mod link;
@@ -39,7 +41,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::wire::executor::{BROKEN, REFUSES, SOCKET_VARIABLE};
-use allhands_store::{open_files, stack};
+use allhands_store::{command_line, open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
 use program::Program;
@@ -75,6 +77,9 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     let Some((worker, socket)) = parent_worker() else {
         return false;
     };
+    if let Err(error) = command_line::adopt() {
+        exit_with(REFUSES, &format!("cannot start the program with its command line: {error}"));
+    }
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
         exit_with(BROKEN, &format!("cannot tie this process's lifetime to the worker: {error}"));

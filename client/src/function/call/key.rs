@@ -17,7 +17,7 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, has_more_than_i
 /// Carries a [`Given`] to tasks, whose calls inherit what they were given.
 const GIVEN: &str = "ALLHANDS_GIVEN";
 
-/// A digest of what a program gives to a call beside its arguments: variables and named files.
+/// A digest of what a program gives to a call beside its arguments: variables, named files and an initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Given(blake3::Hash);
 
@@ -30,9 +30,13 @@ pub(crate) fn inherited_given() -> Option<Given> {
 
 impl Given {
     /// `None` if nothing is given. Reads the `files`.
-    pub(crate) fn of(env: &[(String, String)], files: &[PathBuf]) -> crate::Result<Option<Self>> {
+    pub(crate) fn of(
+        env: &[(String, String)],
+        files: &[PathBuf],
+        initializer: Option<&[u8; 32]>,
+    ) -> crate::Result<Option<Self>> {
         let inherited = inherited_given();
-        if env.is_empty() && files.is_empty() {
+        if env.is_empty() && files.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
         // The last value of a variable counts, and their order does not.
@@ -41,6 +45,7 @@ impl Given {
         let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
         add(inherited.as_ref().map_or(&[], |given| given.0.as_bytes()));
         add(&if files.is_empty() { [0; 16] } else { digest_files(files)? });
+        add(initializer.map_or(&[], |digest| digest));
         env.iter().flat_map(|(name, value)| [name, value]).for_each(|text| add(text.as_bytes()));
         Ok(Some(Self(hasher.finalize())))
     }

@@ -47,7 +47,8 @@ impl Merged {
         let Options { policy, env, files, call: number, cluster, .. } = &self.options;
         if self.base.is_none() {
             let base = ParallelOptions::new(policy, &self.env, number.clone());
-            self.base = Some(Arc::new(ParallelOptions { given: Given::of(env, files)?, ..base }));
+            let given = Given::of(env, files, self.options.initializer_digest())?;
+            self.base = Some(Arc::new(ParallelOptions { given, ..base }));
         }
         call.patch_mut().base.clone_from(&self.base);
         (self.pass_on)(call, cluster.as_ref())
