@@ -1,7 +1,7 @@
 ---
 namespace: allhands
 name: cluster
-version: 0.1.1
+version: 0.1.2
 readme: README.md
 authors:
   - the allhands maintainers

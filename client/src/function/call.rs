@@ -210,7 +210,8 @@ impl Call {
     /// Whether the call may get a cached result of a type that has changed since.
     pub(crate) fn may_be_stale(&self) -> bool {
         self.arguments.key().is_some()
-            && self.recalled().and(self.cached()).is_some_and(|cached| cached.may_be_stale)
+            && self.recalled().is_some()
+            && self.cached().is_some_and(|cached| cached.may_be_stale)
     }
 
     /// A call that ends with the cached result of this one, or with no bytes if there is none. It needs no worker.

@@ -30,8 +30,7 @@ impl<M> Parallel<M> {
     /// have computed. With `true`, you promise that your changes do not affect those results.
     ///
     /// The default comes from the variable `ALLHANDS_RESUME`, which is `any-build` or `this-build`.
-    /// Without either, other builds' results are not used, and a call with
-    /// [`idempotent(false)`](Self::idempotent) that has such a result makes the run fail.
+    /// Without either, other builds' results are not used.
     ///
     /// This build's result is preferred, and then the newest. A function is recognised by its path,
     /// and the closures within a function by the order of their first calls in the run.
@@ -184,7 +183,7 @@ impl Earlier {
     /// `reused` sees those before that.
     ///
     /// # Errors
-    /// The cache does not answer, or a call that must not run twice has run in another build.
+    /// The cache does not answer.
     pub(super) fn find(
         &mut self,
         mut calls: Vec<Keyed<'_>>,
@@ -200,9 +199,8 @@ impl Earlier {
 
         // For each call with results of other builds: the best of them, which is the newest of a unique function.
         let mut best = BTreeMap::new();
-        for (number, other) in self.others.iter().enumerate() {
-            let is_asked = |(_, it): &(usize, &Keyed<'_>)| choice.unwrap_or(!it.idempotent);
-            let asked = calls.iter().enumerate().filter(is_asked);
+        for (number, other) in self.others.iter().enumerate().filter(|_| choice == Some(true)) {
+            let asked = calls.iter().enumerate();
             let keys: Vec<_> = asked.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
             let ages = self.ages(keys.iter().map(|(_, key)| *key).collect(), on)?;
             for ((at, key), age) in keys.into_iter().zip(ages) {
@@ -213,19 +211,11 @@ impl Earlier {
         }
         for (at, keyed) in calls.into_iter().enumerate() {
             match best.get(&at) {
-                Some((false, _, number, key)) if choice == Some(true) => {
+                Some((false, _, number, key)) => {
                     reused(&keyed);
                     // The key replaces one of the same length, so this cannot fail.
                     _ = keyed.call.arguments.set_key(Some(*key));
                     self.others[*number].reused += 1;
-                }
-                Some(_) if !keyed.idempotent => {
-                    return Err(Reason::Option(
-                        "another build of this program has finished calls of this run that have \
-                         `idempotent(false)`, so they must not run twice: set the variable \
-                         ALLHANDS_RESUME to `any-build` to use their results, or to `this-build` \
-                         to run them again",
-                    ));
                 }
                 _ => self.note_missing(choice),
             }

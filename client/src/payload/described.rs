@@ -12,8 +12,8 @@
 //!
 //! * `write` and `read` are the serializer and the deserializer. `names` builds the table, and `parse` takes bytes apart.
 //! * `rows` moves vectors of numbers in bulk. `depth` finds a stack for deeply nested values.
-//! * `reading` decides how to read a type whose `Serialize` and `Deserialize` are no mirror images. `compare` and `transcode`
-//!   serve it.
+//! * `reading` decides how to read a type whose `Serialize` and `Deserialize` are no mirror images. `compare`, `transcode`
+//!   and `positional` serve it.
 //!
 //! `docs/decisions/0029-one-encoding-for-values.md` says why this is not a library.
 
@@ -22,6 +22,7 @@ mod depth;
 mod error;
 mod names;
 mod parse;
+mod positional;
 mod read;
 mod reading;
 pub(super) mod rows;
@@ -30,6 +31,7 @@ mod write;
 
 pub(super) use compare::is_same;
 pub(super) use depth::with_stack;
+pub(super) use positional::decode as decode_bincode;
 pub(crate) use reading::{Echo, decode, echo, give_up, has_more_than_its_compact_form, note_echo};
 pub(super) use write::encode;
 

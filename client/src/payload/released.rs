@@ -7,18 +7,12 @@ use std::any::type_name;
 
 use bincode::config::{Configuration, Fixint, LittleEndian, standard};
 use bincode::enc::write::Writer;
-use bincode::serde::decode_from_slice;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Codec, DecodeError, EncodeError};
+use super::{Codec, DecodeError, EncodeError, described};
 
 const CONFIG: Configuration<LittleEndian, Fixint> = standard().with_fixed_int_encoding();
-
-/// bincode allocates the length that the bytes claim for a string, unless it has a limit. That is a constant, so there are two
-/// classes. A limit is four times its class, because bincode counts a `char` as four bytes.
-const SHORT_BYTES_MAX: usize = 16 << 20;
-const LONG_BYTES_MAX: usize = u32::MAX as usize;
 
 struct Growing<'a>(&'a mut Vec<u8>);
 
@@ -50,19 +44,17 @@ pub(super) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
     let mut rest = bytes;
     let value = ciborium::from_reader(&mut rest);
     let value = value.map_err(|cause| not_cbor(type_name::<T>(), cause))?;
-    all_read(type_name::<T>(), rest.len()).map(|()| value)
+    match rest.len() {
+        0 => Ok(value),
+        left => {
+            Err(DecodeError::new(type_name::<T>(), &format_args!("{left} bytes are left over")))
+        }
+    }
 }
 
 #[inline(never)]
 pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let read = match bytes.len() {
-        ..=SHORT_BYTES_MAX => {
-            decode_from_slice(bytes, CONFIG.with_limit::<{ 4 * SHORT_BYTES_MAX }>())
-        }
-        _ => decode_from_slice(bytes, CONFIG.with_limit::<{ 4 * LONG_BYTES_MAX }>()),
-    };
-    let (value, used) = read.map_err(|cause| not_bincode(type_name::<T>(), cause))?;
-    all_read(type_name::<T>(), bytes.len() - used).map(|()| value)
+    described::decode_bincode(bytes).map_err(|cause| DecodeError::new(type_name::<T>(), &cause))
 }
 
 /// Whether the value is written as the same bytes again, in any order: a `HashMap` has a new one each time that it is read.
@@ -81,13 +73,6 @@ fn counts(bytes: &[u8]) -> [usize; 256] {
     counts
 }
 
-fn all_read(type_name: &'static str, left: usize) -> Result<(), DecodeError> {
-    match left {
-        0 => Ok(()),
-        _ => Err(DecodeError::new(type_name, &format_args!("{left} bytes are left over"))),
-    }
-}
-
 // The errors of both libraries print themselves as debug values.
 
 #[cold]
@@ -95,16 +80,6 @@ fn not_written(type_name: &'static str, cause: bincode::error::EncodeError) -> E
     match cause {
         bincode::error::EncodeError::OtherString(text) => EncodeError::new(type_name, &text),
         other => EncodeError::new(type_name, &other),
-    }
-}
-
-#[cold]
-fn not_bincode(type_name: &'static str, cause: bincode::error::DecodeError) -> DecodeError {
-    use bincode::error::DecodeError as Bincode;
-    match cause {
-        Bincode::OtherString(text) => DecodeError::new(type_name, &text),
-        Bincode::UnexpectedEnd { .. } => DecodeError::new(type_name, &"unexpected end of data"),
-        other => DecodeError::new(type_name, &other),
     }
 }
 

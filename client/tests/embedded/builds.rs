@@ -16,7 +16,6 @@ fn program() {
     let Some(counts) = std::env::var_os(COUNTS).map(PathBuf::from) else { return };
     let calls: u64 = std::env::var("CALLS").unwrap().parse().unwrap();
     let parallel = Parallel::new().resume("stages").env("MODE", "fast");
-    let parallel = parallel.idempotent(std::env::var("ONCE").is_err());
     // Each number comes twice.
     let items = || (0..calls).map(|n| (n / 2, counts.clone()));
     let first = parallel.map(items(), |(n, counts)| tally(&counts).min(1) + n).unwrap();
@@ -66,16 +65,4 @@ fn results_of_other_builds_are_counted_and_used_only_on_request() {
     let (computed, said) = start(&counts, 3, 8, &[ANY_BUILD]);
     assert!(computed == 2 && said.contains("reusing 7 of 8 results"), "{said}");
     assert!(!said.contains("panicked"), "{said}");
-}
-
-#[test]
-#[ignore = "slow"]
-fn call_that_must_not_run_twice_needs_a_decision_after_a_rebuild() {
-    let (_directory, counts) = file();
-    let once = ("ONCE", "");
-    assert_eq!(start(&counts, 1, 2, &[once]).0, 4);
-    let (computed, said) = start(&counts, 2, 2, &[once]);
-    assert!(computed == 0 && said.contains("must not run twice"), "{said}");
-    assert_eq!(start(&counts, 2, 3, &[once, ANY_BUILD]).0, 2);
-    assert_eq!(start(&counts, 2, 3, &[once, ("ALLHANDS_RESUME", "this-build")]).0, 4);
 }

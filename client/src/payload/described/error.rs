@@ -30,7 +30,7 @@ impl Error {
     /// The error for bytes that no writer of this release produces.
     #[cold]
     pub(super) fn damaged() -> Self {
-        Self::of(&"the bytes are damaged, or come from a newer release of allhands")
+        Self::of(&"the bytes are of another type, damaged, or from a newer release of allhands")
     }
 
     pub(super) fn is_too_deep(&self) -> bool {

@@ -17,10 +17,10 @@ use super::compare::is_same;
 use super::depth::{self, Levels};
 use super::error::{Error, Result};
 use super::parse::{Parser, Part};
+use super::positional::Positional;
 use super::read::{Doubt, Reader};
 use super::transcode::to_bincode;
 use super::write::encode;
-use crate::payload::released::decode_bincode;
 
 /// A way to read a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], echo: Option<Echo>) -> R
 /// What a value is read from.
 enum Source<'a, 'de> {
     Reader(&'a mut Reader<'de>),
-    Bincode(&'a [u8]),
+    Bincode(&'a mut Positional<'de>),
 }
 
 impl Source<'_, '_> {
@@ -108,7 +108,7 @@ impl Source<'_, '_> {
     fn read<T: DeserializeOwned>(self) -> Result<T> {
         match self {
             Self::Reader(reader) => reader.value(std::marker::PhantomData),
-            Self::Bincode(bytes) => decode_bincode(bytes).map_err(|error| Error::of(&error)),
+            Self::Bincode(reader) => T::deserialize(reader),
         }
     }
 }
@@ -132,7 +132,10 @@ fn decode_with(bytes: &[u8], read: Read<'_>, echo: &dyn Fn() -> Option<Echo>) ->
 #[inline]
 fn attempt(bytes: &[u8], reading: Reading, levels: Levels, read: Read<'_>) -> Result<Doubt> {
     if reading == Reading::Bincode {
-        return read(Source::Bincode(&to_bincode(bytes, levels)?)).map(|()| Doubt::None);
+        let in_bincode = to_bincode(bytes, levels)?;
+        let mut reader = Positional::new(&in_bincode, levels, bytes.len());
+        let done = read(Source::Bincode(&mut reader));
+        return reader.finish(done).map(|()| Doubt::None);
     }
     let mut reader = Reader::new(bytes, levels, reading);
     let done = read(Source::Reader(&mut reader));

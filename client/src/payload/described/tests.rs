@@ -263,4 +263,8 @@ fn forged_count_is_an_error_before_anything_is_allocated() {
         read::<Vec<u64>>(&forged).unwrap_err();
         read::<Vec<()>>(&forged).unwrap_err();
     }
+    // As bincode, these are a count, and a chain of links.
+    read::<Vec<()>>(&bytes(&u64::MAX)).unwrap_err();
+    assert!(read::<Tagged<Link>>(&bytes(&vec![1u8; 100_000])).is_err());
+    assert!(decode_bincode::<Link>(&[1; 100_000]).is_err());
 }

@@ -75,8 +75,9 @@ struct Quiet(bool);
 
 impl Quiet {
     fn begin() -> Self {
-        // The program may have set another hook since the last time. A thread that unwinds must not.
-        if !std::thread::panicking() {
+        // The program may have set another hook since the last time. A thread that unwinds must not. If a panic ends the
+        // program, its message is needed.
+        if cfg!(panic = "unwind") && !std::thread::panicking() {
             let before = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
                 if !IS_QUIET.get() {

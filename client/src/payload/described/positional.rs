@@ -1,0 +1,267 @@
+//! Reads bincode's bytes, with integers of fixed size.
+//!
+//! These may be of another type than the reader's. bincode's own decoder would then allocate any length that they claim, count to
+//! 2^64 for a `Vec<()>`, or overflow the stack.
+
+use serde::de::value::U32Deserializer;
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
+};
+
+use super::depth::{self, Levels};
+use super::error::{Error, Result};
+use super::parse::Cursor;
+
+/// Reads one value that bincode has written, which must take all of `bytes`.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let mut value = None;
+    depth::enough(&mut |levels| {
+        let mut reader = Positional::new(bytes, levels, u32::MAX as usize);
+        let done = T::deserialize(&mut reader).map(|read| value = Some(read));
+        reader.finish(done)
+    })?;
+    value.ok_or_else(Error::damaged)
+}
+
+#[derive(Debug)]
+pub(super) struct Positional<'de> {
+    rest: Cursor<'de>,
+    levels: Levels,
+    /// How many more elements all collections may have. An element may take no bytes.
+    elements: usize,
+}
+
+impl<'de> Positional<'de> {
+    pub(super) const fn new(bytes: &'de [u8], levels: Levels, elements: usize) -> Self {
+        Self { rest: Cursor(bytes), levels, elements }
+    }
+
+    /// Ends the reading of all bytes, which has come to `done`.
+    pub(super) fn finish(&self, done: Result<()>) -> Result<()> {
+        if self.levels.is_exceeded() {
+            return Err(Error::too_deep());
+        }
+        done.and_then(|()| if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) })
+    }
+
+    fn length(&mut self) -> Result<usize> {
+        self.rest.array().map(usize::from_le_bytes)
+    }
+
+    fn count(&mut self) -> Result<usize> {
+        let count = self.length()?;
+        self.elements = self.elements.checked_sub(count).ok_or_else(Error::damaged)?;
+        Ok(count)
+    }
+
+    fn string(&mut self) -> Result<&'de [u8]> {
+        let length = self.length()?;
+        self.rest.take(length)
+    }
+
+    fn flag(&mut self) -> Result<bool> {
+        match self.rest.array()? {
+            [flag @ (0 | 1)] => Ok(flag == 1),
+            _ => Err(Error::damaged()),
+        }
+    }
+
+    fn letter(&mut self) -> Result<char> {
+        let front = &self.rest.0[..self.rest.0.len().min(size_of::<char>())];
+        let letter = front.utf8_chunks().next().and_then(|chunk| chunk.valid().chars().next());
+        let letter = letter.ok_or_else(Error::damaged)?;
+        self.rest.take(letter.len_utf8()).map(|_| letter)
+    }
+
+    fn inner<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.levels.enter()?;
+        let value = read(self)?;
+        self.levels.leave();
+        Ok(value)
+    }
+}
+
+macro_rules! numbers {
+    ($($method:ident, $visit:ident: $type:ident;)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+            visitor.$visit($type::from_le_bytes(self.rest.array()?))
+        }
+    )*};
+}
+
+/// Methods whose further arguments say nothing about the bytes.
+macro_rules! alike {
+    ($($method:ident($($unused:ty),*) => $other:ident;)*) => {$(
+        fn $method<V: Visitor<'de>>(self, $(_: $unused,)* visitor: V) -> Result<V::Value> {
+            self.$other(visitor)
+        }
+    )*};
+}
+
+type Name = &'static str;
+
+impl<'de> Deserializer<'de> for &mut Positional<'de> {
+    type Error = Error;
+
+    numbers! {
+        deserialize_u8, visit_u8: u8; deserialize_u16, visit_u16: u16;
+        deserialize_u32, visit_u32: u32; deserialize_u64, visit_u64: u64;
+        deserialize_i8, visit_i8: i8; deserialize_i16, visit_i16: i16;
+        deserialize_i32, visit_i32: i32; deserialize_i64, visit_i64: i64;
+        deserialize_u128, visit_u128: u128; deserialize_i128, visit_i128: i128;
+        deserialize_f32, visit_f32: f32; deserialize_f64, visit_f64: f64;
+    }
+
+    alike! {
+        deserialize_string() => deserialize_str;
+        deserialize_byte_buf() => deserialize_bytes;
+        deserialize_unit_struct(Name) => deserialize_unit;
+        deserialize_identifier() => deserialize_any;
+        deserialize_ignored_any() => deserialize_any;
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value> {
+        Err(Error::of(&"the value is in bincode, and the type needs names"))
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_bool(self.flag()?)
+    }
+
+    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_char(self.letter()?)
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let text = std::str::from_utf8(self.string()?).map_err(|_| Error::damaged())?;
+        visitor.visit_string(text.to_owned())
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_byte_buf(self.string()?.to_vec())
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.flag()? { self.inner(|it| visitor.visit_some(it)) } else { visitor.visit_none() }
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: Name, visitor: V) -> Result<V::Value> {
+        self.inner(|it| visitor.visit_newtype_struct(it))
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let count = self.count()?;
+        self.deserialize_tuple(count, visitor)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value> {
+        self.inner(|reader| visitor.visit_seq(Counted { reader, left }))
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        count: usize,
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_tuple(count, visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let left = self.count()?;
+        self.inner(|reader| visitor.visit_map(Counted { reader, left }))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: Name,
+        _: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value> {
+        visitor.visit_enum(self)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// The elements of a sequence, or the entries of a map.
+struct Counted<'a, 'de> {
+    reader: &'a mut Positional<'de>,
+    left: usize,
+}
+
+impl<'de> SeqAccess<'de> for Counted<'_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        self.left = left;
+        seed.deserialize(&mut *self.reader).map(Some)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.left.min(self.reader.rest.0.len()))
+    }
+}
+
+impl<'de> MapAccess<'de> for Counted<'_, 'de> {
+    type Error = Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        self.next_element_seed(seed)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        seed.deserialize(&mut *self.reader)
+    }
+}
+
+impl<'de> EnumAccess<'de> for &mut Positional<'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
+        let index = U32Deserializer::<Error>::new(u32::from_le_bytes(self.rest.array()?));
+        Ok((seed.deserialize(index)?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for &mut Positional<'de> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<()> {
+        Ok(())
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
+        self.inner(|it| seed.deserialize(it))
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value> {
+        self.deserialize_tuple(count, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+}
