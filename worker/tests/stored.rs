@@ -133,7 +133,7 @@ async fn stored_programs_run_as_they_should() {
     let starts_low = root && !allhands_store::priority::can_lower_other_users();
     let niceness = (niceness() + if starts_low { 10 } else { 0 }).min(19);
     let expected = format!("{user} my-program false mine true Some(0) {niceness}");
-    assert_eq!((tag, String::from_utf8_lossy(&bytes[8..])), (DONE, expected.into()));
+    assert_eq!((tag, (call.decode)(call.codec, bytes).unwrap()), (DONE, expected));
 
     let unfinished = directory.path().join("x1");
     assert!(unfinished.exists());

@@ -11,7 +11,9 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, FAILED};
 use allhands_scheduler::{ExecutorEvent, Load};
 
-use crate::support::{Death, attempt, calls, calls_with, cause, note, until, waits_for, with_pool};
+use crate::support::{
+    Death, attempt, calls, calls_with, cause, note, number, until, waits_for, with_pool,
+};
 
 fn square(n: u64) -> u64 {
     n * n
@@ -44,10 +46,6 @@ fn cancels_late(gate: PathBuf) -> bool {
         std::fs::remove_file(gate).unwrap();
     });
     true
-}
-
-fn number(bytes: &[u8]) -> u64 {
-    u64::from_le_bytes(bytes.try_into().unwrap())
 }
 
 #[test]

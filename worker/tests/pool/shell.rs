@@ -13,7 +13,7 @@ use allhands_store::scratch::Directory;
 use allhands_worker::pool::{ExecutorCommand, Launch, output};
 use allhands_worker::{Config, Coordinators, platform};
 
-use crate::support::{Calls, Outcomes, PATIENCE, attempt, calls, note};
+use crate::support::{Calls, Outcomes, PATIENCE, attempt, calls, note, number};
 
 type Leader = Channel<ToWorker, FromWorker>;
 
@@ -127,7 +127,7 @@ fn worker_resends_results_to_new_leaders_until_they_are_committed() {
         let orders = run(1, &calls);
         say(&link, ToWorker::Orders { term: Term(1), number: 1, orders });
         let got = outcomes(&mut link, 1000).await;
-        assert!(got.iter().all(|(n, (_, bytes))| bytes[..] == (3 * u64::from(*n)).to_le_bytes()));
+        assert!(got.iter().all(|(n, (_, bytes))| number(bytes) == 3 * u64::from(*n)));
         // A new leader has not committed them: they are still owed, and said again.
         let held = register(&mut link, 2).await;
         assert_eq!(

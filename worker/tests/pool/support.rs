@@ -279,3 +279,10 @@ pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
     panic!("waited in vain until {what}");
 }
+
+/// The number that a task has returned.
+pub(crate) fn number(bytes: &[u8]) -> u64 {
+    let call = allhands::delayed(|| 0u64)();
+    let call = parts(&call);
+    (call.decode)(call.codec, bytes).unwrap()
+}

@@ -9,7 +9,7 @@ use allhands_common::id::AttemptId;
 use allhands_common::policy::Policy;
 use allhands_scheduler::ExecutorEvent;
 
-use crate::support::{Death, Outcomes, attempt, calls, calls_with, note, with_pool};
+use crate::support::{Death, Outcomes, attempt, calls, calls_with, note, number, with_pool};
 
 const LANES: u16 = 8;
 const LOADS: u32 = 60;
@@ -49,7 +49,7 @@ fn tasks_assigned_together_run_concurrently_and_all_return() {
         rig.load(executor, 1, &calls((0..4 * u32::from(LANES)).map(delayed(meet))));
         let outcomes = rig.finish(1).await;
         assert_eq!(outcomes.len() as u32, 4 * u32::from(LANES));
-        assert!(outcomes.iter().all(|(index, (_, string))| string[..] == index.to_le_bytes()));
+        assert!(outcomes.iter().all(|(index, (_, string))| number(string) == u64::from(*index)));
     });
 }
 
@@ -71,7 +71,9 @@ fn short_tasks_on_several_threads_each_return_exactly_once() {
                 ExecutorEvent::Finished { attempt } => {
                     let outcomes = outcomes.remove(&attempt).unwrap();
                     assert_eq!(outcomes.len(), 2000);
-                    assert!(outcomes.iter().all(|(n, (_, string))| string[..] == n.to_le_bytes()));
+                    assert!(
+                        outcomes.iter().all(|(n, (_, string))| number(string) == u64::from(*n))
+                    );
                     ended += 1;
                     given += 1;
                     if given <= LOADS {
