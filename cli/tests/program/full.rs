@@ -26,9 +26,9 @@ fn weigh(n: u64, bytes: Vec<u8>) -> u64 {
 }
 
 /// A call whose arguments are 16 MiB.
-fn heavy_call(cluster: &Cluster) -> Result<Vec<u64>, allhands::RunError> {
+fn heavy_call(parallel: &Parallel) -> Result<Vec<u64>, allhands::RunError> {
     let calls = (0..TASKS).map(|n| delayed(weigh)(n, vec![1; ARGUMENT_BYTES]));
-    Parallel::new().on(cluster).run(calls)
+    parallel.run(calls)
 }
 
 /// `command`, whose files cannot grow beyond `bytes`.
@@ -52,7 +52,7 @@ fn a_coordinator_ends(bytes: u32, names: &str) {
     eventually("it is gone", || dev.logged().contains("coordinator-1 (pid ").then_some(()));
 
     let (mut full, log) = dev.start_again_as("coordinator-1", |command| limited(&command, bytes));
-    let call = std::thread::spawn(move || heavy_call(&cluster).unwrap());
+    let call = std::thread::spawn(move || heavy_call(&Parallel::new().on(&cluster)).unwrap());
     let status: ExitStatus = eventually("it ends", || full.0.try_wait().unwrap());
     assert!(!status.success(), "{status}");
     let logged = std::fs::read_to_string(log).unwrap();
@@ -125,5 +125,6 @@ pub(crate) fn embedded_cluster_reports_a_full_disk_at_once() {
 /// A caller whose cluster runs into the limit.
 pub(crate) fn be_embedded() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
-    println!("{}", heavy_call(&cluster).unwrap_err());
+    // Few calls at a time, because an embedded cluster keeps long segments in memory.
+    println!("{}", heavy_call(&Parallel::new().on(&cluster).pre_dispatch(128)).unwrap_err());
 }
