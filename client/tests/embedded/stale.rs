@@ -57,7 +57,7 @@ fn highs(cluster: Option<&Cluster>, counts: &Path) -> Result<Vec<Option<u32>>, F
     all.push(submit(cluster, call(3)).result()?);
     all.push(allhands::as_completed(&[submit(cluster, call(4))]).next().unwrap().1?);
     all.extend(parallel.reduce([call(5)], |one, _| one)?);
-    let passed_on = submit(cluster, high::delayed(&submit(cluster, call(6)))).result()?;
+    let passed_on = submit(cluster, high::delayed(submit(cluster, call(6)))).result()?;
     Ok(all.iter().map(|weather| weather.high).chain([passed_on]).collect())
 }
 

@@ -81,12 +81,12 @@ mod tests {
                 drop(lock.lock());
             });
             let thread = told.recv().unwrap();
-            let on_it = Some(Asleep::Futex(std::ptr::from_ref(lock).addr() as u64));
-            while Asleep::of(thread) != on_it {
+            let on_it = Asleep::Futex(std::ptr::from_ref(lock).addr() as u64);
+            while Asleep::of(thread) != Some(on_it) {
                 thread::yield_now();
             }
             drop(held);
-            on_it.unwrap()
+            on_it
         })
     }
 

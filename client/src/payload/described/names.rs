@@ -61,14 +61,14 @@ impl Names {
     /// Those of this thread, with an empty table. A value that is written meanwhile gets new ones.
     #[inline]
     pub(super) fn take() -> Box<Self> {
-        let mut names = KEPT.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::new);
+        let mut names = KEPT.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
         names.table.clear();
         (names.value, names.in_table) = (names.value + 1, 0);
         names
     }
 
     #[cold]
-    fn new() -> Box<Self> {
+    fn with_root() -> Box<Self> {
         let root = Step { from: (Path::EMPTY, ""), next: None, end: None };
         Box::new(Self { steps: vec![root], ..Self::default() })
     }

@@ -46,7 +46,8 @@ fn look(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
     let (mut walks, mut walk, mut is_accepted) = (1, 0, true);
     let _quiet = Quiet::begin();
     while walk < walks {
-        let mut state = Walk { variant: walk, steps: 0, variants: 1, seen: &mut seen };
+        let mut state =
+            Walk { variant: walk, steps: 0, variants: 1, is_error: false, seen: &mut seen };
         let probe = Probe { walk: &mut state, depth: 0, part: None };
         match catch_unwind(AssertUnwindSafe(|| deserialize(probe))) {
             Ok(None) => {}
@@ -55,7 +56,7 @@ fn look(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
                 let is_sound = !seen.has_null_in_option;
                 return Shape { digest: Digest(seen.digest), is_sound, is_exact: false };
             }
-            Ok(Some(Stop::GivenUp)) | Err(_) => is_accepted = false,
+            Ok(Some(Stop::GivenUp)) | Err(_) => is_accepted &= state.is_error,
         }
         walks = walks.max(state.variants).min(WALKS_MAX);
         walk += 1;
@@ -117,6 +118,8 @@ struct Walk<'a> {
     steps: u32,
     /// The largest number of variants in an enum so far.
     variants: u32,
+    /// Whether this walk is in the `Err` of a whole result, which is never cached.
+    is_error: bool,
     seen: &'a mut Seen,
 }
 
@@ -163,13 +166,18 @@ impl<'a, 'w> Probe<'a, 'w> {
 
     /// Notes that the value of the visitor `of` has `count` parts.
     fn has_parts(&mut self, of: &'static str, count: usize) {
-        self.walk.seen.parts.extend((0..count).map(|number| (of, number)));
+        // The handle of a shared array is a released format, and does not change.
+        let is_ours =
+            ["allhands_common::", "allhands::shared::handle::"].map(|it| of.starts_with(it));
+        if !self.walk.is_error && !is_ours.contains(&true) {
+            self.walk.seen.parts.extend((0..count).map(|number| (of, number)));
+        }
     }
 
     /// Notes that this value may be written as CBOR's null.
     fn may_be_null(&mut self) {
         let is_in_option = self.part.is_some_and(|(of, _)| of.contains("OptionVisitor<"));
-        self.walk.seen.has_null_in_option |= is_in_option;
+        self.walk.seen.has_null_in_option |= is_in_option && !self.walk.is_error;
     }
 
     /// Goes to the only part of the value of the visitor `of`.
@@ -341,12 +349,16 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         self.step()?;
         self.saw("enum", name, variants);
         self.has_parts(type_name::<V>(), variants.len());
-        self.walk.seen.has_enum |= name != "Result";
+        self.walk.seen.has_enum |= name != "Result" && !self.walk.is_error;
         let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
         self.walk.variants = self.walk.variants.max(count);
         // All enums use the same index, so the number of walks is that of the largest enum.
         let variant = self.walk.variant % count.max(1);
         let part = Some((type_name::<V>(), variant as usize));
+        if (self.depth, name, variant) == (0, "Result", 1) {
+            self.walk.is_error = true;
+            self.walk.seen.reached.extend(part);
+        }
         visitor.visit_enum(Choice { probe: Self { depth: self.depth + 1, part, ..self }, variant })
     }
 

@@ -34,6 +34,7 @@ fn type_that_was_seen_whole_is_exact() {
     assert_eq!(trust::<Result<Vec<(String, f64)>, String>>(), (true, true));
     assert_eq!(trust::<(HashMap<String, Option<Option<char>>>, Duration, ())>(), (true, true));
     assert_eq!(trust::<List>(), (true, true));
+    assert_eq!(trust::<Result<u8, (NaiveDate, Finding)>>(), (true, true), "errors are not cached");
 }
 
 #[test]
@@ -41,6 +42,7 @@ fn results_with_an_enum_a_refused_last_part_or_names_are_kept_but_checked() {
     assert_eq!(trust::<Vec<Finding>>(), (true, false));
     assert_eq!(trust::<(u32, NaiveDate)>(), (true, false));
     assert_eq!(trust::<serde_json::Value>(), (true, false));
+    assert_eq!(trust::<Result<crate::Shared<[f64]>, crate::Failure>>(), (true, false));
 }
 
 #[test]
