@@ -259,11 +259,18 @@ fn utf8(bytes: &[u8]) -> Result<&str> {
 macro_rules! numbers {
     ($($method:ident, $visit:ident: $type:ident = $tag:ident;)*) => {$(
         #[inline]
-        fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-            if (self.tag == $tag || self.peel()? == $tag) && !self.reader.as_json {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+            #[cold]
+            fn other<'de, V: Visitor<'de>>(mut value: Value<'_, 'de>, visitor: V) -> Result<V::Value> {
+                if value.peel()? == $tag && !value.reader.as_json {
+                    return value.$method(visitor);
+                }
+                value.number(visitor)
+            }
+            if self.tag == $tag && !self.reader.as_json {
                 return visitor.$visit($type::from_le_bytes(self.reader.parser.rest.array()?));
             }
-            self.number(visitor)
+            other(self, visitor)
         }
     )*};
 }
