@@ -35,19 +35,23 @@ struct Compiler {
 }
 
 impl Compiler {
-    /// With the `serde` that `allhands` was built with.
+    /// With the `serde` and the `anyhow` that `allhands` was built with.
     fn find() -> Self {
         let first = |name| libraries(name).into_iter().next().unwrap();
+        let mut said = String::new();
         for serde in libraries("serde") {
-            let mut libraries =
-                ["allhands", "anyhow", "tokio"].map(|name| (name, first(name))).to_vec();
-            libraries.push(("serde", serde));
-            let found = Self { libraries, out: tempfile::tempdir().unwrap() };
-            if found.build(Path::new("tests/ui/pass.rs")).status.success() {
-                return found;
+            for anyhow in libraries("anyhow") {
+                let mut libraries = ["allhands", "tokio"].map(|name| (name, first(name))).to_vec();
+                libraries.extend([("serde", serde.clone()), ("anyhow", anyhow)]);
+                let found = Self { libraries, out: tempfile::tempdir().unwrap() };
+                let output = found.build(Path::new("tests/ui/pass_advice.rs"));
+                if output.status.success() {
+                    return found;
+                }
+                said = diagnostics(&output);
             }
         }
-        panic!("tests/ui/pass.rs is not built");
+        panic!("tests/ui/pass_advice.rs is not built:\n{said}");
     }
 
     fn build(&self, source: &Path) -> Output {
