@@ -12,7 +12,7 @@ fix:
 
 # A thousand seeds of the simulator; `just sim 0..100000` for a night.
 sim seeds="0..1000":
-    cargo run --release -p allhands-tests --bin sim -- --seeds {{seeds}}
+    cargo run --release -p allhands-simulator -- --seeds {{seeds}}
 
 # Broadcasts and their faults in simulated time, of other seeds each time.
 transfer cases="300":

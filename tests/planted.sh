@@ -1,11 +1,11 @@
 #!/bin/sh
-# Shows that the simulator finds what it is for: plants one bug after the other (`planted("...")` in common/scheduler/src) and runs up to
+# Shows that the simulator finds what it is for: plants one bug after the other (`planted("...")` in the machines) and runs up to
 # 5,000 seeds of each; every one must be found. The simulator is built for it once, in target/planted.
 #   tests/planted.sh [BUG...]
 set -eu
 cd "$(dirname "$0")/.."
-all=$(grep -rhoE 'planted\("[a-z_]+"\)' common/scheduler/src | cut -d'"' -f2 | sort -u)
-RUSTFLAGS="--cfg planted" cargo build --quiet --release -p allhands-tests --bin sim --target-dir target/planted
+all=$(grep -rhoE 'planted\("[a-z_]+"\)' coordinator/scheduler/src worker/agent/src client/protocol/src | cut -d'"' -f2 | sort -u)
+RUSTFLAGS="--cfg planted" cargo build --quiet --release -p allhands-simulator --target-dir target/planted
 missed=0
 for bug in ${*:-$all}; do
     # What counts is the report of a broken rule: a simulator that cannot run exits non-zero as well.

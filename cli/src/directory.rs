@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
-use allhands_store::lock;
+use allhands_os::lock;
 use anyhow::{Context, bail};
 
 /// Owner only: the directories hold the arguments and results of users' tasks.

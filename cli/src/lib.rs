@@ -8,14 +8,13 @@
 
 mod args;
 mod coordinator;
-mod dev;
 mod directory;
 mod exit;
-mod host;
 mod http;
 mod init;
 mod invocation;
 mod join;
+mod launch;
 mod locate;
 mod log;
 mod operator;
@@ -23,14 +22,9 @@ mod output;
 mod ports;
 mod query;
 mod recover;
-mod scale;
 mod service;
 mod shutdown;
-mod slurm;
-mod supervisor;
-mod tether;
 mod tunnel;
-mod up;
 mod worker;
 
 use std::ffi::OsString;
@@ -42,6 +36,7 @@ use allhands_worker::helper;
 
 use crate::args::{Arguments, Command};
 use crate::invocation::Invocation;
+use crate::launch::{dev, host, scale, up};
 
 /// Runs the command. `words` starts with the command's name; the rest must be the tail of this process's arguments.
 pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {

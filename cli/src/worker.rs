@@ -19,15 +19,15 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use allhands_agent::AgentConfig;
 use allhands_common::id::{BootId, WorkerId};
 use allhands_common::net::access::Role;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::{local, place, random, renewal};
 use allhands_common::resources::Resources;
-use allhands_scheduler::AgentConfig;
+use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
-use allhands_store::{machine, open_files};
 use allhands_transfer::node;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, Plane};
@@ -40,7 +40,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::args::{User, Worker};
 use crate::directory::{self, PASSABLE, PRIVATE};
-use crate::{join, service, shutdown, slurm};
+use crate::launch::slurm;
+use crate::{join, service, shutdown};
 
 /// Tells executors the path of this command, beside which Python may be. Another user cannot read it from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";

@@ -27,7 +27,7 @@ pub use allhands_common::net::place::{
     ADDRESSES_FILE, CLIENT as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
 };
 use allhands_common::wire::note::Note;
-use allhands_scheduler::client::Purpose;
+use allhands_protocol::Purpose;
 use allhands_session::Session;
 use allhands_session::data::Data;
 use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};

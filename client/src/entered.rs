@@ -7,8 +7,8 @@
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
+use allhands_os::{command_line, moment};
 use allhands_session::program::SCRIPT;
-use allhands_store::{command_line, moment};
 
 use crate::error::{Error, ErrorKind, Result};
 

@@ -17,10 +17,10 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use allhands_calls::error::{self, Error as ClusterError};
+use allhands_common::end::End;
 use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;
-use allhands_scheduler::client::End;
 use allhands_session::detached::Unknown;
 use allhands_session::thread::PATIENCE;
 

@@ -12,7 +12,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, SAME};
 use allhands_common::wire;
-use allhands_scheduler::client::{AttachedJob, Purpose};
+use allhands_protocol::{AttachedJob, Purpose};
 use allhands_session::detached::Unplaced;
 use allhands_session::notice::notice;
 use allhands_session::thread::PATIENCE;

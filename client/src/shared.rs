@@ -407,6 +407,3 @@ impl<T: ?Sized> fmt::Debug for Shared<T> {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(all(test, feature = "embedded"))]
-mod between_machines;

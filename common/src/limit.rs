@@ -157,3 +157,9 @@ pub const FORWARDS_MAX: usize = 1 << 20;
 
 const _: () = assert!(SEGMENT_BYTES_TARGET < SEGMENT_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX < ENTRY_BYTES_MAX);
+
+/// The most pieces that one executor holds: its cell has a slot for each.
+pub const PIECES_MAX: usize = 32;
+
+/// The same with a wide cell.
+pub const WIDE_PIECES_MAX: usize = 4096;

@@ -5,6 +5,7 @@
 use alloc::format;
 use alloc::string::String;
 
+use crate::limit::{PIECES_MAX, WIDE_PIECES_MAX};
 use crate::policy::BatchSpec;
 
 /// The variable that holds a batch's [`Isolation`].
@@ -36,6 +37,13 @@ pub fn listing_variable(tree: &str) -> String {
 /// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
 pub fn root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
+}
+
+/// The most pieces of an executor with these variables and threads. Calls that arrive one by one are a piece each, and may all
+/// have to run at once.
+pub fn pieces_max(env: &[(String, String)], threads: u32) -> usize {
+    let is_wide = threads as usize > PIECES_MAX && env.iter().any(|(name, _)| name == MANY_THREADS);
+    if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
 }
 
 /// What an executor's tasks have in common, beside their program. An interpreter's globals belong to the whole process.

@@ -1,5 +1,3 @@
-//! Test support for several crates: the simulator of the scheduler, and functions for fuzzing.
+//! The functions that fuzzing calls.
 
 pub mod fuzz;
-pub mod sim;
-pub mod talk;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use allhands_agent::{AgentEvent, ClientEvent, JobClient};
 use allhands_common::chain::chain;
 use allhands_common::net::dial::{self, Event};
 use allhands_common::net::endpoint::HANDSHAKE_DEADLINE;
@@ -9,7 +10,6 @@ use allhands_common::net::handshake::Applicant;
 use allhands_common::net::link::Link;
 use allhands_common::role::Role;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
-use allhands_scheduler::{AgentEvent, ClientEvent, JobClient};
 use allhands_transfer::node::Transfer;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

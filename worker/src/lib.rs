@@ -6,7 +6,7 @@
 //!                          programs  blobs, fetch ⇄ workers, clients
 //! ```
 //!
-//! The [`Agent`](allhands_scheduler::Agent) decides what runs, in which order, and what is reported; this crate does the I/O.
+//! The [`Agent`](allhands_agent::Agent) decides what runs, in which order, and what is reported; this crate does the I/O.
 //! [`run`] gets its environment from the caller. The daemon passes QUIC links and a program store; the embedded cluster passes
 //! a channel and the program itself.
 //!

@@ -1,7 +1,7 @@
 //! What this machine can run.
 
 use allhands_common::program::Platform;
-use allhands_store::glibc;
+use allhands_os::glibc;
 
 /// This machine's architecture, operating system and glibc version.
 pub fn of_this_machine() -> Platform {

@@ -38,13 +38,14 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use allhands_agent::{ExecutorEvent, ExecutorSample, Load, Share, Spawn};
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
+use allhands_common::limit::PIECES_MAX;
 use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::wire::executor::ToExecutor;
-use allhands_scheduler::{ExecutorEvent, ExecutorSample, Load, PIECES_MAX, Share, Spawn};
-use allhands_store::open_files;
+use allhands_os::open_files;
 use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
@@ -60,8 +61,8 @@ use temporary::JobDirectories;
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
-    PIECES_MAX <= allhands_store::cell::SLOTS
-        && allhands_scheduler::WIDE_PIECES_MAX <= allhands_store::cell::WIDE,
+    PIECES_MAX <= allhands_os::cell::SLOTS
+        && allhands_common::limit::WIDE_PIECES_MAX <= allhands_os::cell::WIDE,
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 

@@ -10,6 +10,7 @@ pub(crate) mod link;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use allhands_agent::AgentEvent;
 use allhands_common::chain::chain;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::Event;
@@ -18,7 +19,6 @@ use allhands_common::net::place::Place;
 use allhands_common::net::roster::{Roster, Turnover};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
-use allhands_scheduler::AgentEvent;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;

@@ -11,13 +11,13 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
 use allhands_common::time::Instant;
 use allhands_common::wire::tree::{FromProgram, TREES_VERSION, ToProgram};
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
-use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
-use allhands_store::open_files;
+use allhands_os::open_files;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tokio::sync::{mpsc, oneshot};
 

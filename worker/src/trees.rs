@@ -19,15 +19,15 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_agent::{AgentConfig, Spawn};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable, root_variable};
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
-use allhands_scheduler::{AgentConfig, Spawn};
+use allhands_os::elf::Version;
 use allhands_store::blobs::Store;
-use allhands_store::elf::Version;
 use allhands_store::tree::shelf::{Item, Key, Shelf};
 use allhands_store::tree::stamp::{self, User};
 use allhands_store::tree::{Listing, digest, scan, within};

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use allhands_agent::AgentConfig;
 use allhands_common::id::{BlobId, BootId, ClusterId, WorkerId};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::{local, place};
 use allhands_common::resources::Resources;
-use allhands_scheduler::AgentConfig;
 use allhands_store::blobs::Store;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, Bulk};

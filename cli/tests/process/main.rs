@@ -14,3 +14,5 @@ mod joining;
 mod refusals;
 mod scale;
 mod up;
+
+const COMMAND: &str = env!("CARGO_BIN_EXE_allhands");

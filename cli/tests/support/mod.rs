@@ -19,7 +19,7 @@ pub(crate) const BOUND: Duration = Duration::from_secs(60);
 
 /// The command, without the environment of whoever runs the tests.
 pub(crate) fn allhands<T: AsRef<OsStr>>(arguments: impl IntoIterator<Item = T>) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_allhands"));
+    let mut command = Command::new(crate::COMMAND);
     command.args(arguments).stdin(Stdio::null());
     for variable in ["ALLHANDS_CLUSTER", "ALLHANDS_IDENTITY", "RUST_LOG"] {
         command.env_remove(variable);

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
-use allhands_scheduler::client::{End, Event};
+use allhands_common::end::End;
+use allhands_protocol::Event;
 
 use super::Session;
 

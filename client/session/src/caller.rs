@@ -10,10 +10,10 @@ use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::{Home, Promise};
 use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobRef;
+use allhands_common::end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
-use allhands_scheduler::client::End;
 
 use super::Session;
 use super::thread::session_with;

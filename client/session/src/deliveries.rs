@@ -12,11 +12,11 @@ use std::sync::Arc;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::{named, result_of, with_outcome};
 use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::end::End;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::names::Names;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
-use allhands_scheduler::client::End;
 
 /// Most concurrent fetches: enough to keep that many workers busy, few enough for the leader to track all of them.
 pub(super) const FETCHES_MAX: usize = 64;

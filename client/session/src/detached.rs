@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::promise::{Outcome, Settled, error_text_of};
+use allhands_common::end::End;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::wire::admin::JobSummary;
-use allhands_scheduler::client::{AttachedJob, End, Event};
+use allhands_protocol::{AttachedJob, Event};
 
 use super::Session;
 use super::submits::string_of;

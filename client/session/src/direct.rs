@@ -1,5 +1,5 @@
 //! Direct links to workers, on the connections and the threads of the [`data_plane`](super::data_plane).
-//! [`Client`](allhands_scheduler::client::Client) decides what they carry.
+//! [`Client`](allhands_protocol::Client) decides what they carry.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -13,7 +13,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Down, Event};
 use allhands_common::net::handshake::open_link;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
-use allhands_scheduler::client::WorkerLink;
+use allhands_protocol::WorkerLink;
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{AbortHandle, JoinSet};

@@ -1,6 +1,6 @@
 //! A session: this process's stay at a cluster, and the thread that runs it.
 //!
-//! [`Client`](allhands_scheduler::client::Client) decides what to send. The loop ([`run`]) owns links and clocks,
+//! [`Client`](allhands_protocol::Client) decides what to send. The loop ([`run`]) owns links and clocks,
 //! and carries out the client's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
 //! because waking another thread costs as much as all the rest of a short call. A caller hands over a batch through its
 //! [`outbox`](allhands_calls::outbox) and finds the outcomes in its [`inbox`](allhands_calls::inbox). Changes are queued in the session, with one wake for any number of
@@ -8,6 +8,7 @@
 //!
 //! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
+mod append;
 mod asking;
 pub mod caller;
 pub mod data;
@@ -54,7 +55,8 @@ use allhands_server::cache::{Found, Lookup};
 use tokio::sync::{Notify, mpsc};
 
 pub use allhands_calls::error::NoLink;
-use allhands_scheduler::client::{End, Event, Purpose, WorkerLink};
+use allhands_common::end::End;
+use allhands_protocol::{Event, Purpose, WorkerLink};
 use asking::Asking;
 use data_plane::DialOrder;
 use detached::DetachedJobs;

@@ -16,7 +16,7 @@ use allhands_common::net::place::Place;
 use allhands_common::net::roster::{Roster, Turnover};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
-use allhands_scheduler::client::Peer;
+use allhands_protocol::Peer;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

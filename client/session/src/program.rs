@@ -10,7 +10,7 @@ use std::sync::{LazyLock, Mutex, OnceLock};
 
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
-use allhands_store::command_line;
+use allhands_os::command_line;
 use allhands_store::program::{id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -55,7 +55,7 @@ impl Executable {
         io::copy(&mut &file, &mut bytes)?;
         let glibc = match SCRIPT.get() {
             Some(_) => None,
-            None => allhands_store::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
+            None => allhands_os::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
         };
         if let Some(appendix) = command_line::appendix() {
             bytes.extend(appendix);

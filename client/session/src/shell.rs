@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use allhands_calls::outbox::{Destination, Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
+use allhands_common::end::End;
 use allhands_common::id::{BatchId, BlobId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
-use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
+use allhands_protocol::{Action, Client, Config, Event, Peer};
 use calls::{Call, Replacements};
 use direct::Direct;
 use lineage::{Requester, Rerun};

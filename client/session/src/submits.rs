@@ -24,14 +24,15 @@ use allhands_calls::outbox::Called;
 use allhands_calls::promise::{Beginning, Promise, Settled};
 use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobId;
+use allhands_common::end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
-use allhands_scheduler::client::Names;
-use allhands_scheduler::client::{End, Event, KEPT_BATCHES_MAX};
+use allhands_protocol::Names;
+use allhands_protocol::{Event, KEPT_BATCHES_MAX};
 use batch::Submitted;
 use bytes::Bytes;
 

@@ -15,8 +15,8 @@ use allhands_common::net::place::Place;
 pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_scheduler::client::{BATCHES_MAX, Config, Purpose};
-use allhands_store::open_files;
+use allhands_os::open_files;
+use allhands_protocol::{BATCHES_MAX, Config, Purpose};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::data_plane::DataPlane;
@@ -298,9 +298,7 @@ async fn beside(
 ) {
     let (events, links) = unbounded_channel();
     tokio::task::spawn_local(async move {
-        if let Some(link_ended) =
-            link::serve(allhands_scheduler::client::Peer(0), client, &events).await
-        {
+        if let Some(link_ended) = link::serve(allhands_protocol::Peer(0), client, &events).await {
             let cause = why.get().cloned().unwrap_or(link_ended);
             _ = events.send(link::LinkEvent::Lost { cause });
         }

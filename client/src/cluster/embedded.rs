@@ -6,10 +6,10 @@ use allhands_calls::error::Error as ClusterError;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::CACHE_BYTES_DEFAULT;
 use allhands_common::net::place::cache_directory;
+use allhands_os::machine;
 use allhands_session::EmbeddedConfig;
 use allhands_session::thread::PATIENCE;
 use allhands_session::thread::{Absence, Source, random_id, start};
-use allhands_store::machine;
 
 use super::Cluster;
 use crate::entered;

@@ -18,7 +18,7 @@ static DUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
         }
     };
     let thread = std::thread::Builder::new().name("allhands-done".into());
-    allhands_store::own_threads::spawn(thread, run).ok().map(|_| due)
+    allhands_os::own_threads::spawn(thread, run).ok().map(|_| due)
 });
 
 /// Runs `callback` on the callback thread, or here if that thread could not start.

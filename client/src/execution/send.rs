@@ -9,8 +9,8 @@ use allhands_calls::promise::Promise;
 use allhands_calls::submission::{Key, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor::surroundings;
-use allhands_scheduler::client::Purpose;
-use allhands_store::moment::Moment;
+use allhands_os::moment::Moment;
+use allhands_protocol::Purpose;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};

@@ -7,8 +7,8 @@ use allhands_common::function::FunctionName;
 use allhands_common::segment::SegmentBuilder;
 use allhands_executor::initializer::{self, Arguments as Place};
 use allhands_executor::{is_executor, tasks};
+use allhands_os::hex;
 use allhands_session::thread::random_id;
-use allhands_store::hex;
 use bytes::Bytes;
 
 use super::{OnError, Parallel};

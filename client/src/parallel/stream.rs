@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::inbox::Arrived;
+use allhands_common::end::End;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_scheduler::client::End;
 
 use super::run::Run;
 use crate::error::{Reason, RunError, TaskError, TaskErrorKind};

@@ -12,7 +12,7 @@ use allhands_calls::promise::named;
 use allhands_common::caching::CacheKey;
 use allhands_common::execution::{Filling, StandIn};
 use allhands_common::segment::ARITY_MAX;
-use allhands_store::room::room_for;
+use allhands_os::room::room_for;
 use serde::Serialize;
 
 use super::Arg;

@@ -10,7 +10,7 @@ use allhands_calls::arrays::mapping::Stored;
 use allhands_calls::arrays::task::lent_at;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
-use allhands_store::room::room_for;
+use allhands_os::room::room_for;
 
 use super::described::rows::{self, Row};
 use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};

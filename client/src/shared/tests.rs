@@ -1,5 +1,8 @@
 //! Handles on files in place: parts, shapes, errors, how they travel and are found again.
 
+#[cfg(feature = "embedded")]
+mod between_machines;
+
 use std::sync::Arc;
 
 use bytemuck::Pod;

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::tally::{counted, file, tally};
 use allhands::prelude::*;
 use allhands::{
     Arg, Cause, Failure, Level, TaskId, TaskMessage, Until, as_completed, context, wait,
 };
+
+use crate::tally::{counted, file, tally};
 use futures_util::StreamExt;
 use futures_util::future::{join_all, select_all};
 

@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::tally::{counted, file, tally};
 use allhands::prelude::*;
 use allhands::{
     CacheLimits, CacheSelection, CachedResult, Cause, Failure, Memory, TaskError, as_completed,
 };
+
+use crate::tally::{counted, file, tally};
 
 #[allhands::task(cache(ignore(counts)))]
 fn square(n: u64, counts: &Path) -> u64 {

@@ -4,9 +4,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::tally::{counted, file, tally};
 use allhands::prelude::*;
 use allhands::{Cause, TaskErrorKind};
+
+use crate::tally::{counted, file, tally};
 
 const NOW: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(600);

@@ -4,9 +4,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::tally::{counted, file, tally};
 use allhands::prelude::*;
 use allhands::{Collect, Failure, Prefer, TryError};
+
+use crate::tally::{counted, file, tally};
 use futures_util::StreamExt;
 
 /// More than anything here takes.

@@ -4,9 +4,10 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use crate::tally::{counted, file, tally};
 use allhands::prelude::*;
 use allhands::{Cause, Failure, TaskError, TaskErrorKind, context};
+
+use crate::tally::{counted, file, tally};
 use serde::{Deserialize, Serialize};
 
 const NOW: Duration = Duration::from_millis(1);

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::tally::{counted, file, tally};
 use allhands::prelude::*;
 use allhands::{
     Failure, TaskError, TaskErrorKind, Until, as_completed, select, wait, wait_timeout,
 };
+
+use crate::tally::{counted, file, tally};
 
 /// More than anything here takes.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use allhands_os::file_system;
+
 use rustix::fs::statvfs;
 use rustix::process::geteuid;
 
 use self::remover::Remover;
-use crate::file_system;
 
 const PREFIX: &str = "allhands-";
 

@@ -10,7 +10,7 @@ pub use heed;
 use heed::{Env, EnvOpenOptions};
 use rustix::io::Errno;
 
-use crate::file_system;
+use allhands_os::file_system;
 
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];

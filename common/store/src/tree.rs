@@ -23,7 +23,7 @@ use allhands_common::codec;
 use allhands_common::id::PackId;
 use serde::{Deserialize, Serialize};
 
-use crate::elf::Version;
+use allhands_os::elf::Version;
 
 /// Which files a tree has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

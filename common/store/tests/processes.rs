@@ -8,9 +8,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, Stdio};
 
-use allhands_store::cell::{Cell, Running};
+use allhands_os::cell::{Cell, Running};
+use allhands_os::priority::lower_group;
 use allhands_store::map::{FileRange, say_when_cut};
-use allhands_store::priority::lower_group;
 use rustix::process::{Pid, getpriority_process, setpriority_pgrp};
 
 /// Says to a test that it is the other process.

@@ -4,15 +4,16 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::support::{
-    DEADLINE, Down as Back, Up, authority, both_ends, chain, identity, serve_echo, soon,
-};
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::authority::Authority;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Dialler, Down, Event};
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
 use allhands_common::net::place::Place;
+
+use crate::support::{
+    DEADLINE, Down as Back, Up, authority, both_ends, chain, identity, serve_echo, soon,
+};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 /// How long one attempt takes at most.

@@ -4,9 +4,10 @@
 
 use std::time::Instant;
 
-use crate::support::*;
 use allhands_common::net::access::Role;
 use allhands_common::net::link::Link;
+
+use crate::support::*;
 use bytes::Bytes;
 
 async fn connected() -> (Link<Up, Down>, impl Sized) {

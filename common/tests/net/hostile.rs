@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use crate::support::raw::RawClient;
-use crate::support::*;
 use allhands_common::frame::{Header, Kind};
 use allhands_common::net::access::Role;
 use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
 use allhands_common::net::endpoint::{Endpoint, Expected};
 use allhands_common::net::link::LinkError;
+
+use crate::support::raw::RawClient;
+use crate::support::*;
 use bytes::Bytes;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;

@@ -5,11 +5,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use crate::support::*;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, IDENTITY_DAYS, Validity};
 use allhands_common::net::identity::{Identity, IdentityError, IdentityFiles};
+
+use crate::support::*;
 
 fn year() -> Validity {
     Validity::days(SystemTime::now(), IDENTITY_DAYS)

@@ -3,8 +3,6 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use crate::support::raw::RawClient;
-use crate::support::*;
 use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::cause::Cause;
@@ -13,6 +11,9 @@ use allhands_common::net::identity::{Identity, IdentityFiles};
 use allhands_common::net::issuing::Issuing;
 use allhands_common::net::join::{JoinError, JoinReply, JoinToken, Newcomer};
 use allhands_common::net::place::Place;
+
+use crate::support::raw::RawClient;
+use crate::support::*;
 use tokio::sync::mpsc;
 
 /// A coordinator that lets everybody join who asks, as whatever he wants to be.

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::support::*;
 use allhands_common::frame::{FrameError, Kind};
 use allhands_common::net::access::Role;
 use allhands_common::net::dial::Down as Failed;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::link::{Link, LinkError};
+
+use crate::support::*;
 use bytes::Bytes;
 
 const BULK_BYTES_MAX: usize = Kind::ClientToCoordinator.bulk_bytes_max() as usize;

@@ -3,8 +3,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::support::raw::{self, RawClient};
-use crate::support::*;
 use allhands_common::frame::{
     FrameError, HEADER_BYTES, Header, Kind, OLDEST_VERSION, PROTOCOL_VERSION,
 };
@@ -13,6 +11,9 @@ use allhands_common::net::cause::Cause;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
 use allhands_common::net::handshake::{OpenError, Refusal, open_link};
 use allhands_common::net::link::LinkError;
+
+use crate::support::raw::{self, RawClient};
+use crate::support::*;
 
 fn cause(error: &ConnectError) -> &Cause {
     match error {

@@ -150,7 +150,7 @@ pub fn runtime_builder() -> Builder {
 /// # Errors
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
-    runtime_builder().on_thread_start(allhands_store::priority::lower).build()
+    runtime_builder().on_thread_start(allhands_os::priority::lower).build()
 }
 
 impl Transfer {

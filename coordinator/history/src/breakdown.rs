@@ -329,7 +329,7 @@ mod tests {
     use allhands_common::wire::record::Moment;
 
     use super::*;
-    use crate::sample::{at, details, ran, run};
+    use crate::tests::{at, details, ran, run};
 
     fn percent(spans: Vec<Span>, events: Vec<(Moment, Event)>) -> Vec<(Cause, u32)> {
         percent_of(&run(Details { events, ..details(spans) }), &[])

@@ -53,7 +53,7 @@ mod tests {
     use allhands_common::execution::Dependency;
 
     use super::*;
-    use crate::sample::{details, ran, run};
+    use crate::tests::{details, ran, run};
 
     #[test]
     fn retry_adds_no_edge_to_the_task_graph() {

@@ -19,9 +19,9 @@ pub mod programs;
 pub mod progress;
 mod run;
 pub mod running;
-#[cfg(test)]
-mod sample;
 mod state;
+#[cfg(test)]
+mod tests;
 pub mod trace;
 pub mod tracks;
 pub mod words;

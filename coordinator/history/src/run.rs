@@ -322,7 +322,7 @@ mod tests {
     use allhands_common::id::Term;
 
     use super::*;
-    use crate::sample::{at, details, ran, run};
+    use crate::tests::{at, details, ran, run};
 
     #[test]
     fn history_of_a_retried_task_has_both_attempts() {

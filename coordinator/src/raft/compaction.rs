@@ -4,6 +4,8 @@
 use std::io;
 use std::time::Duration;
 
+use allhands_server::segments::Segments;
+
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
@@ -14,7 +16,6 @@ use super::log::LogStore;
 use super::machine::Machine;
 use super::snapshot::Snapshots;
 use super::types::TypeConfig;
-use allhands_server::segments::Segments;
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 

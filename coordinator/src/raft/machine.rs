@@ -12,6 +12,7 @@ use allhands_common::wire::members::Members;
 use allhands_server::log::{
     APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, Applied, CoreRequest, SnapshotImage,
 };
+use allhands_server::segments::{Check, Linked, Segments, read_linked};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -25,7 +26,6 @@ use super::types::{
     Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Written,
     leader_of, members_of,
 };
-use allhands_server::segments::{Check, Linked, Segments, read_linked};
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 

@@ -4,6 +4,7 @@
 //! `bulk`, in the order of their heads, and are never decoded on the way.
 
 use allhands_common::id::{ClusterId, SegmentId};
+use allhands_server::segments::SegmentHead;
 use bytes::Bytes;
 use openraft::raft::{
     StreamAppendError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -13,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::types::{
     ENTRY_BYTES_MAX, Entry, LogId, Membership, NodeId, Payload, Proposal, TypeConfig, Vote,
 };
-use allhands_server::segments::SegmentHead;
 
 /// Bulk of one message: one entry, snapshot part or segment of the longest kind, or several smaller.
 pub const BULK_BYTES_MAX: usize = ENTRY_BYTES_MAX + 4096;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use allhands_common::id::CoordinatorId;
 use allhands_common::wire::members::Members;
 use allhands_server::log::{CoreRequest, Leader, Leadership};
+use allhands_server::segments::Segments;
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{
@@ -47,7 +48,6 @@ use super::types::{
     ENTRY_BYTES_MAX, LogId, Member, Membership, NodeId, Proposal, TypeConfig, leader_id_of,
     members_of,
 };
-use allhands_server::segments::Segments;
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 type RaftState = openraft::RaftState<TypeConfig>;

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use allhands_server::segments::{Check, SegmentHead, Segments};
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
@@ -18,7 +19,6 @@ use super::machine::Machine;
 use super::message::{MISSING_SEGMENTS_MAX, PeerReply, Refusal, malformed};
 use super::snapshot::{SnapshotFile, SnapshotHandle, Snapshots};
 use super::types::{NodeId, TypeConfig, Vote};
-use allhands_server::segments::{Check, SegmentHead, Segments};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 

@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use allhands_common::id::SegmentId;
+use allhands_server::segments::{ReadError, SegmentHead, SegmentPlace, read_linked};
 use bytes::Bytes;
 use openraft::StorageError;
 use openraft::errors::{NetworkError, StreamingError};
@@ -20,7 +21,6 @@ use super::network::{Peer, rpc_error, unexpected};
 use super::snapshot::{SnapshotFile, SnapshotHandle};
 use super::transport::{PeerTransport, TrafficClass};
 use super::types::{ENTRY_BYTES_MAX, TypeConfig, Vote};
-use allhands_server::segments::{ReadError, SegmentHead, SegmentPlace, read_linked};
 
 /// State file bytes in one message, and segment bytes unless a single one is longer.
 const PART_BYTES: usize = ENTRY_BYTES_MAX;

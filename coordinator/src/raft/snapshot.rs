@@ -22,9 +22,10 @@ use bytes::Bytes;
 
 pub use format::{SnapshotFile, write_state_file};
 
+use allhands_server::segments::SegmentPlace;
+
 use super::config::Durability;
 use super::types::SnapshotMeta;
-use allhands_server::segments::SegmentPlace;
 
 const KEPT: usize = 2;
 const STATE: &str = "state";

@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::bad_disk::BadDisk;
-use crate::support::{CLUSTER, Cluster, hang, member, outcome};
 use allhands_common::chain::chain;
 use allhands_common::id::{ClusterId, SegmentId};
 use allhands_coordinator::raft::config::Compaction;
 use allhands_coordinator::raft::error::{MembershipError, ProposeError, ReadIndexError};
 use allhands_coordinator::raft::message::{PeerCall, PeerReply, PeerRequest, Refusal};
 use allhands_coordinator::raft::types::ENTRY_BYTES_MAX;
+
+use crate::bad_disk::BadDisk;
+use crate::support::{CLUSTER, Cluster, hang, member, outcome};
 use bytes::Bytes;
 
 /// Snapshots after few entries.

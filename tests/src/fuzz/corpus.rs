@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use allhands_common::blob::Manifest;
 use allhands_common::bulk::Carries;
 use allhands_common::frame::{Header, Kind};
+use allhands_simulator::talk::{Sent, Talk};
 
 use super::{KINDS, files, is_message, joining, log, values, write};
-use crate::sim;
-use crate::talk::{Sent, Talk};
 
 /// Simulated clusters.
 const SEEDS: u64 = 20;
@@ -40,7 +39,7 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
         corpus.into_iter().for_each(|bytes| add(name, bytes));
     }
     for seed in 0..SEEDS {
-        let mut outcome = sim::run(seed, true);
+        let mut outcome = allhands_simulator::run(seed, true);
         outcome.talk.truncate(TALK_BYTES_MAX);
         for received in Talk::read(&outcome.talk) {
             let (kind, head, segments) = match received {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use allhands_common::bulk::{self, Carries};
 use allhands_common::net::channel::Channel;
 use allhands_server::cache;
+use allhands_simulator::talk::{Sent, Talk};
 use bytes::Bytes;
 use tokio::task::{LocalSet, spawn_local, yield_now};
 
 use super::{directory, runtime};
-use crate::talk::{Sent, Talk};
 
 /// Messages that are taken from one input.
 const MESSAGES_MAX: usize = 1024;

@@ -1,6 +1,6 @@
 //! Bytes that are almost right.
 
-use crate::sim::rng::Rng;
+use allhands_simulator::rng::Rng;
 
 /// One of `corpus`, with up to eight changes.
 pub fn spoil(seed: u64, corpus: &[&Vec<u8>]) -> Vec<u8> {

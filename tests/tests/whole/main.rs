@@ -1,8 +1,7 @@
-//! Tests of the product as a whole: simulated and real clusters, damaged bytes, and rules of the repository.
+//! Tests of the product as a whole: clusters in chaos, damaged bytes, and rules of the repository.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod chaos;
 mod fuzz;
 mod modules;
 mod promises;
-mod sim;

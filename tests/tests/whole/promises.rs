@@ -26,14 +26,14 @@ fn checker_finds_mistakes_in_the_promises_page() {
 |---|---|
 | right | `checker_finds_mistakes_in_the_promises_page`; chaos `storm` |
 | a helper | `tests/tests/whole/promises.rs`: `is_test` |
-| elsewhere | `tests/tests/whole/sim.rs`: `checker_finds_mistakes_in_the_promises_page` |
+| elsewhere | `tests/tests/whole/fuzz.rs`: `checker_finds_mistakes_in_the_promises_page` |
 | no such fault | `tests/tests/whole/promises.rs`: `checker_finds_mistakes_in_the_promises_page`; chaos `calm` |
 | a file alone | `tests/tests/whole/promises.rs` |";
     let expected = [
         "line 1: there is no tests/gone.rs",
         "line 6: `is_test` is no test of tests/tests/whole/promises.rs, and no fault",
         "line 6: it names no test",
-        "line 7: `checker_finds_mistakes_in_the_promises_page` is no test of tests/tests/whole/sim.rs, and no fault",
+        "line 7: `checker_finds_mistakes_in_the_promises_page` is no test of tests/tests/whole/fuzz.rs, and no fault",
         "line 7: it names no test",
         "line 8: `calm` is no test of tests/tests/whole/promises.rs, and no fault",
         "line 9: it names no test",

@@ -15,7 +15,7 @@ use allhands_common::limit::RANGE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{Begun, FromExecutor, Outcomes, Part};
-use allhands_store::own_threads;
+use allhands_os::own_threads;
 
 use crate::link::Writer;
 use crate::watch;

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::thread;
 
-use allhands_store::own_threads;
+use allhands_os::own_threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The runtime of the background thread, which lives as long as the process.

@@ -19,7 +19,7 @@ use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::settings::INITIALIZER;
-use allhands_store::hex;
+use allhands_os::hex;
 use bytes::Bytes;
 
 use crate::program::{self, CallStatus, Codec};

@@ -41,7 +41,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::wire::executor::{BROKEN, REFUSES, SOCKET_VARIABLE};
-use allhands_store::{command_line, open_files, stack};
+use allhands_os::{command_line, open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
 use program::Program;

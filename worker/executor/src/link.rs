@@ -12,8 +12,8 @@ use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, ISOLATION_VERSION, OLDEST_VERSION, RESERVE_VERSION, ToExecutor,
     VERSION, read_frame, read_header, write_frame,
 };
-use allhands_store::cell::{Cell, SLOTS};
-use allhands_store::passing;
+use allhands_os::cell::{Cell, SLOTS};
+use allhands_os::passing;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::net::sockopt::set_socket_send_buffer_size;

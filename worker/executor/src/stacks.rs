@@ -1,12 +1,12 @@
-//! Lets the worker see the stacks of running tasks: see [`allhands_store::stack`].
+//! Lets the worker see the stacks of running tasks: see [`allhands_os::stack`].
 
 use std::backtrace::Backtrace;
 use std::fs::File;
 use std::os::fd::RawFd;
 use std::path::Path;
 
-use allhands_store::cell::Cell;
-use allhands_store::stack::{self, Describe};
+use allhands_os::cell::Cell;
+use allhands_os::stack::{self, Describe};
 use rustix::process::Pid;
 
 use crate::panics;
@@ -27,7 +27,7 @@ pub(crate) fn enter(cell: &Cell, lane: u32, thread: impl FnOnce() -> Pid) {
 pub(crate) fn describe() -> String {
     let frames = panics::frames(&Backtrace::force_capture().to_string());
     let handler = frames.iter().rposition(|frame| {
-        frame.contains("allhands_store::stack") || frame.contains("store/src/stack.rs")
+        frame.contains("allhands_os::stack") || frame.contains("store/src/stack.rs")
     });
     // The frame after the handler's is the kernel's way back.
     panics::of_user(frames.iter().skip(handler.map_or(0, |at| at + 2)))

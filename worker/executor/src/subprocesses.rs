@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use allhands_store::{children, machine};
+use allhands_os::{children, machine};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Reading the count of kills takes up to this long.

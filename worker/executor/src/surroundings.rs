@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 
 use allhands_common::settings::{FILES_TREE, root_variable};
 use allhands_common::wire::note::{ECHO, Level, Line};
-use allhands_store::moment::{self, Moment};
-use allhands_store::{command_line, hex};
+use allhands_os::moment::{self, Moment};
+use allhands_os::{command_line, hex};
 use log::{LevelFilter, Log, Metadata, Record};
 use rustix::process::{Resource, getrlimit};
 

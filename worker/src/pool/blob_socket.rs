@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use allhands_agent::ExecutorEvent;
 use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
@@ -23,10 +24,9 @@ use allhands_common::wire::executor::{
     BLOB_REQUEST_BYTES_MAX, BlobRequest, CROWDED, Reply, WRITERS_MAX,
 };
 use allhands_common::wire::history::Observation;
-use allhands_scheduler::ExecutorEvent;
-use allhands_store::cell::LANES_MAX;
+use allhands_os::cell::LANES_MAX;
+use allhands_os::passing;
 use allhands_store::map::FileRange;
-use allhands_store::passing;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use allhands_agent::Spawn;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
-use allhands_store::{moment, open_files, spool};
+use allhands_os::{moment, open_files};
+use allhands_store::spool;
 
 use super::{PoolConfig, gpus};
 use crate::helper;
 use crate::users::{NOBODY, Users};
-use allhands_scheduler::Spawn;
 
 /// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
 /// start a thread per core.

@@ -5,25 +5,27 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
+use allhands_agent::{Load, Share, Spawn};
 use allhands_common::bulk::Bulk;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
+use allhands_common::limit::PIECES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::settings::pieces_max;
 use allhands_common::wire::executor::{self, Begun, ToExecutor};
-use allhands_store::cell::CellError;
+use allhands_os::cell::CellError;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use super::blob_socket::LentFiles;
 use super::outbox::Outbox;
-use allhands_scheduler::{Load, PIECES_MAX, Share, Spawn, pieces_max};
 
 /// The shared state of one executor.
 #[derive(Debug)]
 pub(super) struct ExecutorHandle {
     pub(super) executor: ExecutorId,
-    pub(super) cell: allhands_store::cell::Cell,
+    pub(super) cell: allhands_os::cell::Cell,
     pub(super) lanes: u32,
     pub(super) outbox: Outbox,
     /// The process id while the executor lives. It is also the id of its process group.
@@ -84,8 +86,8 @@ pub(super) enum KillReason {
 impl ExecutorHandle {
     pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
         let cell = match pieces_max(&spawn.env, spawn.threads.into()) {
-            PIECES_MAX => allhands_store::cell::Cell::create()?,
-            _ => allhands_store::cell::Cell::create_wide()?,
+            PIECES_MAX => allhands_os::cell::Cell::create()?,
+            _ => allhands_os::cell::Cell::create_wide()?,
         };
         let lanes = u32::from(spawn.threads).clamp(1, cell.lanes_max());
         Ok(Self {

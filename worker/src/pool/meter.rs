@@ -8,9 +8,9 @@ mod process;
 
 use std::time::Duration;
 
-use allhands_scheduler::{ExecutorSample, Sample};
-use allhands_store::machine::Gauge;
-use allhands_store::priority;
+use allhands_agent::{ExecutorSample, Sample};
+use allhands_os::machine::Gauge;
+use allhands_os::priority;
 use rustix::process::Pid;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;

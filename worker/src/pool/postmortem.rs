@@ -7,7 +7,7 @@ use std::process::ExitStatus;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::wire::executor::{BROKEN, Begun, REFUSES};
-use allhands_store::machine;
+use allhands_os::machine;
 use rustix::process::Signal;
 
 use super::handle::{ExecutorHandle, KillReason, StartedTask};

@@ -7,7 +7,7 @@ use std::io;
 use std::process::{Child, Command};
 use std::sync::mpsc;
 
-use allhands_store::priority;
+use allhands_os::priority;
 use tokio::sync::oneshot;
 
 use super::Launch;

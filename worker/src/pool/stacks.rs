@@ -1,4 +1,4 @@
-//! Takes the stacks of an executor's running tasks: see [`allhands_store::stack`].
+//! Takes the stacks of an executor's running tasks: see [`allhands_os::stack`].
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -6,10 +6,10 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
+use allhands_agent::ExecutorEvent;
 use allhands_common::wire::executor::Begun;
 use allhands_common::wire::usage::STACK_BYTES_MAX;
-use allhands_scheduler::ExecutorEvent;
-use allhands_store::stack::{self, BEGUN, ENDED, LAST_LOOK, LOOK};
+use allhands_os::stack::{self, BEGUN, ENDED, LAST_LOOK, LOOK};
 use tokio::time::{Instant, sleep};
 
 use super::handle::ExecutorHandle;

@@ -13,13 +13,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_agent::{ExecutorEvent, Spawn};
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor, VERSION, write_frame};
 use allhands_common::wire::note::Note;
-use allhands_scheduler::{ExecutorEvent, Spawn};
-use allhands_store::cell::monotonic_us;
+use allhands_os::cell::monotonic_us;
+use allhands_os::{machine, open_files, passing, stack};
 use allhands_store::scratch::Directory;
-use allhands_store::{machine, open_files, passing, stack};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;

@@ -17,9 +17,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use allhands_agent::Spawn;
 use allhands_common::id::ExecutorId;
-use allhands_scheduler::Spawn;
-use allhands_store::passing;
+use allhands_os::passing;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;

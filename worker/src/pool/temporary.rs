@@ -10,8 +10,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use allhands_agent::Spawn;
 use allhands_common::id::JobId;
-use allhands_scheduler::Spawn;
 use allhands_store::scratch::Directory;
 use rustix::process::geteuid;
 

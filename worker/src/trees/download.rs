@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_agent::Spawn;
 use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, PackId, TreeId};
 use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
 use allhands_common::wire::worker::FromWorker;
-use allhands_scheduler::Spawn;
 use allhands_store::blobs::Claim;
 use allhands_store::tree::shelf::{Item, Key};
 use allhands_store::tree::{ListedPack, Listing, digest, pack};

@@ -4,15 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant as Clock};
 
+use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent, Share};
 use allhands_common::id::{AttemptId, BootId, ExecutorId, WorkerId};
 use allhands_common::limit::RANGE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
-use allhands_scheduler::{
-    Agent, AgentAction, AgentConfig, AgentEvent, Event, ExecutorEvent, Share,
-};
+use allhands_scheduler::Event;
 
 use super::leader::{EmptySegments, Leader, TERM, World, platform};
 use crate::Arguments;

@@ -18,7 +18,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId, WorkerId};
 use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable};
 use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
-use allhands_store::machine;
+use allhands_os::machine;
 use allhands_store::tree::{pack, stamp};
 
 use super::DataPlane;

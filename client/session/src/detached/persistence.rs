@@ -11,7 +11,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::wire::client::{PersistRequest, Placement};
-use allhands_scheduler::client::{Event, Purpose};
+use allhands_protocol::{Event, Purpose};
 
 use super::{Session, Unknown};
 

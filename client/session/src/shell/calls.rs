@@ -9,15 +9,17 @@ use std::sync::Arc;
 use allhands_calls::outbox::{Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::writer::Cut;
+use allhands_common::end::End;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
-use allhands_scheduler::client::{Again, End, Event, Purpose};
+use allhands_protocol::{Again, Event, Purpose};
 use bytes::Bytes;
 
 use super::{Opened, Shell};
+use crate::append::append;
 use crate::notice::notice;
 
 /// A batch of a part.
@@ -138,7 +140,7 @@ impl Shell {
             && let Some(Opened::Call(call)) = self.batches.get_mut(&batch)
         {
             taken.segments.iter().for_each(|cut| call.append(cut));
-            self.events.extend(taken.segments.into_iter().map(|cut| cut.append_to(batch)));
+            self.events.extend(taken.segments.into_iter().map(|cut| append(batch, cut)));
             if taken.sealed {
                 call.next = None;
                 self.events.push(Event::Seal { batch });

@@ -7,7 +7,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::BatchId;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
-use allhands_scheduler::client::{Event, WorkerEvent, WorkerLink};
+use allhands_protocol::{Event, WorkerEvent, WorkerLink};
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 

@@ -18,12 +18,13 @@ use allhands_calls::outcomes::result_of;
 use allhands_common::blob::Content;
 use allhands_common::chain::chain;
 use allhands_common::codec;
+use allhands_common::end::End;
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
 use allhands_common::names::Names;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
-use allhands_scheduler::client::{End, Event};
+use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::{Opened, Shell};

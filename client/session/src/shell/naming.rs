@@ -13,7 +13,7 @@ use allhands_common::names::Names;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::wire::client::Keep;
-use allhands_scheduler::client::Event;
+use allhands_protocol::Event;
 
 use super::{Opened, Shell};
 use crate::lineage::Lineage;

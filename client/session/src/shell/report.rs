@@ -9,7 +9,7 @@ use allhands_common::wire::client::FromClient;
 use allhands_common::wire::history::TEXT_BYTES_MAX;
 use allhands_common::wire::report::{Exit, REPORTS_VERSION};
 use allhands_common::wire::tree::FromProgram;
-use allhands_scheduler::client::Peer;
+use allhands_protocol::Peer;
 
 use super::Shell;
 

@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering;
 
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::blob::BlobRef;
+use allhands_common::end::End;
 use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
-use allhands_scheduler::client::{End, Event};
+use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::lineage::Requester;

@@ -9,12 +9,13 @@ use allhands_calls::outbox::{Destination, Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::submission::Submission;
 use allhands_calls::writer::Cut;
+use allhands_common::end::End;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentError};
 use allhands_common::time::Instant;
-use allhands_scheduler::client::{End, Event};
+use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::calls::Call;

@@ -10,12 +10,12 @@ use allhands_calls::outbox::Called;
 use allhands_calls::outcomes::named;
 use allhands_calls::promise::named::NamedExecution;
 use allhands_calls::promise::{Outcome, Promise, Settled, error_text_of};
+use allhands_common::end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{SAME, Segment, is_value};
-use allhands_scheduler::client::End;
 use bytes::Bytes;
 
 use super::unobserved::{Unobserved, root_of};

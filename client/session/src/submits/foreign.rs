@@ -9,8 +9,9 @@ use allhands_calls::outcomes::Fetched;
 use allhands_calls::promise::{Long, Outcome, Promise, Settled, outcome_of};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
+use allhands_common::end::End;
 use allhands_common::execution::{Awaited, Given};
-use allhands_scheduler::client::{End, Event};
+use allhands_protocol::Event;
 
 use crate::Session;
 use crate::data::Data;

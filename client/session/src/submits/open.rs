@@ -11,12 +11,13 @@ use allhands_calls::writer::Writer;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::time::Instant;
-use allhands_scheduler::client::Event;
+use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::Table;
 use super::batch::Submitted;
 use crate::Session;
+use crate::append::append;
 
 /// Most open batches, one per key in current use.
 pub(super) const OPEN_MAX: usize = 16;
@@ -139,7 +140,7 @@ impl Table {
         if let Some(batch) = self.batches.get_mut(&open.id) {
             batch.arguments.push(cut.tasks, cut.segment.clone(), cut.stored);
         }
-        self.events.push(cut.append_to(open.id));
+        self.events.push(append(open.id, cut));
     }
 
     fn seal(&mut self, at: usize) {

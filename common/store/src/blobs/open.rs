@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use allhands_common::blob::BlobId;
 use allhands_common::id::ClusterId;
+use allhands_os::lock;
 
 use super::body::ChunkState;
 use super::entry::{self, Entry};
@@ -21,7 +22,6 @@ use super::index::Index;
 use super::layout::{self, BlobFile, Layout};
 use super::{Shared, Store, WhenFull};
 use crate::disk::{Access, Disk};
-use crate::lock;
 
 /// The first bytes of a store's stamp; the cluster's id follows.
 const MAGIC: [u8; 8] = *b"AHSTORE1";

@@ -8,12 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use allhands_os::file_system;
+
 use rustix::process::{Resource, getrlimit};
 
 use super::FileInPlace;
 use crate::disk::DiskFile;
 use crate::scratch::{self, Directory};
-use crate::{file_system, map, threads};
+use crate::{map, threads};
 
 /// What a thread copies at a time: whole huge pages.
 const PIECE_BYTES: usize = 8 << 20;

@@ -5,7 +5,8 @@ use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use crate::elf::{self, Needs};
+use allhands_os::elf::{self, Needs};
+
 use crate::map;
 
 /// Libraries that have to be the worker's own: glibc's, and those that belong to a driver.

@@ -11,9 +11,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use allhands_common::id::TreeId;
+use allhands_os::file_system;
 
 use super::Selection;
-use crate::file_system;
 
 /// Most roots in a stamp, which goes with each batch. A worker compares a tree with more by its listing.
 const ROOTS_MAX: usize = 64;

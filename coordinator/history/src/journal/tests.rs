@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::*;
-use crate::sample::{details, ran};
+use crate::tests::{details, ran};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 86_400_000;

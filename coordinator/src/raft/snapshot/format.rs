@@ -9,6 +9,7 @@
 
 use std::io::{self, BufWriter, Write};
 
+use allhands_server::segments::{SegmentHead, SegmentPlace};
 use bytes::Bytes;
 
 use allhands_common::id::SegmentId;
@@ -16,7 +17,6 @@ use allhands_common::id::SegmentId;
 use crate::raft::bytes_in::BytesIn;
 use crate::raft::layout;
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
-use allhands_server::segments::{SegmentHead, SegmentPlace};
 
 const MAGIC: &[u8] = b"AHSNAP01";
 const DIGEST_BYTES: usize = 32;

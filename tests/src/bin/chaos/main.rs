@@ -17,9 +17,6 @@ mod host;
 mod ioctl;
 mod plan;
 mod program;
-#[path = "../../sim/rng.rs"]
-#[expect(dead_code, reason = "the simulator uses the rest")]
-mod rng;
 mod wait;
 mod wire;
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::rng::Rng;
+use allhands_simulator::rng::Rng;
 
 /// What happens to a fault's target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,8 +7,9 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use allhands_simulator::rng::Rng;
+
 use crate::ioctl;
-use crate::rng::Rng;
 
 /// A host's index.
 pub(crate) type HostId = usize;

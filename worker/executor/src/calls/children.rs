@@ -16,13 +16,13 @@ use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, DEPENDENCY_BYTES};
 use allhands_common::codec;
+use allhands_common::end::End;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
-use allhands_scheduler::client::End;
 use bytes::Bytes;
 
 use crate::tasks::{self, Awaiting, Called};

@@ -15,7 +15,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use allhands_store::cell::LANES_BEYOND;
+use allhands_os::cell::LANES_BEYOND;
 
 use super::futures::FutureTask;
 use super::load::{Load, LoadExit};

@@ -170,7 +170,7 @@ fn start(executor: &Arc<Executor>) -> io::Result<Thread> {
         executor.notes.flush(&executor);
     };
     let thread = std::thread::Builder::new().name("allhands-notes".into());
-    Ok(allhands_store::own_threads::spawn(thread.stack_size(256 << 10), send)?.thread().clone())
+    Ok(allhands_os::own_threads::spawn(thread.stack_size(256 << 10), send)?.thread().clone())
 }
 
 #[cfg(test)]

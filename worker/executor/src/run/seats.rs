@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::wire::executor::{Begun, FromExecutor};
-use allhands_store::asleep::Asleep;
-use allhands_store::cell::{Running, SLOTS, monotonic_us};
-use allhands_store::own_threads;
+use allhands_os::asleep::Asleep;
+use allhands_os::cell::{Running, SLOTS, monotonic_us};
+use allhands_os::own_threads;
 use rustix::process::Pid;
 use rustix::thread::gettid;
 

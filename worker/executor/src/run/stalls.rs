@@ -12,8 +12,8 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use allhands_common::wire::executor::Begun;
-use allhands_store::asleep::{self, Asleep};
-use allhands_store::own_threads;
+use allhands_os::asleep::{self, Asleep};
+use allhands_os::own_threads;
 
 use super::seats::Seat;
 use super::threads::Executor;

@@ -19,8 +19,8 @@ use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::executor::{Begun, FromExecutor};
 use allhands_common::wire::note::{Level, Line, PRINTED};
-use allhands_store::cell::{Running, monotonic_us};
-use allhands_store::own_threads;
+use allhands_os::cell::{Running, monotonic_us};
+use allhands_os::own_threads;
 use calls::CALLS_MAX;
 
 use super::lanes::ActiveLoad;

@@ -15,8 +15,8 @@ use std::thread::{self, JoinHandle, ThreadId};
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
-use allhands_store::cell::Cell;
-use allhands_store::{futexes, own_threads};
+use allhands_os::cell::Cell;
+use allhands_os::{futexes, own_threads};
 use rustix::process::Pid;
 
 use super::futures::FutureTask;

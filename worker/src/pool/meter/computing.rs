@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use allhands_agent::ExecutorSample;
 use allhands_common::id::ExecutorId;
-use allhands_scheduler::ExecutorSample;
 use tokio::time::Instant;
 
 /// An executor computes once it has used this much processor time within [`WINDOW`]. That is half a percent of a core, because it

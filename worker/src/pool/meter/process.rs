@@ -37,7 +37,7 @@ pub(super) fn private_bytes(process: i32) -> Option<u64> {
 /// Like [`private_bytes`], with pages divided among the forks that share them. The kernel walks all pages for it.
 pub(super) fn share_bytes(process: i32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{process}/smaps_rollup")).ok()?;
-    Some(allhands_store::machine::field(&text, "Pss_Anon:")? << 10)
+    Some(allhands_os::machine::field(&text, "Pss_Anon:")? << 10)
 }
 
 #[cfg(test)]

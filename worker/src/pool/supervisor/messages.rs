@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use allhands_agent::ExecutorEvent;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
@@ -13,7 +14,6 @@ use allhands_common::wire::executor::{
 use allhands_common::wire::history::{Observation, kept};
 use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
 use allhands_common::wire::worker::ChildCall;
-use allhands_scheduler::ExecutorEvent;
 
 use super::{Supervisor, send_notes};
 use crate::pool::handle::StartedTask;

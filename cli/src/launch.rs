@@ -1,0 +1,14 @@
+//! The commands that start the daemons of a cluster.
+//!
+//! * [`dev`] starts them on this machine.
+//! * [`up`] starts a [`host`] on each of several machines, over SSH or in a [`slurm`] allocation.
+//! * [`scale`] starts workers while tasks wait.
+//! * `dev` and `host` keep theirs running with a [`supervisor`], and each daemon ends with its parent by a [`tether`].
+
+pub(crate) mod dev;
+pub(crate) mod host;
+pub(crate) mod scale;
+pub(crate) mod slurm;
+pub(crate) mod supervisor;
+pub(crate) mod tether;
+pub(crate) mod up;

@@ -1,0 +1,116 @@
+//! `allhands dev`: a whole cluster on this machine, with one process per coordinator and worker.
+//!
+//! [`dev_dir`] is the directory that persists between runs; a [`Supervisor`] owns the processes of this run. They end with this
+//! process, however it ends. A process that exits earlier is not restarted.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::time::Duration;
+
+use allhands_common::id::CoordinatorId;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::place::{self, ADMIN};
+use allhands_common::wire::admin::{Answer, Question};
+use anyhow::{Context, bail, ensure};
+use tokio::runtime::Builder;
+use tokio::time::{Instant, sleep};
+
+use crate::args::Dev;
+use crate::invocation::Invocation;
+use crate::launch::supervisor::Supervisor;
+use crate::operator::Operator;
+use crate::{output, shutdown};
+
+mod dev_dir;
+
+use dev_dir::DevDir;
+
+/// How long the cluster may take until a leader is elected and the workers are registered.
+const READY_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The polling interval while waiting for the workers.
+const POLL: Duration = Duration::from_millis(50);
+
+/// Runs on the main thread only, because children are killed when the thread that started them ends.
+pub(crate) fn run(command: &Dev, invocation: &Invocation) -> anyhow::Result<()> {
+    command.tether.tie()?;
+    Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let shutdown = shutdown::on_signals()?;
+        let dev_dir = DevDir::open(command)?;
+        let mut supervisor = Supervisor::new(invocation.clone())?;
+        let served = serve(&dev_dir, &mut supervisor, shutdown).await;
+        supervisor.end().await;
+        dev_dir.leave();
+        served
+    })
+}
+
+async fn serve(
+    dev_dir: &DevDir,
+    supervisor: &mut Supervisor,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    for daemon in dev_dir.daemons() {
+        supervisor.start(daemon)?;
+    }
+    dev_dir.publish(supervisor)?;
+    let mut shutdown = std::pin::pin!(shutdown);
+    let leader = tokio::select! {
+        () = &mut shutdown => return Ok(()),
+        ready = ready(dev_dir, supervisor) => ready?,
+    };
+    for process in supervisor.processes() {
+        output::say(process);
+    }
+    dev_dir.links().for_each(output::say);
+    output::say(format_args!(
+        "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
+    ));
+    output::line(format_args!("export ALLHANDS_CLUSTER={}", output::quoted(dev_dir.dir())))?;
+    loop {
+        tokio::select! {
+            () = &mut shutdown => return Ok(()),
+            ended = supervisor.next_end() => output::say(ended),
+        }
+    }
+}
+
+async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
+    let identity = Identity::load(&dev_dir.dir().join(ADMIN))
+        .context("cannot load the identity (certificate and key)")?;
+    let coordinators = place::resolve(&dev_dir.addresses().join(","))?;
+    let operator = Operator::new(identity, coordinators, READY_DEADLINE)?;
+    let names: BTreeSet<String> = dev_dir.worker_names().collect();
+    let leader = tokio::select! {
+        up = up(&operator, &names) => {
+            up.with_context(|| format!("the cluster is not ready; see {}", dev_dir.logs().display()))?
+        }
+        ended = supervisor.next_end() => bail!("{ended}\n{}", ended.log_tail()),
+    };
+    operator.close().await;
+    Ok(leader)
+}
+
+/// Waits for a leader that knows all `workers`.
+async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<CoordinatorId> {
+    let deadline = Instant::now() + READY_DEADLINE;
+    loop {
+        if let Answer::Status(status) = operator.ask(&Question::Status).await? {
+            let there = status.workers.into_iter().filter(|worker| worker.present);
+            let there: BTreeSet<String> = there.map(|worker| worker.name).collect();
+            let missing: Vec<&str> = workers.difference(&there).map(String::as_str).collect();
+            if missing.is_empty() {
+                return Ok(status.leader);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "coordinator {} is the leader, but after {} s these workers have not connected to \
+                 it: {}",
+                status.leader,
+                READY_DEADLINE.as_secs(),
+                missing.join(" and ")
+            );
+        }
+        sleep(POLL).await;
+    }
+}

@@ -1,0 +1,217 @@
+//! The directory of a cluster for development.
+//!
+//! ```text
+//! DIR/ca.* cluster-id cluster NAME/   as `allhands init` makes them
+//! DIR/dev.json          addresses of the coordinators, number of workers: kept from run to run
+//! DIR/dev.lock          locked while `allhands dev` runs there
+//! DIR/processes.json    the processes of this run, with their commands
+//! DIR/data/NAME/        data directories
+//! DIR/logs/NAME.log     what the processes say, run after run
+//! ```
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+
+use allhands_common::net::authority::IDENTITY_DAYS;
+use allhands_os::machine;
+use anyhow::{Context, bail, ensure};
+use serde::{Deserialize, Serialize};
+
+use crate::args::{Dev, DurabilityName};
+use crate::directory;
+use crate::init::{Issuer, coordinator_name, is_vacant, names, worker_name, write_addresses};
+use crate::launch::supervisor::{Daemon, Role, Supervisor};
+use crate::ports::{self, Claim};
+
+const COORDINATORS: u32 = 3;
+const WORKERS: u32 = 2;
+
+/// The content of `dev.json`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    coordinators: Vec<SocketAddr>,
+    workers: u32,
+}
+
+/// The directory of a dev cluster, locked while this value lives.
+#[derive(Debug)]
+pub(crate) struct DevDir {
+    dir: PathBuf,
+    saved: Saved,
+    slots: u32,
+    apart: bool,
+    durability: DurabilityName,
+    /// The coordinators that serve HTTP.
+    http: Vec<SocketAddr>,
+    /// Whether their metrics were asked for.
+    metrics: bool,
+    _lock: File,
+    _claims: Vec<Claim>,
+}
+
+impl DevDir {
+    /// Creates the directory, or reopens the cluster in it.
+    pub(crate) fn open(command: &Dev) -> anyhow::Result<Self> {
+        let file = command.dir.join("dev.json");
+        let is_new = !file.exists();
+        ensure!(
+            !is_new || is_vacant(&command.dir)?,
+            "{} is not empty and has no cluster created by `allhands dev`: give a new directory",
+            command.dir.display()
+        );
+        directory::make(&command.dir, directory::PRIVATE)?;
+        let dir = command
+            .dir
+            .canonicalize()
+            .context("cannot resolve the path of the cluster's directory")?;
+        let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
+        let (mut saved, claims) = if is_new {
+            let ports = ports::free(
+                Ipv4Addr::LOCALHOST.into(),
+                command.coordinators.unwrap_or(COORDINATORS),
+            )?;
+            let (coordinators, claims) = ports.into_iter().unzip();
+            Issuer::create(&dir, IDENTITY_DAYS)?;
+            (Saved { coordinators, workers: WORKERS }, claims)
+        } else {
+            let text =
+                fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
+            let saved: Saved = serde_json::from_slice(&text)
+                .with_context(|| format!("{} is damaged", file.display()))?;
+            // If a port is taken, its coordinator reports that.
+            let ports = saved.coordinators.iter().map(SocketAddr::port);
+            let claims = ports.filter_map(Claim::on).collect();
+            (saved, claims)
+        };
+        let coordinators = u32::try_from(saved.coordinators.len())?;
+        if let Some(asked) = command.coordinators.filter(|asked| *asked != coordinators) {
+            let noun = if coordinators == 1 { "coordinator" } else { "coordinators" };
+            bail!(
+                "{} has a cluster of {coordinators} {noun}, not {asked}: omit \
+                 --coordinators, or give a new directory",
+                dir.display()
+            );
+        }
+        saved.workers = command.workers.unwrap_or(saved.workers);
+        Issuer::load(&dir, IDENTITY_DAYS)?.complete(names(coordinators, saved.workers))?;
+        write_addresses(
+            &dir,
+            &saved.coordinators.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        )?;
+        for inner in ["data", "logs"] {
+            directory::make(&dir.join(inner), directory::PRIVATE)?;
+        }
+        write_json(&file, &saved)?;
+        let share = machine::cores() / saved.workers.max(1);
+        let mut http = saved.coordinators.clone();
+        http.retain(|address| command.http || TcpListener::bind(address).is_ok());
+        Ok(Self {
+            dir,
+            slots: command.slots.unwrap_or(share).max(1),
+            apart: command.apart,
+            saved,
+            durability: command.durability,
+            http,
+            metrics: command.http,
+            _lock: lock,
+            _claims: claims,
+        })
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(crate) fn logs(&self) -> PathBuf {
+        self.dir.join("logs")
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.saved.coordinators.iter().map(ToString::to_string).collect()
+    }
+
+    /// Where metrics and the dashboard are served, a line each.
+    pub(crate) fn links(&self) -> impl Iterator<Item = String> {
+        let metrics = self.http.iter().filter(|_| self.metrics);
+        let dashboard = self.http.first().map(|address| format!("dashboard: http://{address}"));
+        metrics.map(|address| format!("http://{address}/metrics")).chain(dashboard)
+    }
+
+    pub(crate) fn worker_names(&self) -> impl Iterator<Item = String> + use<> {
+        (1..=self.saved.workers).map(worker_name)
+    }
+
+    /// The processes to start, coordinators first.
+    pub(crate) fn daemons(&self) -> Vec<Daemon> {
+        let numbered = || (1u32..).zip(&self.saved.coordinators);
+        let members: Vec<String> = numbered().map(|(id, at)| format!("{id}={at}")).collect();
+        let coordinators = numbered().map(|(id, address)| {
+            let mut daemon = self.daemon(
+                Role::Coordinator,
+                coordinator_name(id),
+                [
+                    ("--id", id.to_string()),
+                    ("--listen", address.to_string()),
+                    ("--members", members.join(",")),
+                    ("--durability", self.durability.as_str().into()),
+                    // The next port may be another coordinator's.
+                    ("--data-listen", SocketAddr::new(address.ip(), 0).to_string()),
+                ],
+            );
+            if self.http.contains(address) {
+                daemon.arguments.extend(["--http".into(), address.to_string().into()]);
+            }
+            daemon
+        });
+        let workers = self.worker_names().map(|name| {
+            let mut daemon = self.daemon(
+                Role::Worker,
+                name.clone(),
+                [
+                    ("--coordinators", self.addresses().join(",")),
+                    ("--slots", self.slots.to_string()),
+                    ("--name", name),
+                ],
+            );
+            daemon.arguments.extend(self.apart.then(|| "--apart".into()));
+            daemon
+        });
+        coordinators.chain(workers).collect()
+    }
+
+    fn daemon<const N: usize>(&self, role: Role, name: String, own: [(&str, String); N]) -> Daemon {
+        let paths =
+            [("--identity", self.dir.join(&name)), ("--dir", self.dir.join("data").join(&name))];
+        let own = own.into_iter().map(|(flag, value)| (flag, OsString::from(value)));
+        let all = own.chain(paths.map(|(flag, path)| (flag, path.into_os_string())));
+        let arguments = all.flat_map(|(flag, value)| [flag.into(), value]);
+        Daemon {
+            role,
+            arguments: std::iter::once(role.subcommand().into()).chain(arguments).collect(),
+            log: self.logs().join(format!("{name}.log")),
+            name,
+        }
+    }
+
+    /// Writes `processes.json`.
+    pub(crate) fn publish(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
+        write_json(&self.processes(), &supervisor.view())
+    }
+
+    /// Removes `processes.json`, after the processes have ended.
+    pub(crate) fn leave(self) {
+        // It may never have been written.
+        let _ = fs::remove_file(self.processes());
+    }
+
+    fn processes(&self) -> PathBuf {
+        self.dir.join("processes.json")
+    }
+}
+
+/// Replaces the file in one step.
+fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
+    directory::write_private(path, &serde_json::to_vec_pretty(value)?)
+}

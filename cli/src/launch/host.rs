@@ -1,0 +1,220 @@
+//! `allhands host`: what `allhands up` runs on each host. It answers questions, and starts the [`keeper`] of the daemons.
+//!
+//! ```text
+//! DIR/allhands-HASH, DIR/allhands   the command, and a link to it
+//! DIR/plan.json                     what runs here
+//! DIR/lock, DIR/pid                 locked while the keeper runs; its process
+//! DIR/trouble                       why a daemon has failed
+//! DIR/state/                        identities, data directories and logs
+//! ```
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{BufRead as _, BufReader, stdin};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use allhands_common::net::identity::Identity;
+use allhands_common::net::place::{self, ADMIN};
+use allhands_common::wire::admin::Question;
+use anyhow::{Context, ensure};
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::args::OnHost;
+use crate::directory::{self, PRIVATE};
+use crate::invocation::Invocation;
+use crate::launch::scale;
+use crate::launch::supervisor::Role;
+use crate::operator::Operator;
+use crate::{output, ports};
+
+mod idle;
+mod keeper;
+mod logout;
+mod orphans;
+
+/// Begins each line that a host says to `allhands up`. Other lines are the login shell's.
+pub(crate) const MARK: &str = "allhands: ";
+
+const PLAN: &str = "plan.json";
+const TROUBLE: &str = "trouble";
+pub(crate) const STATE: &str = "state";
+
+/// How long a question may take: longer than an election.
+const PATIENCE: Duration = Duration::from_secs(6);
+
+/// What a host says once it has the command.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Facts {
+    pub(crate) dir: PathBuf,
+    /// Where other hosts reach it, in the form that goes before `:PORT`.
+    pub(crate) address: String,
+    /// A port that is free.
+    pub(crate) port: u16,
+    /// Whether it still has the files of an earlier plan.
+    pub(crate) has_plan: bool,
+}
+
+/// What a host is to run. After it, each line asks for a [`Report`].
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    pub(crate) cluster: String,
+    /// The hash of the command.
+    pub(crate) command: String,
+    pub(crate) coordinators: Vec<String>,
+    /// The files of identities, by their paths in `state`.
+    pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
+    /// The arguments of each daemon.
+    pub(crate) daemons: Vec<(Role, Vec<String>)>,
+    pub(crate) idle_timeout: Duration,
+    /// Whether the daemons live in a step of a Slurm job, which lasts only as long as its first process.
+    pub(crate) in_step: bool,
+}
+
+/// How the daemons fare.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// Why one has failed.
+    pub(crate) trouble: Option<String>,
+}
+
+pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<()> {
+    match command {
+        OnHost::Answer { dir, address } => answer(dir, address.clone()).inspect_err(|error| {
+            // Nobody may be listening any more.
+            _ = output::line(format_args!("\n{MARK}failed {error:#}"));
+        }),
+        OnHost::Keep { dir } => keeper::run(dir, invocation),
+        OnHost::End { dir } => {
+            if keeper::runs(dir) {
+                // If this fails, pools and their workers end when they find no leader.
+                _ = dismiss_pools(dir);
+            }
+            keeper::stop(dir, Signal::TERM)
+        }
+    }
+}
+
+/// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
+fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        operator(dir, &read_plan(dir)?, ADMIN)?.ask(&Question::Dismiss).await?;
+        // A pool learns it at its next look.
+        tokio::time::sleep(3 * scale::LOOK).await;
+        Ok(())
+    })
+}
+
+/// Asks the coordinators as the identity `name`.
+fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
+    let identity = Identity::load(&dir.join(STATE).join(name))?;
+    Ok(Operator::new(identity, place::parse(&plan.coordinators.join(","))?, PATIENCE)?)
+}
+
+/// The address to listen on, for a host that is reached at `address`.
+pub(crate) fn listen_ip(address: &str) -> IpAddr {
+    let ip = address.trim_matches(['[', ']']).parse::<IpAddr>();
+    match ip {
+        Ok(ip) if ip.is_loopback() => ip,
+        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        Ok(IpAddr::V4(_)) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+fn answer(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
+    let mut launcher = logout::surviving(&dir.join("allhands"))?;
+    let address = address.map_or_else(own_address, Ok)?;
+    let (free, _claim) = ports::free(listen_ip(&address), 1)?.remove(0);
+    let before = read_plan(dir).ok();
+    say(&Facts { dir: dir.to_owned(), address, port: free.port(), has_plan: before.is_some() })?;
+    let mut lines = stdin().lines();
+    let Some(line) = lines.next() else { return Ok(()) };
+    let plan: Plan = serde_json::from_str(&line?)?;
+    if before.as_ref() != Some(&plan) {
+        keeper::stop(dir, keeper::MAKE_WAY)?;
+        install(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
+    }
+    // There is usually none.
+    _ = fs::remove_file(dir.join(TROUBLE));
+    let started = (!keeper::runs(dir)).then(|| start(dir, &mut launcher)).transpose()?;
+    for () in std::iter::once(()).chain(lines.map_while(|line| line.ok().map(drop))) {
+        say(&Report { trouble: fs::read_to_string(dir.join(TROUBLE)).ok() })?;
+    }
+    if let Some(mut keeper) = started.filter(|_| plan.in_step) {
+        // Slurm's SIGTERM must not end the step before the keeper has removed the files.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let _ignored = runtime.block_on(async { signal(SignalKind::terminate()) })?;
+        keeper.wait()?;
+    }
+    Ok(())
+}
+
+fn say(answer: &impl Serialize) -> anyhow::Result<()> {
+    // A banner may lack its newline.
+    output::line(format_args!("\n{MARK}ok {}", serde_json::to_string(answer)?))
+}
+
+fn read_plan(dir: &Path) -> anyhow::Result<Plan> {
+    Ok(serde_json::from_slice(&fs::read(dir.join(PLAN))?)?)
+}
+
+fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()> {
+    let state = dir.join(STATE);
+    let write = || {
+        if is_other_cluster {
+            keeper::remove(&state)?;
+        }
+        for (path, bytes) in &plan.files {
+            let path = state.join(path);
+            directory::make(path.parent().unwrap_or(&state), PRIVATE)?;
+            directory::write_private(&path, bytes)?;
+        }
+        directory::write_private(&dir.join(PLAN), &serde_json::to_vec(plan)?)
+    };
+    write().map_err(|error| anyhow::anyhow!("{error:#}; fix that, or give another --host-dir"))
+}
+
+/// Starts the keeper, and waits until it has its lock.
+fn start(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
+    let path = dir.join(STATE).join("keeper.log");
+    let log =
+        fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+    launcher.args(["host", "keep"]).arg(dir).current_dir("/");
+    launcher.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+    let mut keeper = launcher
+        .spawn()
+        .with_context(|| format!("cannot run {}", launcher.get_program().display()))?;
+    let first_line = keeper.stdout.take().and_then(|out| BufReader::new(out).lines().next());
+    ensure!(first_line.is_some(), "{}", fs::read_to_string(&path)?.trim().replace('\n', " "));
+    Ok(keeper)
+}
+
+/// Where `ssh` has arrived, or else the address of this host's name, or else of its first interface.
+fn own_address() -> anyhow::Result<String> {
+    let ips = |text: &str| text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+    let arrived = || -> Vec<IpAddr> {
+        let both: Vec<_> = ips(&std::env::var("SSH_CONNECTION").unwrap_or_default());
+        both.into_iter().skip(1).collect()
+    };
+    let named = || {
+        let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
+    };
+    let listed = || {
+        let listed = Command::new("hostname").arg("-I").stdin(Stdio::null()).output();
+        ips(&String::from_utf8_lossy(&listed.map(|listed| listed.stdout).unwrap_or_default()))
+    };
+    let is_usable = |ip: &IpAddr| {
+        !ip.is_loopback() && !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+    };
+    let sources: [&dyn Fn() -> Vec<IpAddr>; 3] = [&arrived, &named, &listed];
+    match sources.into_iter().flat_map(|source| source()).find(is_usable) {
+        Some(IpAddr::V4(ip)) => Ok(ip.to_string()),
+        Some(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
+        None => anyhow::bail!("cannot determine the host's address; name the host as HOST=ADDRESS"),
+    }
+}

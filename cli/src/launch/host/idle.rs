@@ -1,0 +1,89 @@
+//! Finds out that a cluster is forgotten.
+//!
+//! The hosts of coordinators ask for jobs. The others have no admin's identity: they leave when the coordinators have.
+
+use std::path::Path;
+use std::time::Duration;
+
+use allhands_common::id::JobId;
+use allhands_common::net::place::ADMIN;
+use allhands_common::wire::admin::{Answer, Question};
+use tokio::time::{Instant, sleep};
+
+use super::{Plan, operator};
+use crate::launch::supervisor::Role;
+use crate::operator::Operator;
+
+/// The longest pause between two looks.
+const LOOK_MAX: Duration = Duration::from_secs(30);
+
+/// The least and the most that a host waits for coordinators that do not answer. It is the idle timeout in between.
+const ALONE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+
+/// Why a host stops its daemons.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Forgotten,
+    /// No leader says whether there are jobs, so the coordinator's data may be needed.
+    NoLeader,
+}
+
+/// Returns when this host is no longer needed.
+pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<End> {
+    let coordinates = plan.daemons.iter().any(|(role, _)| *role == Role::Coordinator);
+    let (name, timeout) = match coordinates {
+        true => (ADMIN, plan.idle_timeout),
+        false => (Role::Worker.subcommand(), plan.idle_timeout.clamp(ALONE.0, ALONE.1)),
+    };
+    let operator = operator(dir, plan, name)?;
+    let (mut needed, mut unused, mut last_job) = (Instant::now(), Duration::ZERO, None);
+    loop {
+        sleep(pause(timeout)).await;
+        let is_needed = match coordinates {
+            true => has_jobs(&operator, &mut last_job).await,
+            false => Some(operator.any_answers().await),
+        };
+        match is_needed {
+            Some(true) => (needed, unused) = (Instant::now(), Duration::ZERO),
+            Some(false) => unused = needed.elapsed(),
+            None => {}
+        }
+        if needed.elapsed() >= timeout {
+            return Ok(end(unused, timeout));
+        }
+    }
+}
+
+fn pause(timeout: Duration) -> Duration {
+    (timeout / 4).min(LOOK_MAX)
+}
+
+/// `unused` is how much of the timeout the cluster is known to have had no job. The last looks may fail, because the other
+/// coordinators have left first.
+fn end(unused: Duration, timeout: Duration) -> End {
+    if unused + 3 * pause(timeout) >= timeout { End::Forgotten } else { End::NoLeader }
+}
+
+/// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it keeps results. `None` without
+/// a leader.
+async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
+    let Ok(Answer::Jobs(jobs)) = operator.ask(&Question::Jobs).await else { return None };
+    if !jobs.jobs.is_empty() {
+        return Some(true);
+    }
+    let Ok(Answer::Summaries(over)) = operator.ask(&Question::Over).await else { return None };
+    let latest = over.jobs.iter().map(|job| job.job).max();
+    Some(std::mem::replace(last_job, latest) != latest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachable_cluster_counts_as_shut_down_only_if_its_idle_timeout_was_nearly_over() {
+        let after = |minutes| end(Duration::from_mins(minutes), Duration::from_mins(60));
+        assert_eq!([0, 50].map(after), [End::NoLeader, End::NoLeader]);
+        assert_eq!([59, 60].map(after), [End::Forgotten, End::Forgotten]);
+    }
+}

@@ -1,0 +1,129 @@
+//! The process that runs a host's daemons, and starts again those that end. They end with it, however it ends.
+//!
+//! When the cluster is [idle](super::idle), or its Slurm job ends, it stops them and removes the host's directory. Any other
+//! SIGTERM may be a reboot, and leaves the files.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::pin::pin;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use allhands_store::scratch::Directory;
+use anyhow::{Context, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process, setsid};
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use super::idle::End;
+use super::{PLAN, Plan, STATE, TROUBLE, idle, orphans, read_plan};
+use crate::invocation::Invocation;
+use crate::launch::supervisor::{Daemon, Supervisor};
+use crate::{directory, output};
+
+/// Stops the keeper, and leaves the files to the next one.
+pub(super) const MAKE_WAY: Signal = Signal::USR1;
+
+/// The pause before a daemon is started again.
+const RESTART: Duration = Duration::from_secs(2);
+
+/// How long a keeper may take to end: its daemons' grace, and the removal of a large store.
+const STOP_DEADLINE: Duration = Duration::from_secs(40);
+
+/// Runs on the main thread only, because children are killed when the thread that started them ends.
+pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
+    let _lock = directory::lock(dir, "lock", "another allhands process")?;
+    let plan = read_plan(dir).with_context(|| {
+        format!("cannot read {} (run `allhands up` again to rewrite it)", dir.join(PLAN).display())
+    })?;
+    if !plan.in_step {
+        setsid().context("the host does not let allhands run in the background (setsid)")?;
+    }
+    orphans::adopt().context(
+        "the host's kernel or sandbox does not let allhands track the child processes of tasks",
+    )?;
+    Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut end = signal(SignalKind::terminate())?;
+        let mut make_way = signal(SignalKind::from_raw(MAKE_WAY.as_raw()))?;
+        directory::write_private(&dir.join("pid"), std::process::id().to_string().as_bytes())?;
+        let mut supervisor = Supervisor::new(invocation.clone())?;
+        for (role, arguments) in &plan.daemons {
+            let name = role.subcommand().to_owned();
+            let log = dir.join(STATE).join(&name).with_extension("log");
+            let arguments = arguments.iter().map(Into::into).collect();
+            supervisor.start(Daemon { role: *role, name, arguments, log })?;
+        }
+        output::line("ready")?;
+        let is_over = tokio::select! {
+            _ = end.recv() => plan.in_step,
+            _ = make_way.recv() => false,
+            kept = keep(dir, &plan, &mut supervisor) => kept? == End::Forgotten || plan.in_step,
+        };
+        supervisor.end().await;
+        orphans::end();
+        // Among those was the remover of a killed worker's scratch directory. Making another one sweeps.
+        _ = Directory::for_sockets();
+        if is_over { remove(dir) } else { Ok(()) }
+    })
+}
+
+/// Returns when the daemons are no longer needed.
+async fn keep(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::Result<End> {
+    let mut idle = pin!(idle::wait(dir, plan));
+    let mut children = signal(SignalKind::child())?;
+    loop {
+        let ended = tokio::select! {
+            idle = &mut idle => return idle,
+            ended = supervisor.next_end() => ended,
+            _ = children.recv() => {
+                orphans::reap(supervisor);
+                continue;
+            }
+        };
+        if let Some(failure) = ended.failure() {
+            // The disk may be full. The cause is in the daemon's log too.
+            _ = directory::write_private(&dir.join(TROUBLE), failure.as_bytes());
+        }
+        sleep(RESTART).await;
+        supervisor.start(ended.into_daemon())?;
+    }
+}
+
+pub(super) fn runs(dir: &Path) -> bool {
+    File::open(dir.join("lock")).is_ok_and(|lock| is_held(&lock))
+}
+
+fn is_held(lock: &File) -> bool {
+    lock.try_lock_shared().and_then(|()| lock.unlock().map_err(fs::TryLockError::Error)).is_err()
+}
+
+/// Sends `signal` to the keeper, if one runs, and waits for its end. Kills it if that takes too long.
+#[expect(clippy::disallowed_methods, reason = "a lock cannot be awaited with a deadline")]
+pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
+    let Some(lock) = File::open(dir.join("lock")).ok().filter(is_held) else { return Ok(()) };
+    // The file is missing if the keeper is removing its directory already.
+    let pid = fs::read_to_string(dir.join("pid")).ok().and_then(|pid| pid.parse().ok());
+    for signal in [signal, Signal::KILL] {
+        if let Some(pid) = pid.and_then(Pid::from_raw) {
+            // It may just have ended.
+            _ = kill_process(pid, signal);
+        }
+        let deadline = Instant::now() + STOP_DEADLINE;
+        while Instant::now() < deadline {
+            if !is_held(&lock) {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    bail!("the process that has locked {}/lock does not exit; kill it by hand", dir.display())
+}
+
+/// Removes a directory, also if it has read-only ones.
+pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
+    let script = r#"find "$1" -type d \( -perm -500 -o -exec chmod u+rx {} \; \) -exec chmod u+w {} + ; rm -rf -- "$1""#;
+    let removed = Command::new("sh").args(["-c", script, "sh"]).arg(dir).status()?;
+    ensure!(removed.success(), "cannot remove {}", dir.display());
+    Ok(())
+}

@@ -1,0 +1,38 @@
+//! Processes that tasks have started and whose parents are gone, as daemons are. The keeper adopts them, and ends them.
+
+use std::fs;
+
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
+};
+
+use crate::launch::supervisor::Supervisor;
+
+pub(super) fn adopt() -> std::io::Result<()> {
+    Ok(set_child_subreaper(Some(getpid()))?)
+}
+
+/// Lets go of those that have ended. The supervisor waits for its own.
+pub(super) fn reap(supervisor: &Supervisor) {
+    for orphan in children().filter(|child| !supervisor.has(*child)) {
+        _ = waitpid(Some(orphan), WaitOptions::NOHANG);
+    }
+}
+
+/// Kills all children, and then theirs. One that `sudo` has started may refuse.
+pub(super) fn end() {
+    let kill = |child: &Pid| {
+        kill_process(*child, Signal::KILL).is_ok()
+            && waitpid(Some(*child), WaitOptions::empty()).is_ok()
+    };
+    while children().filter(kill).count() > 0 {}
+}
+
+fn children() -> impl Iterator<Item = Pid> {
+    let own = format!("\nPPid:\t{}\n", std::process::id());
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |entry| {
+        let process = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let status = fs::read(entry.path().join("status")).ok()?;
+        String::from_utf8_lossy(&status).contains(&own).then_some(process)
+    })
+}

@@ -1,0 +1,253 @@
+//! Starts, watches and stops the processes of `allhands dev`, and those on a host of `allhands up`.
+//!
+//! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a
+//! leader to take their results. Each process is tied to the parent, by a signal and a pipe (see [`tether`](crate::launch::tether)).
+
+use std::ffi::OsString;
+use std::fmt;
+use std::fs::OpenOptions;
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use anyhow::Context;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
+
+use crate::invocation::Invocation;
+use crate::output::quote;
+
+/// How long a process may take to end once it is asked to. A worker that drains waits for its tasks.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// How much of a failed process's log is shown.
+const LOG_TAIL_BYTES: u64 = 2_000;
+
+/// The kind of a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Role {
+    Coordinator,
+    Worker,
+}
+
+impl Role {
+    pub(crate) const fn subcommand(self) -> &'static str {
+        match self {
+            Self::Coordinator => "coordinator",
+            Self::Worker => "worker",
+        }
+    }
+}
+
+/// The description of a process to start.
+#[derive(Debug)]
+pub(crate) struct Daemon {
+    pub(crate) role: Role,
+    pub(crate) name: String,
+    pub(crate) arguments: Vec<OsString>,
+    pub(crate) log: PathBuf,
+}
+
+/// A started process.
+#[derive(Debug)]
+pub(crate) struct RunningDaemon {
+    daemon: Daemon,
+    executable: PathBuf,
+    words: Vec<OsString>,
+    child: Child,
+    /// The offset in the log file at which this run begins.
+    log_from: u64,
+}
+
+/// The started processes that are not known to have exited.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    invocation: Invocation,
+    processes: Vec<RunningDaemon>,
+    children: tokio::signal::unix::Signal,
+}
+
+impl Supervisor {
+    /// Must be called inside a tokio runtime.
+    pub(crate) fn new(invocation: Invocation) -> anyhow::Result<Self> {
+        let children = signal(SignalKind::child()).context("cannot install the SIGCHLD handler")?;
+        Ok(Self { invocation, processes: Vec::new(), children })
+    }
+
+    pub(crate) fn processes(&self) -> &[RunningDaemon] {
+        &self.processes
+    }
+
+    pub(crate) fn has(&self, process: Pid) -> bool {
+        self.processes.iter().any(|one| Pid::from_child(&one.child) == process)
+    }
+
+    pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
+        let (executable, words) = self.invocation.command(&daemon.arguments)?;
+        let unusable = || format!("cannot write {}", daemon.log.display());
+        let mut log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&daemon.log)
+            .with_context(unusable)?;
+        writeln!(log, "$ {}", shell_line(&executable, &words)).with_context(unusable)?;
+        let log_from = log.seek(SeekFrom::End(0)).with_context(unusable)?;
+        let child = Command::new(&executable)
+            .args(&words)
+            .args(["--tether", &std::process::id().to_string()])
+            // Only this process reports to systemd.
+            .env_remove("NOTIFY_SOCKET")
+            .stdin(Stdio::piped())
+            .stdout(log.try_clone().with_context(unusable)?)
+            .stderr(log)
+            .process_group(0)
+            .spawn()
+            .with_context(|| format!("cannot start {}", daemon.name))?;
+        self.processes.push(RunningDaemon { daemon, executable, words, child, log_from });
+        Ok(())
+    }
+
+    /// Waits until one of the processes exits.
+    pub(crate) async fn next_end(&mut self) -> Exited {
+        loop {
+            if let Some(ended) = self.ended() {
+                return ended;
+            }
+            self.children.recv().await;
+        }
+    }
+
+    fn ended(&mut self) -> Option<Exited> {
+        let (place, status) =
+            self.processes.iter_mut().enumerate().find_map(|(place, process)| {
+                Some((place, process.child.try_wait().ok().flatten()?))
+            })?;
+        Some(Exited { process: self.processes.swap_remove(place), status })
+    }
+
+    /// Stops all processes, workers first, and waits for them.
+    pub(crate) async fn end(&mut self) {
+        for role in [Role::Worker, Role::Coordinator] {
+            self.signal(role, Signal::TERM);
+            if timeout(GRACE, self.until_none(role)).await.is_err() {
+                self.signal(role, Signal::KILL);
+                self.until_none(role).await;
+            }
+        }
+    }
+
+    async fn until_none(&mut self, role: Role) {
+        while self.processes.iter().any(|process| process.daemon.role == role) {
+            self.next_end().await;
+        }
+    }
+
+    fn signal(&self, role: Role, signal: Signal) {
+        for process in self.processes.iter().filter(|process| process.daemon.role == role) {
+            // This fails if the process has just exited. It is not reaped yet, so its pid cannot have been reused.
+            let _ = kill_process(Pid::from_child(&process.child), signal);
+        }
+    }
+
+    pub(crate) fn view(&self) -> ProcessesView<'_> {
+        let processes = self.processes.iter().map(|process| ProcessView {
+            role: process.daemon.role,
+            name: &process.daemon.name,
+            pid: process.child.id(),
+            command: process.command(),
+            log: &process.daemon.log,
+        });
+        ProcessesView { pid: std::process::id(), processes: processes.collect() }
+    }
+}
+
+/// `DIR/processes.json`.
+#[derive(Debug, Serialize)]
+pub(crate) struct ProcessesView<'a> {
+    /// The pid of `allhands dev` itself.
+    pid: u32,
+    processes: Vec<ProcessView<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct ProcessView<'a> {
+    role: Role,
+    name: &'a str,
+    pid: u32,
+    /// The command that restarts it on its own.
+    command: Vec<String>,
+    log: &'a PathBuf,
+}
+
+impl RunningDaemon {
+    fn command(&self) -> Vec<String> {
+        let words = self.words.iter().map(|word| word.to_string_lossy().into());
+        std::iter::once(self.executable.to_string_lossy().into()).chain(words).collect()
+    }
+}
+
+impl fmt::Display for RunningDaemon {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}  pid {}  {}", self.daemon.name, self.child.id(), self.daemon.log.display())
+    }
+}
+
+/// A process that has exited.
+#[derive(Debug)]
+pub(crate) struct Exited {
+    process: RunningDaemon,
+    status: ExitStatus,
+}
+
+impl Exited {
+    /// Its error in one line, if it has given up by itself.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.status.code().filter(|code| *code != 0)?;
+        let log = self.log_tail();
+        let last = log.rsplit_once("error: ").or_else(|| log.rsplit_once('\n'));
+        let words: Vec<_> = last.map_or(&*log, |(_, last)| last).split_whitespace().collect();
+        Some(format!("the host's {} has failed: {}", self.process.daemon.name, words.join(" ")))
+    }
+
+    pub(crate) fn into_daemon(self) -> Daemon {
+        self.process.daemon
+    }
+
+    /// The end of this run's log.
+    pub(crate) fn log_tail(&self) -> String {
+        let read = || {
+            let mut log = std::fs::File::open(&self.process.daemon.log)?;
+            let end = log.seek(SeekFrom::End(0))?;
+            let from = self.process.log_from.max(end.saturating_sub(LOG_TAIL_BYTES));
+            log.seek(SeekFrom::Start(from))?;
+            let mut bytes = Vec::new();
+            log.read_to_end(&mut bytes)?;
+            Ok::<_, std::io::Error>(String::from_utf8_lossy(&bytes).trim_end().to_owned())
+        };
+        read().unwrap_or_else(|error| format!("(cannot read its log: {error})"))
+    }
+}
+
+impl fmt::Display for Exited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (daemon, pid) = (&self.process.daemon, self.process.child.id());
+        write!(
+            f,
+            "{} (pid {pid}) has ended: {}; its log is {}; to start it again: {}",
+            daemon.name,
+            self.status,
+            daemon.log.display(),
+            shell_line(&self.process.executable, &self.process.words)
+        )
+    }
+}
+
+fn shell_line(executable: &std::path::Path, arguments: &[OsString]) -> String {
+    let words = std::iter::once(executable.as_os_str()).chain(arguments.iter().map(AsRef::as_ref));
+    words.map(|word| quote(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,313 @@
+//! `allhands up` and `allhands down`: a cluster on machines that have nothing but a login.
+//!
+//! `up` logs in to all hosts, which install the command and tell their addresses. Then each gets a [`plan`], and starts its
+//! daemons ([`host`](crate::launch::host)). Every step can be repeated, so running it again mends what is down.
+
+use std::collections::BTreeMap;
+use std::io::{IsTerminal as _, stdout};
+use std::sync::{Mutex, PoisonError};
+
+use allhands_common::net::place::CLUSTER_VARIABLE;
+use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
+use anyhow::{Context, anyhow, bail, ensure};
+
+use crate::args::{Arguments, Destination, Up, UpDir};
+use crate::exit::SomeHostsFailed;
+use crate::launch::host::{Facts, Report};
+use crate::launch::slurm;
+use crate::{directory, output};
+
+mod folder;
+mod login;
+mod plan;
+mod ready;
+
+use folder::{Folder, Host};
+use login::Login;
+
+/// Logins at a time. From ten on, the `sshd` of a jump host refuses some.
+const LOGINS_MAX: usize = 8;
+
+/// Disk space that a host needs besides the command, for the log and a first program.
+const ROOM_BYTES_MIN: usize = 128 << 20;
+
+/// A host that has the command, and waits for its plan.
+#[derive(Debug)]
+struct Met {
+    host: Host,
+    facts: Facts,
+    login: Login,
+}
+
+pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
+    try_up(command).inspect_err(|error| {
+        if !error.is::<SomeHostsFailed>() && !stdout().is_terminal() {
+            // `eval` of no output would succeed, and the script's program would run without a cluster.
+            _ = output::line("false");
+        }
+    })
+}
+
+fn try_up(command: &Up) -> anyhow::Result<()> {
+    check(&command.worker_flags)?;
+    let mut folder = Folder::open(&command.of.path()?)?;
+    let started = start(command, &mut folder);
+    if folder.saved.hosts.is_empty() {
+        folder.remove()?;
+    }
+    started
+}
+
+/// Refuses here what each worker would refuse there, and flags that `up` sets itself.
+fn check(worker_flags: &[String]) -> anyhow::Result<()> {
+    let own = "allhands worker --coordinators=a:1 --identity=i --dir=d --name=n --leave-after=1s";
+    let words = own.split(' ').chain(worker_flags.iter().map(String::as_str));
+    let Err(error) = Arguments::read(words.map(Into::into).collect()) else { return Ok(()) };
+    let error = error.to_string();
+    let cause = error.lines().next().unwrap_or_default().trim_start_matches("error: ");
+    bail!("cannot pass the flags after `--` to workers: {cause}")
+}
+
+fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
+    folder.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
+    let last_saved_number = folder.saved.numbers;
+    let named = enrol(command, folder)?;
+    ensure!(
+        !folder.saved.hosts.is_empty(),
+        "cannot start a cluster without hosts: name them, as in `allhands up node-a node-b`"
+    );
+    // Before any host has a file, so that `down` finds them all.
+    folder.save()?;
+    let executable = std::fs::read("/proc/self/exe").context("cannot read this executable")?;
+    let hash = &blake3::hash(&executable).to_hex()[..16];
+    let met = side_by_side(folder.saved.hosts.clone(), |host| {
+        meet(folder, &host, &executable, hash)
+            .inspect_err(|error| complain("start", &host, error))
+            .ok()
+    });
+    let mut met: Vec<Met> = met.into_iter().flatten().collect();
+    let wanted = settle(command, folder, &mut met, &named, last_saved_number);
+    folder.save()?;
+    let wanted = wanted?;
+    write_gateways(folder, &met)?;
+
+    let plans = met.iter().map(|one| folder.plan(&one.host, &one.facts, hash));
+    let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
+    let started = side_by_side(met.iter_mut().zip(plans).collect(), |(one, plan)| {
+        let started = one.login.ask::<Report>(&plan);
+        started.inspect_err(|error| complain("start", &one.host, error)).is_ok().then_some(one)
+    });
+    let joined = ready::wait(folder, started.into_iter().flatten().collect())?;
+    side_by_side(met, drop);
+    output::say(format_args!(
+        "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
+        humantime::format_duration(folder.saved.idle_timeout)
+    ));
+    output::line(format_args!("export {CLUSTER_VARIABLE}={}", output::quoted(&folder.dir)))?;
+    ensure!(joined == wanted, SomeHostsFailed { failed: wanted - joined, of: wanted });
+    Ok(())
+}
+
+/// Adds the hosts of the command line or of the allocation to the known ones. Returns their numbers.
+fn enrol(command: &Up, folder: &mut Folder) -> anyhow::Result<Vec<u32>> {
+    let job = slurm::job().filter(|_| command.hosts.is_empty());
+    let nodes = job.as_ref().map(|_| slurm::nodes()).transpose()?.unwrap_or_default();
+    let nodes = nodes.into_iter().map(|name| Destination { name, address: None });
+    let saved = &mut folder.saved;
+    saved.idle_timeout = command.idle_timeout.unwrap_or(saved.idle_timeout);
+    saved.dedicated |= command.dedicated;
+    let mut named = Vec::new();
+    for Destination { name, address } in nodes.chain(command.hosts.iter().cloned()) {
+        let at = saved.hosts.iter().position(|host| host.name == name).unwrap_or_else(|| {
+            saved.numbers += 1;
+            let (number, job) = (saved.numbers, job.clone());
+            let base = command.host_dir.clone();
+            saved.hosts.push(Host { number, name, job, base, ..Host::default() });
+            saved.hosts.len() - 1
+        });
+        let host = &mut saved.hosts[at];
+        host.address = address.or_else(|| host.address.take());
+        host.port = command.port.or(host.port);
+        if !command.worker_flags.is_empty() {
+            host.worker_flags.clone_from(&command.worker_flags);
+        }
+        named.push(host.number);
+    }
+    Ok(named)
+}
+
+fn meet(folder: &Folder, host: &Host, executable: &[u8], hash: &str) -> anyhow::Result<Met> {
+    let system = format!("Linux {}", rustix::system::uname().machine().to_string_lossy());
+    let variables = [
+        ("system", &*system),
+        ("hash", hash),
+        ("bytes", &executable.len().to_string()),
+        ("room", &((executable.len() + ROOM_BYTES_MIN) / 1024).to_string()),
+        ("address", host.address.as_deref().unwrap_or_default()),
+    ];
+    let script = include_str!("up/up.sh");
+    let mut login = Login::run(host, &folder.saved.id, &folder.logs(), &variables, script)?;
+    Ok(Met { host: host.clone(), facts: login.hear(executable)?, login })
+}
+
+/// Decides which hosts belong to the cluster, and founds it unless it still exists. Hosts with numbers above
+/// `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
+fn settle(
+    command: &Up,
+    folder: &mut Folder,
+    met: &mut Vec<Met>,
+    named: &[u32],
+    last_saved_number: u32,
+) -> anyhow::Result<usize> {
+    let saved = &mut folder.saved;
+    // A host that does not answer may still have its coordinator.
+    let has_coordinator = |(number, _): &(u32, String)| {
+        let found = met.iter().find(|one| one.host.number == *number);
+        found.map_or_else(
+            || saved.hosts.iter().any(|host| host.number == *number),
+            |one| one.facts.has_plan,
+        )
+    };
+    let (exists, had) = (saved.coordinators.iter().any(has_coordinator), saved.coordinators.len());
+    if !exists && !named.is_empty() {
+        saved.dedicated = command.dedicated;
+        // The other hosts of the cluster that has ended clean up by themselves.
+        saved.hosts.retain(|host| named.contains(&host.number));
+        met.retain(|one| named.contains(&one.host.number));
+        met.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
+    }
+    let wanted = saved.hosts.len();
+    drop_aliases(met, last_saved_number);
+    saved.hosts.retain_mut(|host| {
+        let found = met.iter().find(|one| one.host.number == host.number);
+        if let Some(base) = found.and_then(|one| one.facts.dir.parent()) {
+            host.base = Some(base.to_string_lossy().into_owned());
+        }
+        found.is_some() || host.number <= last_saved_number
+    });
+    let asked = command.coordinators.map(|asked| asked as usize);
+    if exists && asked.is_none_or(|asked| asked == had) {
+        check_addresses(command, folder)?;
+        return Ok(wanted);
+    }
+    let count = asked.unwrap_or_else(|| if named.is_empty() { had.max(1) } else { 1 });
+    if exists || met.len() < count {
+        saved.hosts.retain(|host| host.number <= last_saved_number);
+        ensure!(
+            !exists,
+            "cannot change the number of coordinators, which is {had}: run `allhands down` first"
+        );
+        ensure!(!met.is_empty(), "cannot start the cluster: none of the hosts is usable");
+        bail!(
+            "cannot start {count} coordinators: each needs its own host, and only {} of the hosts \
+             can be used",
+            met.len()
+        );
+    }
+    if had > 0 {
+        output::say(format_args!(
+            "the cluster from the previous `allhands up` is no longer running; starting a new one"
+        ));
+    }
+    folder.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
+    Ok(wanted)
+}
+
+/// Refuses new hosts that are other names of a machine: its cores would count twice, and its coordinators fail together.
+fn drop_aliases(met: &mut Vec<Met>, last_saved_number: u32) {
+    let is_known = |one: &Met| one.host.number <= last_saved_number;
+    let named = |one: &Met| (one.login.machine.clone(), one.host.name.clone());
+    let mut names: BTreeMap<_, _> = met.iter().filter(|one| is_known(one)).map(named).collect();
+    met.retain(|one| {
+        let (machine, name) = named(one);
+        let first = names.entry(machine).or_insert(name);
+        let is_alias = !is_known(one) && *first != one.host.name;
+        if is_alias {
+            let cause = anyhow!("this host is the same machine as {first}; name each machine once");
+            complain("start", &one.host, &cause);
+        }
+        !is_alias
+    });
+}
+
+/// Refuses to move a coordinator: the log and all hosts have its address.
+fn check_addresses(command: &Up, folder: &Folder) -> anyhow::Result<()> {
+    for Destination { name, address } in &command.hosts {
+        let host = folder.saved.hosts.iter().find(|host| host.name == *name);
+        let Some((_, at)) = host.and_then(|host| folder.coordinator_on(host)) else { continue };
+        let stays = address.as_ref().is_none_or(|address| at.starts_with(&format!("{address}:")))
+            && command.port.is_none_or(|port| at.ends_with(&format!(":{port}")));
+        ensure!(
+            stays,
+            "cannot change the address of the coordinator on {name}, which is {at}: run `allhands \
+             down` first"
+        );
+    }
+    Ok(())
+}
+
+/// Names the coordinators' hosts as gateways, as far as `ssh` reaches them now.
+fn write_gateways(folder: &Folder, met: &[Met]) -> anyhow::Result<()> {
+    let usable = |one: &&Met| one.host.job.is_none() && folder.coordinator_on(&one.host).is_some();
+    let lines = met.iter().filter(usable).map(|one| {
+        let command = output::quoted(&one.facts.dir.join("allhands"));
+        format!("{}\n", Gateway { host: one.host.name.clone(), command })
+    });
+    match lines.collect::<String>() {
+        text if text.is_empty() => Ok(()),
+        text => directory::write_private(&folder.dir.join(GATEWAYS_FILE), text.as_bytes()),
+    }
+}
+
+pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
+    let dir = command.path()?;
+    if !Folder::is_at(&dir) {
+        output::say(format_args!(
+            "{} has no cluster created by `allhands up`: nothing to do",
+            dir.display()
+        ));
+        return Ok(());
+    }
+    let mut folder = Folder::open(&dir)?;
+    let left = side_by_side(folder.saved.hosts.clone(), |host| {
+        let end = || {
+            let script = include_str!("up/down.sh");
+            Login::run(&host, &folder.saved.id, &folder.logs(), &[], script)?.hear::<()>(&[])
+        };
+        let is_gone = host.job.as_deref().is_some_and(slurm::has_ended);
+        let failed = (!is_gone).then(end)?.err()?;
+        complain("stop", &host, &failed);
+        Some(host)
+    });
+    folder.saved.hosts = left.into_iter().flatten().collect();
+    if folder.saved.hosts.is_empty() {
+        return folder.remove();
+    }
+    // What is left is no cluster that `up` could mend.
+    folder.saved.coordinators.clear();
+    folder.save()?;
+    bail!(
+        "the daemons on some hosts could not be stopped (see above): run `allhands down` again later, or remove {} and let those daemons exit at the idle timeout",
+        folder.dir.display()
+    )
+}
+
+fn complain(verb: &str, host: &Host, error: &anyhow::Error) {
+    let sentence = format!("cannot {verb} {}: {error:#}", host.name);
+    output::say(output::printable(&sentence));
+}
+
+/// Does `work` for [`LOGINS_MAX`] of `all` at a time. The results are in order.
+fn side_by_side<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+    let mut results: Vec<Option<R>> = all.iter().map(|_| None).collect();
+    let queue = Mutex::new(all.into_iter().zip(&mut results));
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    std::thread::scope(|scope| {
+        for _ in 0..LOGINS_MAX {
+            scope.spawn(|| {
+                std::iter::from_fn(next).for_each(|(one, result)| *result = Some(work(one)))
+            });
+        }
+    });
+    results.into_iter().flatten().collect()
+}

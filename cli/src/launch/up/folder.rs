@@ -1,0 +1,153 @@
+//! The directory of a cluster of `allhands up`, on the machine from which it was started.
+//!
+//! ```text
+//! DIR/ca.* issuer.* cluster-id cluster NAME/   as `allhands init` makes them
+//! DIR/ssh         the hosts through which programs go if UDP gets no answer
+//! DIR/up.json     the hosts, and which of them are coordinators
+//! DIR/up.lock     locked while `allhands up` or `allhands down` runs
+//! DIR/logs/N.log  what `ssh` or `srun` has said about each host
+//! ```
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use allhands_common::net::place::{ADDRESSES_FILE, ADMIN, CLIENT, CLUSTER_VARIABLE};
+use allhands_common::net::tunnel::GATEWAYS_FILE;
+use allhands_common::net::{issuing, random};
+use anyhow::{Context, ensure};
+use serde::{Deserialize, Serialize};
+
+use crate::args::UpDir;
+use crate::directory::{self, PRIVATE};
+use crate::init::{coordinator_name, is_vacant, worker_name};
+use crate::launch::slurm;
+
+const SAVED: &str = "up.json";
+const LOCK: &str = "up.lock";
+const LOGS: &str = "logs";
+
+/// The default of `--idle-timeout`.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The content of `up.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Saved {
+    /// Random; in the names of the hosts' directories.
+    pub(super) id: String,
+    pub(super) hosts: Vec<Host>,
+    /// How many numbers hosts have got.
+    pub(super) numbers: u32,
+    /// The host's number and the address of coordinator 1, 2, …. Empty until the cluster is founded.
+    pub(super) coordinators: Vec<(u32, String)>,
+    /// Whether the coordinators' hosts have no worker.
+    pub(super) dedicated: bool,
+    pub(super) idle_timeout: Duration,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Host {
+    pub(super) number: u32,
+    /// For `ssh` or `srun`, and of its worker.
+    pub(super) name: String,
+    /// The Slurm job whose node it is.
+    pub(super) job: Option<String>,
+    pub(super) address: Option<String>,
+    /// `--host-dir`, or else where its directory was made.
+    pub(super) base: Option<String>,
+    pub(super) port: Option<u16>,
+    pub(super) worker_flags: Vec<String>,
+}
+
+/// The directory, locked while this value lives.
+#[derive(Debug)]
+pub(super) struct Folder {
+    pub(super) dir: PathBuf,
+    pub(super) saved: Saved,
+    _lock: File,
+}
+
+impl UpDir {
+    pub(super) fn path(&self) -> anyhow::Result<PathBuf> {
+        let exported = std::env::var_os(CLUSTER_VARIABLE).map(PathBuf::from);
+        if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| Folder::is_at(dir))) {
+            return Ok(dir);
+        }
+        let home = std::env::home_dir().context("cannot find your home directory: give --dir")?;
+        let job = slurm::job().map(|job| format!("-{job}")).unwrap_or_default();
+        Ok(home.join(format!(".allhands-up{job}")))
+    }
+}
+
+impl Folder {
+    pub(super) fn is_at(dir: &Path) -> bool {
+        dir.join(SAVED).exists()
+    }
+
+    /// Opens the directory, or creates it.
+    pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
+        ensure!(
+            dir.join(LOCK).exists() || Self::is_at(dir) || is_vacant(dir)?,
+            "cannot use {}: it is not empty and has no cluster created by `allhands up`; give another --dir",
+            dir.display()
+        );
+        directory::make(dir, PRIVATE)?;
+        let dir =
+            dir.canonicalize().context("cannot resolve the path of the cluster's directory")?;
+        let lock = directory::lock(&dir, LOCK, "`allhands up` or `allhands down`")?;
+        directory::make(&dir.join(LOGS), PRIVATE)?;
+        let file = dir.join(SAVED);
+        let saved = if file.exists() {
+            let read = || anyhow::Ok(serde_json::from_slice(&fs::read(&file)?)?);
+            read().with_context(|| format!("cannot read {}", file.display()))?
+        } else {
+            let id = format!("{:08x}", u32::from_le_bytes(random::bytes()?));
+            Saved {
+                id,
+                hosts: vec![],
+                numbers: 0,
+                coordinators: vec![],
+                dedicated: false,
+                idle_timeout: IDLE_TIMEOUT,
+            }
+        };
+        Ok(Self { dir, saved, _lock: lock })
+    }
+
+    pub(super) fn logs(&self) -> PathBuf {
+        self.dir.join(LOGS)
+    }
+
+    pub(super) fn save(&self) -> anyhow::Result<()> {
+        directory::write_private(&self.dir.join(SAVED), &serde_json::to_vec_pretty(&self.saved)?)
+    }
+
+    /// Removes the authority, the identities and the addresses.
+    pub(super) fn forget_cluster(&self) -> anyhow::Result<()> {
+        let own = ["ca.pem", "ca.key", "cluster-id", ADDRESSES_FILE, GATEWAYS_FILE, CLIENT, ADMIN];
+        let own = own.into_iter().chain(issuing::FILES).map(str::to_owned);
+        let numbered = (1..=self.saved.numbers).flat_map(|n| [worker_name(n), coordinator_name(n)]);
+        own.chain(numbered).try_for_each(|name| self.remove_entry(&name))
+    }
+
+    /// Removes what `allhands up` has made. The directory stays if it has other files.
+    pub(super) fn remove(self) -> anyhow::Result<()> {
+        self.forget_cluster()?;
+        [LOGS, SAVED, LOCK].into_iter().try_for_each(|name| self.remove_entry(name))?;
+        let Self { dir, _lock: lock, .. } = self;
+        // On NFS a file that is open keeps a name.
+        drop(lock);
+        _ = fs::remove_dir(dir);
+        Ok(())
+    }
+
+    fn remove_entry(&self, name: &str) -> anyhow::Result<()> {
+        let path = self.dir.join(name);
+        let removed = match fs::symlink_metadata(&path) {
+            Ok(found) if found.is_dir() => fs::remove_dir_all(&path),
+            Ok(_) => fs::remove_file(&path),
+            Err(_) => Ok(()),
+        };
+        removed.with_context(|| format!("cannot remove {}", path.display()))
+    }
+}

@@ -1,0 +1,209 @@
+//! A shell on a host, through `ssh` or `srun`. One login does everything, so a second factor is asked for once.
+//!
+//! The login shell only starts `sh`, which reads a script from its standard input. So any login shell will do.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::folder::Host;
+use crate::launch::host::MARK;
+use crate::output::quote;
+
+/// How long a host may be silent: time to type a second factor, or to stop daemons.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+
+/// How long `ssh` may take to end once its input has.
+const LOGOUT_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The most that is read in search of one answer.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
+
+/// What to do about the last words of `ssh`.
+const ADVICE: [(&str, &str); 3] = [
+    ("Could not resolve", "correct the name, or add it to ~/.ssh/config"),
+    (
+        "Permission denied",
+        "install your SSH key with `ssh-copy-id HOST`, or name the user as USER@HOST",
+    ),
+    ("Host key verification", "check the host's key with `ssh HOST`"),
+];
+
+/// Held until a shell answers, so that one `ssh` at a time asks about a host key or for a password.
+static TERMINAL: Mutex<()> = Mutex::new(());
+
+/// Dropping it logs out. A step of a Slurm job goes on.
+#[derive(Debug)]
+pub(super) struct Login {
+    name: String,
+    /// The same for all names of a host.
+    pub(super) machine: String,
+    is_step: bool,
+    process: Child,
+    stream: BufReader<UnixStream>,
+    /// Has the standard error of the process.
+    log: PathBuf,
+}
+
+impl Login {
+    /// Runs `script` after `common.sh`. `id` tells this cluster's directories from those of others.
+    pub(super) fn run(
+        host: &Host,
+        id: &str,
+        logs: &Path,
+        variables: &[(&str, &str)],
+        script: &str,
+    ) -> anyhow::Result<Self> {
+        let log = logs.join(format!("{}.log", host.number));
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_read_timeout(Some(SILENCE_MAX))?;
+        ours.set_write_timeout(Some(SILENCE_MAX))?;
+        let _turn = (host.job.is_none() && may_prompt()).then(|| TERMINAL.lock());
+        let mut command = shell(host);
+        command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
+        let process = command.stderr(File::create(&log)?).spawn();
+        let program = command.get_program().display();
+        let process = process.map_err(|error| {
+            anyhow!("cannot run `{program}` on this machine: {error}; is it installed?")
+        })?;
+        drop(command);
+        let (name, is_step) = (host.name.clone(), host.job.is_some());
+        let (machine, stream) = (String::new(), BufReader::new(ours));
+        let mut login = Self { name, machine, is_step, process, stream, log };
+        let name = format!(".allhands-{id}-{}", host.number);
+        let (base, job) = (host.base.as_deref(), host.job.as_deref());
+        let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
+        let set =
+            own.iter().chain(variables).map(|(name, value)| format!("{name}={}\n", quote(value)));
+        // One compound command: `sh` has read all of it before any of it runs, and never reads what follows.
+        let (set, common) = (set.collect::<String>(), include_str!("common.sh"));
+        login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
+        while !login.machine.starts_with("machine ") {
+            login.machine = login.next_line()?;
+        }
+        Ok(login)
+    }
+
+    /// Reads the next answer. Sends `command` if the host asks for it.
+    pub(super) fn hear<T: DeserializeOwned>(&mut self, command: &[u8]) -> anyhow::Result<T> {
+        loop {
+            let line = self.next_line()?;
+            match line.split_once(' ').unwrap_or((&line, "")) {
+                ("send", _) => self.write(command),
+                ("ok", json) => {
+                    return serde_json::from_str(json).context("allhands on the host sent an invalid reply (a bug, unless the connection broke)");
+                }
+                ("failed", why) => bail!("{why}"),
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn ask<T: DeserializeOwned>(
+        &mut self,
+        question: &impl Serialize,
+    ) -> anyhow::Result<T> {
+        self.write(format!("{}\n", serde_json::to_string(question)?).as_bytes());
+        self.hear(&[])
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        if self.stream.get_mut().write_all(bytes).is_err() {
+            // What is read next has the cause.
+            _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
+        }
+    }
+
+    fn next_line(&mut self) -> anyhow::Result<String> {
+        let mut stream = (&mut self.stream).take(ANSWER_BYTES_MAX);
+        loop {
+            let mut line = Vec::new();
+            match stream.read_until(b'\n', &mut line) {
+                Ok(1..) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Err(
+                        self.failure(&format!("no answer within {} s", SILENCE_MAX.as_secs()))
+                    );
+                }
+                Ok(0) | Err(_) => return Err(self.failure("the shell on the host has exited")),
+            }
+            if let Some(answer) = String::from_utf8_lossy(&line).strip_prefix(MARK) {
+                return Ok(answer.trim_end().to_owned());
+            }
+        }
+    }
+
+    /// Explains why no answer comes.
+    fn failure(&mut self, otherwise: &str) -> anyhow::Error {
+        self.end();
+        let log_text =
+            String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
+        // Through a jump host, the cause is followed by a line that only says that the connection has closed.
+        let mut lines = log_text.lines().rev().map(|line| line.trim().trim_end_matches('.'));
+        let diagnosis = lines.clone().find_map(|line| {
+            ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
+        });
+        let last = lines.find(|line| !line.is_empty()).unwrap_or(otherwise);
+        let (cause, advice) = match self.is_step {
+            true => (last, "check that `srun --overlap --nodelist=HOST sh` works"),
+            false => diagnosis.unwrap_or((last, "check that `ssh HOST sh` gives a shell")),
+        };
+        let advice = advice.replace(" HOST", &format!(" {}", self.name));
+        anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.name)))
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
+    fn end(&mut self) {
+        // Each of these fails only if the process has ended.
+        _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
+        let deadline = Instant::now() + LOGOUT_DEADLINE;
+        while matches!(self.process.try_wait(), Ok(None)) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}
+
+impl Drop for Login {
+    fn drop(&mut self) {
+        if !self.is_step {
+            self.end();
+        }
+    }
+}
+
+fn may_prompt() -> bool {
+    io::stdin().is_terminal()
+}
+
+fn shell(host: &Host) -> Command {
+    let Some(job) = &host.job else {
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-T", "-o", "ConnectTimeout=20", "-o", "ClearAllForwardings=yes"]);
+        ssh.args(["-o", "RemoteCommand=none"]);
+        if !may_prompt() {
+            ssh.args(["-o", "BatchMode=yes"]);
+        }
+        ssh.args(["--", &host.name, "sh"]);
+        return ssh;
+    };
+    let mut srun = Command::new("srun");
+    // The step has all that the job has on its node, and leaves it to the job's other steps too.
+    srun.args(["--overlap", "--whole", "--cpu-bind=none", "--mpi=none", "--job-name=allhands"]);
+    srun.args(["--nodes=1", "--ntasks=1", "--ntasks-per-node=1"]);
+    srun.args([format!("--jobid={job}"), format!("--nodelist={}", host.name), "sh".into()]);
+    // It outlives this command, and must not get the Ctrl-C of later ones.
+    srun.process_group(0);
+    srun
+}

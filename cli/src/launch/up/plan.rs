@@ -1,0 +1,113 @@
+//! Decides what each host runs, and makes the certificates for that.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use allhands_common::net::access::Role as Certified;
+use allhands_common::net::authority::IDENTITY_DAYS;
+use allhands_common::net::place::{self, ADMIN};
+use anyhow::Context;
+
+use super::folder::{Folder, Host};
+use crate::init::{Issuer, coordinator_name, names, worker_name, write_addresses};
+use crate::launch::host::{Facts, Plan, STATE, listen_ip};
+use crate::launch::supervisor::Role;
+
+impl Folder {
+    /// Makes a new authority, for a cluster with coordinators on these hosts.
+    pub(super) fn found(&mut self, coordinators: &[(&Host, &Facts)]) -> anyhow::Result<()> {
+        self.forget_cluster()?;
+        Issuer::create(&self.dir, IDENTITY_DAYS)?.complete(names(coordinators.len() as u32, 0))?;
+        let places = coordinators.iter().map(|(host, facts)| {
+            (host.number, format!("{}:{}", facts.address, host.port.unwrap_or(facts.port)))
+        });
+        self.saved.coordinators = places.collect();
+        write_addresses(&self.dir, &self.addresses())
+    }
+
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.saved.coordinators.iter().map(|(_, address)| address.clone()).collect()
+    }
+
+    /// The id and the address of the coordinator on `host`.
+    pub(super) fn coordinator_on(&self, host: &Host) -> Option<(u32, &str)> {
+        let mut all = (1..).zip(&self.saved.coordinators);
+        all.find_map(|(id, (number, at))| (*number == host.number).then_some((id, at.as_str())))
+    }
+
+    pub(super) fn has_worker_on(&self, host: &Host) -> bool {
+        !self.saved.dedicated || self.coordinator_on(host).is_none()
+    }
+
+    /// `command` is the hash of the command.
+    pub(super) fn plan(&self, host: &Host, facts: &Facts, command: &str) -> anyhow::Result<Plan> {
+        let issuer = Issuer::load(&self.dir, IDENTITY_DAYS)?;
+        issuer.complete(vec![(Certified::Worker, worker_name(host.number))])?;
+        let (mut files, mut daemons) = (BTreeMap::new(), Vec::new());
+        let state = facts.dir.join(STATE).to_string_lossy().into_owned();
+        let mut add = |role: Role, flags: Vec<(&str, String)>, more: &[String]| {
+            let name = role.subcommand();
+            let paths =
+                [("identity", format!("{state}/{name}")), ("dir", format!("{state}/{name}-data"))];
+            let flags =
+                paths.into_iter().chain(flags).map(|(flag, value)| format!("--{flag}={value}"));
+            let words = std::iter::once(name.to_owned()).chain(flags).chain(more.iter().cloned());
+            daemons.push((role, words.collect()));
+        };
+        let on = |address: &str, port| SocketAddr::new(listen_ip(address), port).to_string();
+        if let Some((id, at)) = self.coordinator_on(host) {
+            let (address, port) = place::check(at)?;
+            let members = (1..).zip(self.addresses()).map(|(id, at)| format!("{id}={at}"));
+            let flags = vec![
+                ("id", id.to_string()),
+                ("members", members.collect::<Vec<_>>().join(",")),
+                ("listen", on(address, port)),
+                ("http", on(address, port)),
+                ("data-listen", on(address, host.port.map_or(0, |port| port + 1))),
+            ];
+            add(Role::Coordinator, flags, &[]);
+            self.read(&coordinator_name(id), Role::Coordinator.subcommand(), &mut files)?;
+            self.read(ADMIN, ADMIN, &mut files)?;
+        }
+        let mut flags = vec![
+            ("coordinators", self.addresses().join(",")),
+            ("name", host.name.clone()),
+            // When it is stopped, so is the cluster: nobody waits for its results.
+            ("leave-after", "1s".to_owned()),
+        ];
+        flags.extend(host.port.map(|port| ("data-listen", on(&facts.address, port + 2))));
+        if self.has_worker_on(host) {
+            add(Role::Worker, flags, &host.worker_flags);
+            self.read(&worker_name(host.number), Role::Worker.subcommand(), &mut files)?;
+        }
+        Ok(Plan {
+            cluster: issuer.cluster(),
+            command: command.to_owned(),
+            coordinators: self.addresses(),
+            files,
+            daemons,
+            idle_timeout: self.saved.idle_timeout,
+            in_step: host.job.is_some(),
+        })
+    }
+
+    /// Reads the folder of the identity `name`, which is called `there` on the host.
+    fn read(
+        &self,
+        name: &str,
+        there: &str,
+        files: &mut BTreeMap<PathBuf, Vec<u8>>,
+    ) -> anyhow::Result<()> {
+        let folder = self.dir.join(name);
+        let mut read = || {
+            for entry in fs::read_dir(&folder)? {
+                let entry = entry?;
+                files.insert(PathBuf::from(there).join(entry.file_name()), fs::read(entry.path())?);
+            }
+            std::io::Result::Ok(())
+        };
+        read().with_context(|| format!("cannot read {}", folder.display()))
+    }
+}

@@ -1,0 +1,115 @@
+//! Waits until the daemons of the hosts have joined their cluster.
+
+use std::time::{Duration, Instant};
+
+use allhands_common::net::identity::Identity;
+use allhands_common::net::place::{self, ADMIN};
+use allhands_common::wire::admin::{Answer, Question, Status};
+use anyhow::{anyhow, bail};
+use tokio::runtime::Builder;
+
+use super::folder::{Folder, Host};
+use super::{Met, complain};
+use crate::launch::host::{Report, STATE};
+use crate::operator::{AskError, Operator};
+use crate::output;
+
+/// How long the hosts may take.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// How long one question may take. Then the hosts are asked whether a daemon has failed.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+const POLL: Duration = Duration::from_millis(50);
+
+/// A coordinator counts as up if the leader has heard from it within this time.
+const HEARD_MS_MAX: u64 = 2_000;
+
+/// Returns how many of `waiting` have joined, and reports the others.
+pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Result<usize> {
+    // The connections need a thread while this one asks hosts.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    runtime.block_on(async {
+        let identity = Identity::load(&folder.dir.join(ADMIN))?;
+        let places = place::parse(&folder.addresses().join(","))?;
+        let operator = Operator::new(identity, places, PATIENCE)?;
+        let (start, mut joined) = (Instant::now(), 0);
+        let mut coordinators_left = folder.saved.coordinators.len();
+        loop {
+            let status = match operator.ask(&Question::Status).await {
+                Ok(Answer::Status(status)) => Ok(status),
+                Ok(_) => Err(AskError::Unexpected),
+                Err(error) => Err(error),
+            };
+            let (is_slow, is_late) = (start.elapsed() >= PATIENCE, start.elapsed() >= DEADLINE);
+            waiting.retain_mut(|met| {
+                let daemons = status.as_ref().ok().and_then(|status| daemons(folder, &met.host, status));
+                let coordinates = folder.coordinator_on(&met.host).is_some();
+                if let Some(daemons) = daemons {
+                    output::say(format_args!("{}: {daemons}", met.host.name));
+                    joined += 1;
+                    return false;
+                }
+                let failed = is_slow.then(|| check(folder, met, is_late && status.is_ok()).err());
+                let Some(error) = failed.flatten() else { return true };
+                complain("start", &met.host, &error);
+                coordinators_left -= usize::from(coordinates);
+                false
+            });
+            let has_majority = 2 * coordinators_left > folder.saved.coordinators.len();
+            match status {
+                Ok(_) if waiting.is_empty() => break,
+                Err(error) if is_late || waiting.is_empty() || !has_majority => {
+                    let advice = "cannot start the cluster (run `allhands up` to try again, or `allhands down` to clean up)";
+                    return Err(anyhow!(error).context(advice));
+                }
+                Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
+            }
+        }
+        if let Some(gateway) = operator.gateway().await {
+            output::say(format_args!("the coordinators do not answer over UDP, so programs go through `ssh {}`", gateway.host));
+        }
+        operator.close().await;
+        Ok(joined)
+    })
+}
+
+/// Describes the daemons of a host, if all of them have joined.
+fn daemons(folder: &Folder, host: &Host, status: &Status) -> Option<String> {
+    let is_heard = |(id, _): (u32, &str)| {
+        let mut heard = status
+            .coordinators
+            .iter()
+            .filter(|one| one.heard_ms.is_some_and(|ms| ms < HEARD_MS_MAX));
+        status.leader.0 == u64::from(id) || heard.any(|one| one.coordinator.0 == u64::from(id))
+    };
+    let mut all = Vec::new();
+    if let Some(coordinator) = folder.coordinator_on(host) {
+        all.push(is_heard(coordinator).then(|| "a coordinator".to_owned())?);
+    }
+    if folder.has_worker_on(host) {
+        let worker =
+            status.workers.iter().find(|one| one.name == host.name && one.state() == "ready")?;
+        let slots = if worker.resources.cpus == 1 { "slot" } else { "slots" };
+        all.push(format!("a worker with {} {slots}", worker.resources.cpus));
+    }
+    Some(all.join(" and "))
+}
+
+/// Fails if a daemon of the host has, or if the host `is_late`.
+fn check(folder: &Folder, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
+    let logs = met.facts.dir.join(STATE);
+    if let Report { trouble: Some(trouble) } = met.login.ask(&())? {
+        bail!("{trouble}; its log is in {}", logs.display());
+    }
+    if is_late {
+        bail!(
+            "the host did not reach the coordinators at {} within {} s; allow UDP between the \
+             hosts (--port sets the ports), or give each coordinator's host as HOST=ADDRESS, with \
+             an address that the other hosts can reach",
+            folder.addresses().join(","),
+            DEADLINE.as_secs()
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,86 @@
+//! Tells the leader which outcomes are consumed, so that the cluster can drop them.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+use allhands_common::id::BatchId;
+use allhands_common::limit::DELIVER_BYTES_MAX;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
+
+use super::{Action, Client, Peer, RESEND_WINDOW};
+
+/// Acknowledgements wait for another message to travel with, up to this many batches (a frame's worth).
+const WAITING_MAX: usize = 64;
+
+/// Acknowledgements stop waiting at this many consumed bytes. An eighth of the delivery window keeps outcomes flowing.
+const WAITING_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
+
+/// Batches of one message: 16 bytes and a number each, in a command of the log.
+const ACKNOWLEDGED_MAX: usize = 1024;
+
+/// Acknowledgements that are not sent, or may not be committed.
+#[derive(Debug, Default)]
+pub(crate) struct Acknowledgements {
+    /// Batches whose acknowledgement is not sent.
+    pub(crate) waiting: Vec<BatchId>,
+    /// Outcome bytes that those would acknowledge.
+    pub(crate) bytes: usize,
+    /// Last acknowledgements of batches, with the time at which they were sent.
+    pub(crate) last: VecDeque<(Instant, BatchId, u32)>,
+}
+
+impl Acknowledgements {
+    /// Whether they are worth a message of their own.
+    pub(crate) const fn are_due(&self) -> bool {
+        self.waiting.len() >= WAITING_MAX || self.bytes >= WAITING_BYTES_MAX
+    }
+
+    /// Forgets those that the leader is assumed to have committed.
+    pub(crate) fn forget_old(&mut self, now: Instant) {
+        while self.last.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
+            self.last.pop_front();
+        }
+    }
+
+    /// Repeats the recent last acknowledgements for a new leader.
+    pub(crate) fn resend(&mut self, now: Instant, peer: Peer, out: &mut Vec<Action>) {
+        let mut again = Vec::with_capacity(self.last.len());
+        for (sent, batch, segments) in &mut self.last {
+            *sent = now;
+            again.push((*batch, *segments));
+        }
+        for some in again.chunks(ACKNOWLEDGED_MAX) {
+            out.push(Action::Send { peer, message: FromClient::Acknowledge(some.to_vec()) });
+        }
+    }
+}
+
+impl Client {
+    /// Acknowledges consumed outcomes. Returns whether anything was sent.
+    pub(crate) fn acknowledge(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
+        let due = core::mem::take(&mut self.acknowledgements.waiting);
+        self.acknowledgements.bytes = 0;
+        let mut acknowledged = Vec::with_capacity(due.len());
+        for id in due {
+            let Some(batch) = self.batches.get_mut(&id) else {
+                acknowledged.extend(self.acknowledge_attached(id).map(|segments| (id, segments)));
+                continue;
+            };
+            batch.inbox.acknowledging = false;
+            let segments = match batch.is_done() {
+                true => DONE_WITH_BATCH,
+                false => batch.inbox.consumed,
+            };
+            acknowledged.push((id, segments));
+            if batch.is_done() {
+                self.batches.remove(&id);
+                self.acknowledgements.last.push_back((self.now, id, segments));
+            }
+        }
+        for some in acknowledged.chunks(ACKNOWLEDGED_MAX) {
+            self.send(peer, FromClient::Acknowledge(some.to_vec()), out);
+        }
+        !acknowledged.is_empty()
+    }
+}

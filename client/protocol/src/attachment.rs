@@ -1,0 +1,360 @@
+//! Detached jobs: opening one, or attaching to another client's and reading its batches a few at a time.
+
+use alloc::collections::VecDeque;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::end::End;
+use allhands_common::id::{BatchId, JobId, RequestId};
+use allhands_common::limit::READING_MAX;
+use allhands_common::program::ProgramId;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::client::{FromClient, JobBatch};
+
+use super::batch::Inbox;
+use super::{Action, Client, Config, JobState, Peer};
+
+/// The kind of job that a session has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// An ordinary job. It opens with the first batch and ends with the session.
+    Own,
+    /// A job that outlives the session. Its outcomes stay for `retention_ms` after it is over.
+    Detached { retention_ms: u64 },
+    /// A detached job that another session has opened.
+    Attach(JobId),
+    /// A detached job for named runs. Their results are in the cache, so it keeps none once it is over.
+    Runs,
+}
+
+impl Purpose {
+    /// Whether the session opens a job that outlives it.
+    pub const fn opens_detached(self) -> bool {
+        matches!(self, Self::Detached { .. } | Self::Runs)
+    }
+}
+
+/// A detached job that this session has opened or attached to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AttachedJob {
+    pub job: JobId,
+    pub name: String,
+    /// Its batches in order, without those called by tasks. Empty if this session opened the job.
+    pub batches: Vec<JobBatch>,
+}
+
+/// The state of a session's attachment to a detached job.
+#[derive(Debug, Default)]
+pub(crate) struct Attachment {
+    /// Batches listed so far by the leader's answer, which may span several messages.
+    named: Vec<JobBatch>,
+    /// Whether the caller was told that the session is attached.
+    begun: bool,
+    /// Batches waiting to be read, in order.
+    waiting: VecDeque<BatchId>,
+    /// Batches being read.
+    reading: SortedMap<BatchId, Inbox>,
+    /// Whether the caller waits for the job's summary.
+    looks: bool,
+    /// Why the job was refused or lost.
+    refused: Option<String>,
+    /// Coordinators that have the program.
+    held_by: SortedSet<Peer>,
+}
+
+impl Client {
+    /// Asks the leader to open or attach to the job, unless that was done already.
+    pub(crate) fn ask_for_job(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        if self.job != JobState::Idle {
+            return;
+        }
+        self.job = JobState::Asked;
+        let request = self.request;
+        let Config { program, name, purpose, .. } = &self.config;
+        let (program, name) = (program.clone(), name.clone());
+        let message = match *purpose {
+            Purpose::Own => FromClient::OpenJob { request, program, name, detached: None },
+            Purpose::Detached { retention_ms } => {
+                FromClient::OpenJob { request, program, name, detached: Some(retention_ms) }
+            }
+            Purpose::Runs => FromClient::OpenJob { request, program, name, detached: Some(0) },
+            Purpose::Attach(job) => FromClient::AttachJob { request, job },
+        };
+        self.send(peer, message, out);
+    }
+
+    /// Offers the program to the leader, so that it arrives before the first call. A detached job's program is
+    /// offered to every coordinator.
+    pub(crate) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        let is_wanted = match self.config.purpose {
+            Purpose::Own => self.leader == Some(peer),
+            Purpose::Detached { .. } | Purpose::Runs => true,
+            Purpose::Attach(_) => false,
+        };
+        if is_wanted && !self.attachment.held_by.contains(&peer) {
+            let message = FromClient::Program(self.config.program.clone());
+            out.push(Action::Send { peer, message });
+        }
+    }
+
+    /// A coordinator has the program.
+    pub(crate) fn program_held(&mut self, peer: Peer, program: ProgramId, out: &mut Vec<Action>) {
+        if program == self.config.program.id && self.attachment.held_by.insert(peer) {
+            out.push(Action::ProgramHeld(self.attachment.held_by.len()));
+        }
+    }
+
+    /// Whether `request` is the unanswered request for the job.
+    pub(crate) fn has_asked(&self, request: RequestId) -> bool {
+        request == self.request && self.job == JobState::Asked
+    }
+
+    const fn request_answered(&mut self) {
+        self.request.0 += 1;
+        self.low = self.request;
+    }
+
+    pub(crate) fn job_opened(&mut self, request: RequestId, job: JobId, out: &mut Vec<Action>) {
+        if !self.has_asked(request) {
+            return;
+        }
+        self.job = JobState::Open(job);
+        self.request_answered();
+        self.send_job_cancel(out);
+        self.look(out);
+        if self.config.purpose.opens_detached() {
+            let name = self.config.name.clone();
+            out.push(Action::JobOpen(AttachedJob { job, name, batches: Vec::new() }));
+        }
+    }
+
+    /// Handles the refusal of the job: ends all its batches.
+    pub(crate) fn job_refused(
+        &mut self,
+        request: RequestId,
+        reason: String,
+        out: &mut Vec<Action>,
+    ) {
+        if !self.has_asked(request) {
+            return;
+        }
+        self.request_answered();
+        self.job = JobState::Idle;
+        if self.config.purpose == Purpose::Own {
+            return self.end_all(&End::ProgramRefused(reason), out);
+        }
+        self.lose_job(reason, out);
+    }
+
+    /// Marks the job as refused or lost, for good.
+    fn lose_job(&mut self, reason: String, out: &mut Vec<Action>) {
+        self.job = JobState::Refused;
+        self.attachment.refused = Some(reason.clone());
+        out.push(Action::JobRefused(reason));
+        self.end_refused(out);
+    }
+
+    /// If the job is refused, ends all batches, including those submitted since.
+    pub(crate) fn end_refused(&mut self, out: &mut Vec<Action>) {
+        if let Some(reason) = self.attachment.refused.clone() {
+            self.queue.turns.clear();
+            self.end_all(&End::Refused(reason.clone()), out);
+            self.end_attachment(&End::Refused(reason), out);
+        }
+    }
+
+    /// Ends the batches that are being read or waiting to be read.
+    fn end_attachment(&mut self, end: &End, out: &mut Vec<Action>) {
+        self.attachment.looks = false;
+        let reading = core::mem::take(&mut self.attachment.reading).into_iter();
+        let open = reading.filter(|(_, inbox)| !inbox.over).map(|(batch, _)| batch);
+        for batch in open.chain(core::mem::take(&mut self.attachment.waiting)) {
+            out.push(Action::End { batch, end: end.clone() });
+        }
+    }
+
+    /// When the session stops waiting for a leader to answer about a detached job.
+    pub(crate) fn attachment_gives_up_at(&self) -> Option<Instant> {
+        let waits = self.attachment.looks
+            || !self.attachment.reading.is_empty()
+            || self.job == JobState::Asked;
+        let attaches = self.config.purpose != Purpose::Own && self.attachment.refused.is_none();
+        (attaches && waits).then(|| self.leaderless_since + self.config.patience)
+    }
+
+    /// Ends the reading if no leader has appeared in time.
+    pub(crate) fn give_up_attachment(&mut self, out: &mut Vec<Action>) {
+        if self.attachment_gives_up_at().is_some_and(|until| until <= self.now) {
+            self.end_attachment(
+                &End::Leaderless {
+                    waited: self.now - self.leaderless_since,
+                    reached: !self.peers.is_empty(),
+                    last_words: None,
+                },
+                out,
+            );
+        }
+    }
+
+    /// Ends one batch that is being read.
+    pub(crate) fn give_up_attached(&mut self, batch: BatchId, end: End, out: &mut Vec<Action>) {
+        self.attachment.reading.remove(&batch);
+        out.push(Action::End { batch, end });
+        self.read_more(out);
+    }
+
+    /// Handles an expired lease. A session that was attached to another's job attaches again and reads on. A session that
+    /// opened a detached job loses it, unless that is for named runs: those get another.
+    pub(crate) fn job_expired(&mut self, out: &mut Vec<Action>) {
+        match (self.config.purpose, self.job) {
+            (_, JobState::Refused) => {}
+            (Purpose::Detached { .. }, JobState::Open(job)) => {
+                let reason = format!(
+                    "job {job} accepts no more calls, because this program was disconnected from \
+                     the cluster for too long. The calls already submitted continue: get their \
+                     results with `Cluster::job`"
+                );
+                self.lose_job(reason, out);
+            }
+            (Purpose::Own | Purpose::Runs | Purpose::Detached { .. } | Purpose::Attach(_), _) => {
+                self.job = JobState::Idle
+            }
+        }
+    }
+
+    /// Handles the answer to `AttachJob`. If `more` is set, further batches follow in another message.
+    pub(crate) fn job_attached(
+        &mut self,
+        request: RequestId,
+        answer: AttachedJob,
+        more: bool,
+        peer: Peer,
+        out: &mut Vec<Action>,
+    ) {
+        if !self.has_asked(request) {
+            return;
+        }
+        let AttachedJob { job, name, batches } = answer;
+        self.attachment.named.extend(batches);
+        if more {
+            return;
+        }
+        self.job = JobState::Open(job);
+        self.request_answered();
+        let batches = core::mem::take(&mut self.attachment.named);
+        if !core::mem::replace(&mut self.attachment.begun, true) {
+            out.push(Action::JobOpen(AttachedJob { job, name, batches }));
+        }
+        self.attach_again(peer, out);
+    }
+
+    /// Repeats the job's cancel, the reads and the summary request, for a new leader or session.
+    pub(crate) fn attach_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        self.attachment.named.clear();
+        if !matches!(self.job, JobState::Open(_)) {
+            return;
+        }
+        self.send_job_cancel(out);
+        let open = self.attachment.reading.iter().filter(|(_, inbox)| !inbox.over);
+        let open: Vec<_> = open.map(|(id, inbox)| (*id, inbox.received)).collect();
+        if !open.is_empty() {
+            self.send(peer, FromClient::Read(open), out);
+        }
+        self.look(out);
+    }
+
+    /// Queues these batches for reading.
+    pub(crate) fn read(&mut self, batches: Vec<BatchId>, out: &mut Vec<Action>) {
+        self.attachment.waiting.extend(batches);
+        self.read_more(out);
+    }
+
+    pub(crate) fn stop_reading(&mut self) {
+        self.attachment.waiting.clear();
+        self.attachment.reading.clear();
+    }
+
+    fn read_more(&mut self, out: &mut Vec<Action>) {
+        let room = READING_MAX - self.attachment.reading.len().min(READING_MAX);
+        let some = room.min(self.attachment.waiting.len());
+        let more: Vec<(BatchId, u32)> =
+            self.attachment.waiting.drain(..some).map(|id| (id, 0)).collect();
+        if more.is_empty() {
+            return;
+        }
+        self.attachment.reading.extend(more.iter().map(|(id, _)| (*id, Inbox::default())));
+        if let (Some(peer), JobState::Open(_)) = (self.leader, self.job) {
+            self.send(peer, FromClient::Read(more), out);
+        }
+    }
+
+    /// The inbox of a batch that is being read.
+    pub(crate) fn attached_batch(&mut self, id: BatchId) -> Option<&mut Inbox> {
+        self.attachment.reading.get_mut(&id)
+    }
+
+    /// Reports the end of a batch that is being read, once all its segments have arrived.
+    pub(crate) fn settle_attached(&mut self, id: BatchId, out: &mut Vec<Action>) {
+        if let Some(rest) = self.attached_batch(id).and_then(Inbox::ends_now) {
+            out.push(Action::End { batch: id, end: End::Complete { rest } });
+            self.leave_attached(id, out);
+        }
+    }
+
+    /// Notes that the caller has consumed the first `segments` outcome segments of a batch that is being read.
+    pub(crate) fn consume_attached(&mut self, id: BatchId, segments: u32, out: &mut Vec<Action>) {
+        let Some(inbox) = self.attachment.reading.get_mut(&id) else { return };
+        let Some(bytes) = inbox.consume(segments) else { return };
+        self.acknowledgements.bytes += bytes;
+        if !inbox.acknowledging {
+            inbox.acknowledging = true;
+            self.acknowledgements.waiting.push(id);
+        }
+        self.leave_attached(id, out);
+    }
+
+    /// The number of consumed segments to acknowledge for a batch that is being read.
+    pub(crate) fn acknowledge_attached(&mut self, id: BatchId) -> Option<u32> {
+        let inbox = self.attachment.reading.get_mut(&id)?;
+        inbox.acknowledging = false;
+        Some(inbox.consumed)
+    }
+
+    /// If a batch has been read completely, starts on the next.
+    fn leave_attached(&mut self, id: BatchId, out: &mut Vec<Action>) {
+        if self.attachment.reading.get(&id).is_some_and(Inbox::is_finished) {
+            self.attachment.reading.remove(&id);
+            self.read_more(out);
+        }
+    }
+
+    /// Asks for the job's summary.
+    pub(crate) fn want_look(&mut self, out: &mut Vec<Action>) {
+        self.attachment.looks = true;
+        self.look(out);
+    }
+
+    fn look(&mut self, out: &mut Vec<Action>) {
+        if let (true, Some(peer), JobState::Open(job)) =
+            (self.attachment.looks, self.leader, self.job)
+        {
+            self.send(peer, FromClient::LookAtJob(job), out);
+        }
+    }
+
+    /// Notes that the job's summary has arrived.
+    pub(crate) const fn looked(&mut self) {
+        self.attachment.looks = false;
+    }
+
+    /// Sends the job's cancel, if the caller has cancelled it.
+    pub(crate) fn send_job_cancel(&mut self, out: &mut Vec<Action>) {
+        if let (Some(peer), JobState::Open(job)) = (self.leader, self.job)
+            && let Some(reason) = self.ended_job.clone()
+        {
+            self.send(peer, FromClient::CancelJob { job, reason }, out);
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! One batch as its submitter sees it: an outbox of what a new leader would need again, and an inbox of outcomes.
+
+use alloc::boxed::Box;
+use alloc::collections::VecDeque;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::execution::Dependency;
+use allhands_common::failure::Failed;
+use allhands_common::id::BatchId;
+use allhands_common::policy::BatchSpec;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::stub::Stub;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::FromClient;
+use allhands_common::wire::needs::Needs;
+use bytes::Bytes;
+
+use allhands_common::sorted::SortedMap;
+
+/// A batch that is not over, or whose last acknowledgement is not sent.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) sequence: u32,
+    pub(crate) call: u32,
+    pub(crate) spec: Arc<BatchSpec>,
+    pub(crate) context: Bytes,
+    pub(crate) since: Instant,
+    pub(crate) outbox: Outbox,
+    pub(crate) inbox: Inbox,
+    /// Whether its tasks are executions, whose outcomes stay in the cluster.
+    pub(crate) kept: bool,
+    /// Whether this process may still hold one of those executions.
+    pub(crate) held: bool,
+    /// The reason, if it was cancelled. Outcomes that still arrive are dropped.
+    pub(crate) cancelled: Option<String>,
+    /// Since when the leader has not known the batch, although it was committed.
+    pub(crate) unknown_since: Option<Instant>,
+}
+
+/// The caller's input to a batch, and how much of it is sent and committed.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    /// Segments that are not known to be committed, in order.
+    pub(crate) held: VecDeque<PendingSegment>,
+    /// How many of them were sent to the current leader.
+    pub(crate) sent: usize,
+    /// Tasks given by the caller.
+    pub(crate) given: u32,
+    /// Tasks that are committed.
+    pub(crate) committed: u32,
+    /// The `order` of the last committed segment, plus one.
+    pub(crate) committed_to: u64,
+    pub(crate) opening: SendState,
+    /// Whether any leader may know the batch. If so, a cancel must be sent.
+    pub(crate) was_sent: bool,
+    pub(crate) sealing: SendState,
+    pub(crate) cancelling: SendState,
+    /// Cancelled tasks that have no outcome.
+    pub(crate) unwanted: RangeSet,
+    /// The part of `unwanted` that the current leader was not told of.
+    pub(crate) unwanted_due: RangeSet,
+    /// Whether the batch is in the send queue.
+    pub(crate) queued: bool,
+}
+
+/// The state of a message that is sent once to each leader until it is known to be committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum SendState {
+    /// Not needed (yet).
+    #[default]
+    Idle,
+    /// To be sent.
+    Due,
+    /// Sent to the current leader.
+    Sent,
+    /// Committed.
+    Done,
+}
+
+impl SendState {
+    /// Makes an uncommitted message due again, for a new leader.
+    pub(crate) fn again(&mut self) {
+        if *self == Self::Sent {
+            *self = Self::Due;
+        }
+    }
+}
+
+/// An argument segment that is kept until it is committed.
+#[derive(Debug)]
+pub(crate) struct PendingSegment {
+    pub(crate) first: u32,
+    pub(crate) tasks: u32,
+    pub(crate) segment: Bytes,
+    pub(crate) dependencies: Vec<Dependency>,
+    /// The data that its tasks map.
+    pub(crate) needs: Option<Box<Needs>>,
+    /// Its position among all segments of the session.
+    pub(crate) order: u64,
+}
+
+/// The leader's approximate memory for one run of a segment's `needs`.
+const RUN_BYTES: usize = 128;
+
+/// The leader's approximate memory per segment besides its bytes: the message, and the command that waits for its entry.
+const SEGMENT_OVERHEAD_BYTES: usize = 512;
+
+impl PendingSegment {
+    /// The `Needs` message that precedes the segment, if any.
+    pub(crate) fn needs_of(&self, batch: BatchId) -> Option<FromClient> {
+        let needs = (**self.needs.as_ref()?).clone();
+        Some(FromClient::Needs { batch, first: self.first, needs })
+    }
+
+    /// The bytes that it takes of the session's send credit.
+    pub(crate) fn cost(&self) -> usize {
+        let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
+        let dependencies = self.dependencies.len() * size_of::<Dependency>();
+        SEGMENT_OVERHEAD_BYTES + RUN_BYTES * runs + dependencies + self.segment.len()
+    }
+}
+
+/// The outcomes received for a batch.
+#[derive(Debug, Default)]
+pub(crate) struct Inbox {
+    /// The number of segments delivered to the caller.
+    pub(crate) received: u32,
+    /// Segments that came before their predecessors.
+    early: SortedMap<u32, (TaskRange, Bytes)>,
+    /// The number of segments that the caller has consumed.
+    pub(crate) consumed: u32,
+    /// Sizes of the segments that are delivered and not consumed.
+    sizes: VecDeque<usize>,
+    /// Whether the batch is in `Acknowledgements::waiting`.
+    pub(crate) acknowledging: bool,
+    /// The total number of segments, and the failure of the tasks that have no outcome.
+    pub(crate) end: Option<(u32, Option<Failed>)>,
+    /// The caller was told of the end.
+    pub(crate) over: bool,
+}
+
+impl Batch {
+    /// Whether the caller still waits for its end.
+    pub(crate) const fn is_wanted(&self) -> bool {
+        self.cancelled.is_none() && !self.inbox.over
+    }
+
+    /// When the user's deadline passes, if there is one.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.spec.policy.deadline_ms.map(|limit| self.since + Duration::from_millis(limit))
+    }
+
+    /// Whether all outcomes are consumed and the process holds none of its executions.
+    pub(crate) fn is_done(&self) -> bool {
+        !self.held && self.inbox.is_finished()
+    }
+
+    /// Whether a leader may know it, and it is not over.
+    pub(crate) const fn is_open(&self) -> bool {
+        self.outbox.was_sent && !self.inbox.over
+    }
+}
+
+impl Outbox {
+    /// Adds the caller's next tasks.
+    pub(crate) fn give(&mut self, held: PendingSegment) {
+        let (first, tasks) = (self.given, held.tasks);
+        self.held.push_back(PendingSegment { first, ..held });
+        self.given += tasks;
+    }
+
+    /// Notes that the first `tasks` tasks are committed. Returns the bytes of send credit that this frees.
+    pub(crate) fn commit(&mut self, tasks: u32) -> usize {
+        self.committed = self.committed.max(tasks.min(self.given));
+        let mut freed = 0;
+        while let Some(first) = self.held.front()
+            && first.first + first.tasks <= self.committed
+        {
+            self.committed_to = first.order + 1;
+            if self.sent > 0 {
+                self.sent -= 1;
+                freed += first.cost();
+            }
+            self.held.pop_front();
+        }
+        freed
+    }
+
+    /// Whether the caller has neither added tasks nor sealed the batch.
+    pub(crate) fn is_untouched(&self) -> bool {
+        self.given == 0 && self.sealing == SendState::Idle
+    }
+
+    /// Whether a task is committed, or was sent to the current leader.
+    pub(crate) fn has_sent(&self, task: u32) -> bool {
+        task < self.held.get(self.sent).map_or(self.given, |next| next.first)
+    }
+
+    /// Bytes sent and not known to be committed.
+    pub(crate) fn sent_bytes(&self) -> usize {
+        self.held.iter().take(self.sent).map(PendingSegment::cost).sum()
+    }
+
+    /// Makes everything uncommitted due again, for a new leader.
+    pub(crate) fn again(&mut self) {
+        self.sent = 0;
+        self.opening.again();
+        self.sealing.again();
+        self.cancelling.again();
+        self.unwanted_due = self.unwanted.clone();
+    }
+}
+
+impl Inbox {
+    /// Accepts a segment, and passes all segments that are now in order to `hand_on`. Drops duplicates.
+    pub(crate) fn take_in(
+        &mut self,
+        sequence: u32,
+        range: TaskRange,
+        segment: Bytes,
+        mut hand_on: impl FnMut(TaskRange, Bytes),
+    ) {
+        if sequence < self.received || self.over {
+            return;
+        }
+        self.early.insert(sequence, (range, segment));
+        while let Some((range, segment)) = self.early.remove(&self.received) {
+            self.received += 1;
+            self.sizes.push_back(Stub::real_bytes(&segment));
+            hand_on(range, segment);
+        }
+    }
+
+    /// Notes that the caller has consumed the first `segments`. Returns the newly consumed bytes, or `None` if nothing is new.
+    pub(crate) fn consume(&mut self, segments: u32) -> Option<usize> {
+        let more =
+            segments.min(self.received).checked_sub(self.consumed).filter(|more| *more > 0)?;
+        self.consumed += more;
+        let sizes = self.sizes.len().min(more as usize);
+        Some(self.sizes.drain(..sizes).sum())
+    }
+
+    /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds the failure of the tasks
+    /// without an outcome.
+    pub(crate) fn ends_now(&mut self) -> Option<Option<Failed>> {
+        match &mut self.end {
+            Some((segments, rest)) if !self.over && *segments <= self.received => {
+                self.over = true;
+                Some(rest.take())
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether all outcomes have arrived and are consumed.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.over && self.consumed >= self.received
+    }
+}

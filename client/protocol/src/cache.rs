@@ -1,0 +1,39 @@
+//! Questions to the result cache. Each is resent to every new leader until it is answered.
+
+use alloc::vec::Vec;
+
+use allhands_common::caching::{CacheAnswer, CacheQuestion};
+use allhands_common::wire::client::FromClient;
+
+use super::{Action, Client, Peer};
+
+impl Client {
+    pub(crate) fn ask_cache(
+        &mut self,
+        request: u64,
+        question: CacheQuestion,
+        out: &mut Vec<Action>,
+    ) {
+        self.cache_asked.insert(request, question.clone());
+        if let Some(peer) = self.leader {
+            self.send(peer, FromClient::AskCache { request, question }, out);
+        }
+    }
+
+    pub(crate) fn ask_cache_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        for (request, question) in self.cache_asked.clone() {
+            self.send(peer, FromClient::AskCache { request, question }, out);
+        }
+    }
+
+    pub(crate) fn cache_answered(
+        &mut self,
+        request: u64,
+        answer: CacheAnswer,
+        out: &mut Vec<Action>,
+    ) {
+        if self.cache_asked.remove(&request).is_some() {
+            out.push(Action::CacheSays { request, answer });
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Cancels of groups, and of batches that the session does not track, such as calls made by tasks. They get no answer, so they
+//! are resent if the leader changes before it can have committed them.
+
+use alloc::vec::Vec;
+
+use allhands_common::time::Instant;
+use allhands_common::wire::client::FromClient;
+
+use super::{Action, Client, Peer, RESEND_WINDOW};
+
+/// Cancels that are remembered, at most: some 60 bytes each.
+const CANCELS_MAX: usize = 1 << 12;
+
+/// A cancel that may have been lost with a leader.
+#[derive(Debug)]
+pub(crate) struct PendingCancel {
+    message: FromClient,
+    /// The number of segments that callers had given before the cancel.
+    given: u64,
+    /// When it was sent to the current leader.
+    sent: Option<Instant>,
+}
+
+impl Client {
+    /// Sends a cancel, and keeps it for the next leader.
+    pub(crate) fn send_cancel(&mut self, message: FromClient, out: &mut Vec<Action>) {
+        if self.cancels.len() >= CANCELS_MAX {
+            self.cancels.pop_front();
+        }
+        let sent = self.leader.map(|peer| {
+            self.send(peer, message.clone(), out);
+            self.now
+        });
+        self.cancels.push_back(PendingCancel { message, given: self.queue.given, sent });
+    }
+
+    /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is dropped if one of those is
+    /// committed: the cancel is then committed too.
+    pub(crate) fn resend_cancels(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        let committed = self.batches.values().map(|batch| batch.outbox.committed_to).max();
+        let committed = committed.unwrap_or(0);
+        let is_group = |message: &FromClient| matches!(message, FromClient::CancelGroup { .. });
+        self.cancels.retain(|one| !is_group(&one.message) || one.given >= committed);
+        let mut cancels = core::mem::take(&mut self.cancels);
+        for one in &mut cancels {
+            self.send(peer, one.message.clone(), out);
+            one.sent = Some(self.now);
+        }
+        self.cancels = cancels;
+    }
+
+    /// Drops the cancels that the leader must have committed by now.
+    pub(crate) fn forget_cancels(&mut self) {
+        let now = self.now;
+        let is_old =
+            |one: &mut PendingCancel| one.sent.is_some_and(|sent| now - sent >= RESEND_WINDOW);
+        while self.cancels.pop_front_if(is_old).is_some() {}
+    }
+}

@@ -1,0 +1,325 @@
+//! Direct links: the client keeps long arguments for workers to fetch, and takes their long outcomes. The log has stubs
+//! of both.
+//!
+//! Arguments stay here only while some worker has a link. So a program that reaches neither workers nor the relay sends
+//! everything through the log.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::blob::{BlobRef, Manifest};
+use allhands_common::id::{AttemptId, BatchId};
+use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_PATIENCE_MS, LINK_WAIT_BYTES_MIN};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
+use allhands_common::segment::stub::{Origin, Stub};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::FromClient;
+use allhands_common::wire::data::Holder;
+use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
+use bytes::Bytes;
+
+use super::batch::{Batch, PendingSegment};
+use super::{Action, Client, JobState, Peer, Purpose};
+
+/// Most bytes of arguments that stay here. Further ones go to the coordinators' disks.
+const ARGUMENT_BYTES_MAX: usize = 256 << 20;
+
+/// Most bytes of outcomes that wait for their stubs: twice what one batch may have unread. Further ones are declined.
+const OUTCOME_BYTES_MAX: usize = 512 << 20;
+
+/// A range fetches its arguments in one round trip, however few they are. That pays from this many bytes a task on, plus
+/// [`TASK_BYTES_PER_MS`] for each millisecond of the round trip.
+const TASK_BYTES_MIN: usize = 512;
+const TASK_BYTES_PER_MS: usize = 256;
+
+/// How often a client without a link tries another worker.
+const PROBE_EVERY: Duration = Duration::from_secs(10);
+
+/// Identifies a direct link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WorkerLink(pub u64);
+
+/// An event on a direct link.
+#[derive(Debug, Clone, PartialEq)]
+pub enum WorkerEvent {
+    Up {
+        round_trip: Duration,
+        is_relayed: bool,
+    },
+    Received(WorkerToClient),
+    /// The link has ended, or could not be opened.
+    Down,
+}
+
+/// The direct links of a client, and the segments that stubs stand for.
+#[derive(Debug, Default)]
+pub(crate) struct Direct {
+    /// Whether a leader has said that the log accepts stubs.
+    pub(crate) is_allowed: bool,
+    /// The round trip of each link, and whether it goes through the relay.
+    links: SortedMap<WorkerLink, (Duration, bool)>,
+    /// When the leader was last asked for a worker to dial.
+    probed: Option<Instant>,
+    /// Until when long arguments wait for that link. Only the first probe is waited for.
+    awaited_until: Option<Instant>,
+    batches: SortedMap<BatchId, Segments>,
+    argument_bytes: usize,
+    outcome_bytes: usize,
+}
+
+/// The real segments of one batch. Each stays until all its tasks have an outcome.
+#[derive(Debug, Default)]
+struct Segments {
+    /// By first task.
+    arguments: SortedMap<u32, Real>,
+    outcomes: SortedMap<(u32, AttemptId), Real>,
+    /// Tasks whose outcomes were delivered to the caller.
+    ended: RangeSet,
+}
+
+#[derive(Debug)]
+struct Real {
+    range: TaskRange,
+    segment: Segment,
+}
+
+impl Real {
+    fn parse(range: TaskRange, bytes: Bytes) -> Option<Self> {
+        let segment =
+            Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len())?;
+        Some(Self { range, segment })
+    }
+
+    fn bytes(&self) -> usize {
+        self.segment.bytes().len()
+    }
+
+    fn slice(&self, tasks: TaskRange) -> Option<Bytes> {
+        let start = tasks.start.checked_sub(self.range.start)?;
+        self.segment.slice(TaskRange::new(start, start + tasks.len())).ok()
+    }
+}
+
+impl Direct {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.awaited_until
+    }
+
+    /// Takes committed outcomes, and returns their real segment. `None` if they are a stub of unknown bytes.
+    pub(crate) fn resolve(
+        &mut self,
+        batch: BatchId,
+        range: TaskRange,
+        outcomes: Bytes,
+        out: &mut Vec<Action>,
+    ) -> Option<Bytes> {
+        let stub = Stub::read(&outcomes).map(|(stub, _)| stub);
+        let Some(segments) = self.batches.get_mut(&batch) else {
+            return stub.is_none().then_some(outcomes);
+        };
+        segments.ended.insert(range);
+        let mut end = range.end;
+        while let Some((&first, real)) = segments.arguments.range(..end).next_back()
+            && real.range.end > range.start
+        {
+            if segments.ended.covers(real.range) || crate::planted("arguments_dropped_early") {
+                self.argument_bytes -= real.bytes();
+                segments.arguments.remove(&first);
+                out.push(Action::StopServing { batch, first });
+            }
+            end = first;
+        }
+        let Some(Stub { origin, first, .. }) = stub else { return Some(outcomes) };
+        let Origin::Outcomes(attempt) = origin else { return None };
+        let real = segments.outcomes.get(&(first, attempt))?;
+        let slice = real.slice(range);
+        if segments.ended.covers(real.range) {
+            self.outcome_bytes -= real.bytes();
+            segments.outcomes.remove(&(first, attempt));
+        }
+        slice
+    }
+
+    pub(crate) fn arguments(&self, wanted: WantArguments) -> Arguments {
+        let WantArguments { batch, range, .. } = wanted;
+        let kept = self.batches.get(&batch).map(|segments| &segments.arguments);
+        let real = kept.and_then(|kept| kept.range(..=range.start).next_back());
+        let segment = real.and_then(|(_, real)| real.slice(range)).unwrap_or_default().into();
+        Arguments { wanted, segment }
+    }
+
+    /// Keeps outcomes until their stub arrives. Returns `false` if there is no room.
+    fn keep_outcomes(&mut self, batch: BatchId, attempt: AttemptId, real: Real) -> bool {
+        if self.outcome_bytes + real.bytes() > OUTCOME_BYTES_MAX {
+            self.drop_superseded();
+        }
+        if self.outcome_bytes + real.bytes() > OUTCOME_BYTES_MAX {
+            return false;
+        }
+        self.outcome_bytes += real.bytes();
+        let outcomes = &mut self.batches.entry(batch).or_default().outcomes;
+        let repeated = outcomes.insert((real.range.start, attempt), real);
+        self.outcome_bytes -= repeated.map_or(0, |real| real.bytes());
+        true
+    }
+
+    /// Drops outcomes whose tasks have ended through another attempt.
+    fn drop_superseded(&mut self) {
+        for Segments { outcomes, ended, .. } in self.batches.values_mut() {
+            outcomes.retain(|_, real| {
+                let is_superseded = ended.covers(real.range);
+                self.outcome_bytes -= if is_superseded { real.bytes() } else { 0 };
+                !is_superseded
+            });
+        }
+    }
+
+    /// Drops the segments of batches that are over.
+    pub(crate) fn drop_ended(
+        &mut self,
+        batches: &SortedMap<BatchId, Batch>,
+        out: &mut Vec<Action>,
+    ) {
+        self.batches.retain(|&batch, segments| {
+            if batches.get(&batch).is_some_and(|batch_state| !batch_state.inbox.over) {
+                return true;
+            }
+            for (&first, real) in &segments.arguments {
+                self.argument_bytes -= real.bytes();
+                out.push(Action::StopServing { batch, first });
+            }
+            self.outcome_bytes -= segments.outcomes.values().map(Real::bytes).sum::<usize>();
+            false
+        });
+    }
+
+    /// Whether the arguments of `pending` should stay here, over a link with this round trip.
+    fn is_worth_keeping(&self, pending: &PendingSegment, round_trip: Duration) -> bool {
+        let bytes = pending.segment.len();
+        let task_bytes_min = TASK_BYTES_MIN + TASK_BYTES_PER_MS * round_trip.as_millis() as usize;
+        bytes >= DIRECT_BYTES_MIN
+            && bytes / pending.tasks.max(1) as usize >= task_bytes_min
+            && self.argument_bytes + bytes <= ARGUMENT_BYTES_MAX
+    }
+
+    /// Keeps the arguments of `pending`, and puts a stub in their place.
+    fn keep_arguments(
+        &mut self,
+        batch: BatchId,
+        pending: &mut PendingSegment,
+        out: &mut Vec<Action>,
+    ) {
+        let (first, bytes) = (pending.first, pending.segment.clone());
+        let range = TaskRange::new(first, first + pending.tasks);
+        let (Some(real), Ok(manifest)) = (Real::parse(range, bytes.clone()), Manifest::of(&bytes))
+        else {
+            return;
+        };
+        let blob = BlobRef { id: manifest.id(), bytes: manifest.bytes() };
+        pending.segment = Stub::segment(Origin::Arguments(blob), range, bytes.len());
+        self.argument_bytes += real.bytes();
+        self.batches.entry(batch).or_default().arguments.insert(first, real);
+        out.push(Action::Serve { batch, first, manifest, bytes });
+    }
+}
+
+impl Client {
+    /// Replaces a batch's long unsent arguments by stubs. Returns `false` while they wait for the first link.
+    pub(crate) fn stub_arguments(
+        &mut self,
+        id: BatchId,
+        peer: Peer,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let (direct, now) = (&mut self.direct, self.now);
+        if !direct.is_allowed || self.config.purpose != Purpose::Own {
+            return true;
+        }
+        let may_bypass = |batch: &&mut Batch| !batch.kept && batch.spec.policy.may_bypass_log();
+        let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
+            return true;
+        };
+        // Links that are set up while others are busy measure too much.
+        let round_trip = direct.links.values().map(|(round_trip, _)| *round_trip).min();
+        for pending in outbox.held.iter_mut().skip(outbox.sent) {
+            if !direct.is_worth_keeping(pending, round_trip.unwrap_or_default()) {
+                continue;
+            }
+            if round_trip.is_some() {
+                direct.keep_arguments(id, pending, out);
+                continue;
+            }
+            if direct.probed.is_none_or(|probed| probed + PROBE_EVERY <= now) {
+                if direct.probed.replace(now).is_none() {
+                    direct.awaited_until = Some(now + Duration::from_millis(LINK_PATIENCE_MS));
+                }
+                out.push(Action::Send { peer, message: FromClient::WantWorker });
+            }
+            if direct.awaited_until.is_some() && pending.segment.len() >= LINK_WAIT_BYTES_MIN {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Ends the wait for the first link when its time is up.
+    pub(crate) fn expire_probe(&mut self) {
+        self.direct.awaited_until.take_if(|until| *until <= self.now);
+    }
+
+    /// Dials the worker that the leader has named, if there is one.
+    pub(crate) fn dial(&mut self, worker: Option<Holder>, out: &mut Vec<Action>) {
+        let (Some(worker), JobState::Open(job)) = (worker, self.job) else {
+            return self.direct.awaited_until = None;
+        };
+        // If no worker was reachable so far, this one should not have to wait until its dial has failed too.
+        let links = &self.direct.links;
+        if !links.is_empty() && links.values().all(|(_, is_relayed)| *is_relayed) {
+            self.want_relay(worker.node.name.clone(), out);
+        }
+        out.push(Action::Dial { job, worker });
+    }
+
+    /// Asks for a link to `worker` through the relay. Without a leader, the worker asks again.
+    pub(crate) fn want_relay(&mut self, worker: String, out: &mut Vec<Action>) {
+        if let Some(peer) = self.leader {
+            self.send(peer, FromClient::WantRelay { worker }, out);
+        }
+    }
+
+    pub(crate) fn handle_worker_event(
+        &mut self,
+        link: WorkerLink,
+        event: WorkerEvent,
+        out: &mut Vec<Action>,
+    ) {
+        let direct = &mut self.direct;
+        let message = match event {
+            WorkerEvent::Up { round_trip, is_relayed } => {
+                direct.links.insert(link, (round_trip, is_relayed));
+                return direct.awaited_until = None;
+            }
+            WorkerEvent::Down => {
+                direct.links.remove(&link);
+                return direct.awaited_until = None;
+            }
+            WorkerEvent::Received(WorkerToClient::WantArguments(wanted)) => {
+                ClientToWorker::Arguments(direct.arguments(wanted))
+            }
+            WorkerEvent::Received(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
+                let is_kept = match self.batches.get(&batch) {
+                    // No stub of this batch will be read.
+                    Some(batch_state) if !batch_state.is_wanted() => true,
+                    Some(_) => Real::parse(range, segment.bytes)
+                        .is_some_and(|real| direct.keep_outcomes(batch, attempt, real)),
+                    None => false,
+                };
+                ClientToWorker::Received { attempt, first: range.start, is_kept }
+            }
+        };
+        out.push(Action::Answer { link, message });
+    }
+}

@@ -1,0 +1,216 @@
+//! The events and actions of the [`Client`](crate::Client): closed enums of plain data.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use allhands_common::blob::{BlobRef, Manifest};
+use allhands_common::caching::{CacheAnswer, CacheQuestion};
+use allhands_common::end::End;
+use allhands_common::execution::{Awaited, Dependency, Given};
+use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, WorkerId};
+use allhands_common::policy::BatchSpec;
+use allhands_common::program::{Piece, ProgramId};
+use allhands_common::range::TaskRange;
+use allhands_common::wire::admin::JobSummary;
+use allhands_common::wire::client::{FromClient, Keep, Offer, PersistRequest, Placement, ToClient};
+use allhands_common::wire::data::Holder;
+use allhands_common::wire::direct::ClientToWorker;
+use allhands_common::wire::needs::Needs;
+use allhands_common::wire::note::Note;
+use bytes::Bytes;
+
+use super::attachment::AttachedJob;
+use super::direct::{WorkerEvent, WorkerLink};
+
+/// The link to one coordinator, by its index in the list of addresses. Stable for the life of the session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Peer(pub usize);
+
+/// What happens to a session.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Event {
+    /// A link is connected, for the first time or again.
+    LinkUp {
+        peer: Peer,
+        /// The coordinator's id, if the peer's certificate has it.
+        coordinator: Option<CoordinatorId>,
+    },
+    /// A link is gone.
+    LinkDown { peer: Peer },
+    /// A message from a coordinator.
+    Received { peer: Peer, message: ToClient },
+    /// A call begins.
+    Open {
+        /// Derived from `sequence`.
+        batch: BatchId,
+        /// The batch's number within the session.
+        sequence: u32,
+        /// The `sequence` of the call's first batch.
+        call: u32,
+        spec: Arc<BatchSpec>,
+        /// What `map_with` ships once.
+        context: Bytes,
+        /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is released. Segments of kept
+        /// batches are sent in the order in which they were given.
+        kept: bool,
+    },
+    /// A call goes on: the tasks that follow those of the last `Append`.
+    Append {
+        batch: BatchId,
+        tasks: u32,
+        /// Their arguments.
+        segment: Bytes,
+        /// The tasks that they refer to.
+        dependencies: Vec<Dependency>,
+        /// The data that they map.
+        needs: Option<Box<Needs>>,
+    },
+    /// A call has all its tasks.
+    Seal { batch: BatchId },
+    /// The caller has taken the first `segments` outcome segments.
+    Consumed {
+        batch: BatchId,
+        /// The total so far.
+        segments: u32,
+    },
+    /// The caller cancels a batch.
+    Cancel {
+        batch: BatchId,
+        /// Shown to the user.
+        reason: String,
+    },
+    /// The caller cancels some tasks of a batch. The others go on.
+    CancelTasks { batch: BatchId, range: TaskRange },
+    /// The caller cancels all calls of a group, including those made by tasks.
+    CancelGroup { group: String },
+    /// Nobody in this process has an execution of a kept batch any more.
+    Release { batch: BatchId },
+    /// The process waits for these outcomes, which are not delivered unasked.
+    Await(Vec<Awaited>),
+    /// The process no longer waits for these outcomes.
+    Unawait(Vec<Awaited>),
+    /// The process serves these blobs to others, or reports that their files have changed.
+    Offer { blobs: Vec<Offer> },
+    /// The process no longer serves these blobs.
+    Withdraw { blobs: Vec<BlobId> },
+    /// Calls of a detached job refer to these blobs.
+    Persist { blobs: Vec<PersistRequest> },
+    /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
+    Want {
+        blob: BlobRef,
+        /// Asks for a relay, because the named holders cannot be reached.
+        pass_on: bool,
+    },
+    /// A question to the result cache.
+    AskCache {
+        /// Identifies the answer.
+        request: u64,
+        question: CacheQuestion,
+    },
+    /// The process has the blob, or no longer needs it.
+    Unwant { blob: BlobId },
+    /// The process has one more handle on each of these results.
+    Keep { blobs: Vec<Keep> },
+    /// A lost result that the process has handles on was recomputed by this worker. `None` if it cannot be recomputed.
+    Remade { blob: BlobId, by: Option<WorkerId> },
+    /// The process has one handle fewer on each of these results.
+    LetGo { blobs: Vec<BlobId> },
+    /// The blobs that these tasks' outcomes refer to are fetched or kept.
+    Fetched { batch: BatchId, tasks: TaskRange },
+    /// Read the outcomes of these batches of the attached job.
+    Read { batches: Vec<BatchId> },
+    /// Stop reading the attached job.
+    StopReading,
+    /// Ask for the job's summary.
+    LookAtJob,
+    /// Cancel the job.
+    CancelJob {
+        /// Shown to the user.
+        reason: String,
+    },
+    /// An event on a direct link.
+    Worker(WorkerLink, WorkerEvent),
+    /// The worker of an [`Action::Dial`] does not answer.
+    Unreachable { worker: String },
+    /// Time has passed.
+    Tick,
+    /// The last handle is gone.
+    Detach,
+}
+
+/// One thing that a session's shell must do.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Action {
+    /// Send a message to a coordinator.
+    Send { peer: Peer, message: FromClient },
+    /// Hand outcomes to the caller. Each task once; segments in the order of their commit.
+    Deliver {
+        batch: BatchId,
+        range: TaskRange,
+        /// Their outcomes.
+        segment: Bytes,
+    },
+    /// Open a direct link to a worker, unless there is one.
+    Dial { job: JobId, worker: Holder },
+    /// Likewise, through the relay.
+    DialRelay { job: JobId, relay: Holder, worker: String },
+    /// Answer a request on a direct link.
+    Answer { link: WorkerLink, message: ClientToWorker },
+    /// Offer an argument segment as a blob, for workers of an earlier release. `first` is its first task.
+    Serve { batch: BatchId, first: u32, manifest: Manifest, bytes: Bytes },
+    /// Undoes `Serve`.
+    StopServing { batch: BatchId, first: u32 },
+    /// This many tasks of a batch are committed.
+    Committed { batch: BatchId, tasks: u32 },
+    /// Nothing more will come of a batch.
+    End { batch: BatchId, end: End },
+    /// The cluster's number of slots. Reported at each attach and each change.
+    Slots(u32),
+    /// The names of workers.
+    Workers(Vec<(WorkerId, String)>),
+    /// Log lines and progress from tasks.
+    Notes(Vec<Note>),
+    /// A worker wants a blob that is offered: dial it.
+    Wanted { blob: BlobId, by: Holder },
+    /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
+    Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
+    /// Cache hits of a kept batch. They are delivered again once they are committed.
+    Recalled {
+        batch: BatchId,
+        range: TaskRange,
+        /// Their outcomes.
+        segment: Bytes,
+    },
+    /// The result cache answers.
+    CacheSays { request: u64, answer: CacheAnswer },
+    /// A task needs a result that was kept for this process and has no holder left: recompute it.
+    Lost(BlobId),
+    /// Awaited outcomes have arrived.
+    Given(Vec<Given>),
+    /// The session has opened its detached job, or attached to another's.
+    JobOpen(AttachedJob),
+    /// This many coordinators have the detached job's program.
+    ProgramHeld(usize),
+    /// The job cannot be opened or attached to, or is lost, for this reason.
+    JobRefused(String),
+    /// The job's summary.
+    JobSeen(JobSummary),
+    /// The placement of persisted blobs has changed.
+    Placed(Vec<(BlobId, Placement)>),
+    /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even without a handle.
+    Hold {
+        blobs: Vec<BlobId>,
+        /// Whether they are needed.
+        held: bool,
+    },
+    /// A new session id replaces the expired one. Batch ids derive from it from now on.
+    Renamed(SessionId),
+    /// A new leader was asked for all wanted blobs, and has not answered yet.
+    AskedAnew,
+    /// Tell the user that calls wait for a first worker.
+    NoWorkers,
+    /// Send this piece of the program.
+    SendProgram { peer: Peer, program: ProgramId, piece: Piece },
+}

@@ -1,0 +1,43 @@
+//! Notices that calls wait in a cluster without workers.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::time::Instant;
+
+use super::{Action, Batch, Client};
+
+/// How long calls wait for a first worker before the user is told. A cluster that is just starting needs less.
+pub(crate) const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(crate) struct NoWorkers {
+    /// Since when the cluster has had no slots.
+    since: Option<Instant>,
+    /// Whether the user was told. That happens only once.
+    reported: bool,
+}
+
+impl Client {
+    pub(crate) fn count_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
+        self.no_workers.since = match slots {
+            0 => self.no_workers.since.or(Some(self.now)),
+            _ => None,
+        };
+        out.push(Action::Slots(slots));
+    }
+
+    /// Tells the user, once, that calls are waiting for a worker.
+    pub(crate) fn report_no_workers(&mut self, out: &mut Vec<Action>) {
+        let Some(since) = self.no_workers.since.filter(|_| !self.no_workers.reported) else {
+            return;
+        };
+        let waits = |batch: &Batch| {
+            batch.is_wanted() && self.now - batch.since.max(since) >= NO_WORKERS_DELAY
+        };
+        if self.batches.values().any(waits) {
+            self.no_workers.reported = true;
+            out.push(Action::NoWorkers);
+        }
+    }
+}

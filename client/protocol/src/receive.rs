@@ -1,0 +1,284 @@
+//! Handles messages from coordinators, and tracks which of them leads.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::end::End;
+use allhands_common::failure::Failed;
+use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
+use allhands_common::wire::client::{Appended, FromClient, ToClient};
+
+use super::{Action, AttachedJob, Client, JobState, Peer, SendState};
+
+impl Client {
+    pub(crate) fn receive(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
+        match message {
+            ToClient::Attached { term, batches, slots } => {
+                if term < self.term {
+                    return;
+                }
+                self.term = term;
+                self.leader = Some(peer);
+                self.expired_by = None;
+                self.count_slots(slots, out);
+                if let Some(lease) = self.config.lease {
+                    let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
+                    self.send(peer, FromClient::Lease(ms), out);
+                }
+                self.offer_program(peer, out);
+                self.resume(&batches.into_iter().collect(), peer, out);
+            }
+            ToClient::Leader { term, leader } => self.follow(term, leader, out),
+            // The shell handles these: it owns the links and the files.
+            ToClient::Members(_) | ToClient::Tree(..) => {}
+            ToClient::AllowDirect => self.direct.is_allowed = true,
+            ToClient::Dial(worker) => self.dial(worker, out),
+            ToClient::WantArguments(worker, wanted) => {
+                self.send(peer, FromClient::Arguments(worker, self.direct.arguments(wanted)), out);
+            }
+            ToClient::DialRelay { relay, worker } => {
+                if let JobState::Open(job) = self.job {
+                    out.push(Action::DialRelay { job, relay, worker });
+                }
+            }
+            ToClient::JobOpened { request, job } => {
+                self.job_opened(request, job, out);
+            }
+            ToClient::JobAttached { request, job, name, batches, more } => {
+                self.job_attached(request, AttachedJob { job, name, batches }, more, peer, out);
+            }
+            ToClient::HasProgram(program) => self.program_held(peer, program, out),
+            ToClient::JobSeen(summary) => {
+                self.looked();
+                out.push(Action::JobSeen(summary));
+            }
+            ToClient::Appended(batches) => {
+                batches.into_iter().for_each(|appended| self.appended(appended, out));
+            }
+            ToClient::Outcomes { batch: id, sequence, range, segment, last } => {
+                let Some(batch) = self.batches.get_mut(&id) else {
+                    let Some(inbox) = self.attached_batch(id) else { return };
+                    inbox.take_in(sequence, range, segment.bytes, |range, segment| {
+                        out.push(Action::Deliver { batch: id, range, segment });
+                    });
+                    if last {
+                        inbox.end = Some((sequence + 1, None));
+                    }
+                    return self.settle_attached(id, out);
+                };
+                let wanted = batch.cancelled.is_none();
+                let (outbox, mut is_whole) = (&mut batch.outbox, true);
+                batch.inbox.take_in(sequence, range, segment.bytes, |range, segment| {
+                    outbox.unwanted.remove(range);
+                    outbox.unwanted_due.remove(range);
+                    if wanted && is_whole {
+                        match self.direct.resolve(id, range, segment, out) {
+                            Some(segment) => {
+                                out.push(Action::Deliver { batch: id, range, segment })
+                            }
+                            None => is_whole = false,
+                        }
+                    }
+                });
+                if !is_whole {
+                    self.unreadable(
+                        id,
+                        "the tasks have finished, but no worker delivered their results to this \
+                         program"
+                            .into(),
+                        out,
+                    );
+                }
+                match last {
+                    true => self.ended(id, sequence + 1, None, out),
+                    false => self.settle(id, out),
+                }
+            }
+            ToClient::Ended { batch, segments, rest } => self.ended(batch, segments, rest, out),
+            ToClient::WantProgram { program, piece } => {
+                out.push(Action::SendProgram { peer, program, piece });
+            }
+            ToClient::Refused { batch: Some(id), reason, .. } => {
+                self.refused(id, End::Refused(reason), out);
+            }
+            ToClient::Refused { batch: None, request: Some(request), reason } => {
+                if self.has_asked(request) {
+                    self.job_refused(request, reason, out);
+                }
+            }
+            ToClient::Refused { batch: None, request: None, reason } => {
+                let ids: Vec<BatchId> = self.batches.keys().copied().collect();
+                ids.into_iter().for_each(|id| self.refused(id, End::Refused(reason.clone()), out));
+            }
+            ToClient::SessionExpired => self.expire(peer, out),
+            ToClient::SegmentUnreadable { batch, segment, reason } => {
+                if self.batches.contains_key(&batch) {
+                    self.unreadable(batch, format!("segment {segment}: {reason}"), out);
+                } else if self.attached_batch(batch).is_some() {
+                    let end = End::Unreadable(format!("segment {segment}: {reason}"));
+                    self.give_up_attached(batch, end, out);
+                }
+            }
+            ToClient::Slots { slots } => self.count_slots(slots, out),
+            ToClient::Notes(notes) => out.push(Action::Notes(notes)),
+            ToClient::Workers(names) => out.push(Action::Workers(names)),
+            ToClient::Wanted { blob, by } => {
+                if self.offered.get(&blob).is_some_and(|offer| offer.changed.is_none()) {
+                    out.push(Action::Wanted { blob, by });
+                }
+            }
+            ToClient::Recalled { batch, range, segment } => {
+                out.push(Action::Recalled { batch, range, segment: segment.bytes });
+            }
+            ToClient::CacheSays { request, answer } => self.cache_answered(request, answer, out),
+            ToClient::Lost { blob } => self.lost(blob, out),
+            ToClient::Placements(news) => self.placed(news, out),
+            ToClient::Hold(blobs) => self.hold(blobs, true, out),
+            ToClient::LetGo(blobs) => self.hold(blobs, false, out),
+            ToClient::Given(given) => self.given(given, out),
+            ToClient::Holders { blob, holders } => {
+                if self.wanted.contains_key(&blob) {
+                    out.push(Action::Holders { blob, holders });
+                }
+            }
+        }
+    }
+
+    fn unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
+        out.push(Action::End { batch, end: End::Unreadable(why) });
+        self.cancel(
+            batch,
+            "the calling program could not fetch or decode the results of this call".into(),
+        );
+    }
+
+    fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {
+        let Appended { batch: id, tasks, sealed } = appended;
+        let Some(batch) = self.batches.get_mut(&id) else {
+            return;
+        };
+        self.queue.sent_bytes -= batch.outbox.commit(tasks);
+        batch.outbox.opening = SendState::Done;
+        if sealed {
+            batch.outbox.sealing = SendState::Done;
+        }
+        out.push(Action::Committed { batch: id, tasks });
+        self.ask_of(id, out);
+    }
+
+    fn ended(&mut self, id: BatchId, segments: u32, rest: Option<Failed>, out: &mut Vec<Action>) {
+        let Some(batch) = self.batches.get_mut(&id) else {
+            let Some(inbox) = self.attached_batch(id) else { return };
+            inbox.end = Some((segments, rest));
+            return self.settle_attached(id, out);
+        };
+        batch.inbox.end = Some((segments, rest));
+        if batch.cancelled.is_some() {
+            batch.inbox.received = segments;
+        }
+        self.settle(id, out);
+    }
+
+    /// Reports the end of a batch, once all its segments have arrived.
+    fn settle(&mut self, id: BatchId, out: &mut Vec<Action>) {
+        let Some(batch) = self.batches.get_mut(&id) else {
+            return;
+        };
+        let received = batch.inbox.received;
+        if let Some(rest) = batch.inbox.ends_now() {
+            self.queue.sent_bytes -= batch.outbox.sent_bytes();
+            self.queue.open_batches -= usize::from(!batch.kept && batch.outbox.was_sent);
+            batch.outbox.held.clear();
+            batch.outbox.sent = 0;
+            if batch.cancelled.is_none() {
+                out.push(Action::End { batch: id, end: End::Complete { rest } });
+            }
+        }
+        let is_over = batch.inbox.over;
+        if batch.cancelled.is_some() {
+            self.consume(id, received);
+        } else if batch.is_done() {
+            let consumed = batch.inbox.consumed;
+            self.consume(id, consumed);
+        }
+        if is_over {
+            self.ask_of(id, out);
+        }
+    }
+
+    /// Handles the refusal of a batch. If part of it is committed, as when an append is refused, the batch is cancelled.
+    /// Otherwise the cluster would keep it open and run that part.
+    fn refused(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
+        let Some(batch) = self.batches.get(&id) else {
+            return;
+        };
+        if batch.outbox.opening != SendState::Done {
+            return self.end(id, end, out);
+        }
+        if batch.is_wanted() {
+            out.push(Action::End { batch: id, end });
+            self.cancel(id, "the cluster refused to accept other tasks of the same call".into());
+        }
+    }
+
+    /// Ends and removes a batch that the cluster does not have.
+    pub(crate) fn end(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
+        let Some(batch) = self.batches.remove(&id) else {
+            return;
+        };
+        self.queue.sent_bytes -= batch.outbox.sent_bytes();
+        self.queue.open_batches -= usize::from(!batch.kept && batch.is_open());
+        if batch.cancelled.is_none() && !batch.inbox.over {
+            out.push(Action::End { batch: id, end });
+        }
+    }
+
+    pub(crate) fn end_all(&mut self, end: &End, out: &mut Vec<Action>) {
+        let ids: Vec<BatchId> = self.batches.keys().copied().collect();
+        ids.into_iter().for_each(|id| self.end(id, end.clone(), out));
+    }
+
+    /// Handles an expired lease: ends all batches, and starts a new session with a new id.
+    fn expire(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        // The leader repeats `SessionExpired` for each message that was already on its way.
+        if self.expired_by.replace(peer) == Some(peer) {
+            return;
+        }
+        self.end_all(&End::Expired, out);
+        self.acknowledgements.last.clear();
+        self.cancels.clear();
+        let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
+        self.config.session = SessionId::from_hash(renewed.into());
+        out.push(Action::Renamed(self.config.session));
+        // Reset `low`: a leader treats an unknown session that claims answered requests as expired.
+        self.low = RequestId(0);
+        self.job_expired(out);
+        self.lose_leader();
+        self.attach(peer, out);
+    }
+
+    /// Attaches to the leader that a coordinator has named.
+    fn follow(&mut self, term: Term, leader: CoordinatorId, out: &mut Vec<Action>) {
+        if term < self.term {
+            return;
+        }
+        if term > self.term {
+            self.term = term;
+            self.lose_leader();
+        }
+        if self.leader.is_some() {
+            return;
+        }
+        let is_it = |id: &Option<CoordinatorId>| id.is_none_or(|id| id == leader);
+        let peers: Vec<Peer> =
+            self.peers.iter().filter(|(_, id)| is_it(id)).map(|(peer, _)| *peer).collect();
+        peers.into_iter().for_each(|peer| self.attach(peer, out));
+    }
+
+    pub(crate) fn lose_leader(&mut self) {
+        if self.leader.take().is_some() {
+            self.leaderless_since = self.now;
+        }
+    }
+}

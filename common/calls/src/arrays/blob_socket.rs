@@ -1,0 +1,298 @@
+//! The executor's side of its worker's blob socket. An executor borrows files to map through it, and stores long results and
+//! the arrays that tasks put or write.
+//!
+//! Any thread may send a request. Each request carries its own socket for the reply.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, IoSlice, PipeWriter, Write as _};
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Once, OnceLock};
+use std::thread;
+
+use allhands_common::blob::{BlobRef, Content, FileRef};
+use allhands_common::codec;
+use allhands_common::failure::Cause;
+use allhands_common::wire::executor::{
+    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, RESULT_VERSION, Reply, STORE_VARIABLE,
+    WRITERS_MAX,
+};
+use allhands_os::own_threads;
+use allhands_os::passing;
+use allhands_store::map::FileRange;
+use allhands_store::pieces::PiecesWriter;
+use rustix::fs::{
+    FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create,
+};
+use rustix::process::geteuid;
+
+use crate::arrays::cache;
+
+/// The executor's end of the blob socket.
+static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
+
+/// Whether the worker knows [`BlobRequest::Result`].
+static KNOWS_RESULTS: AtomicBool = AtomicBool::new(false);
+
+/// Sets the socket for all requests of this process.
+pub fn open(socket: OwnedFd, worker_version: u16) {
+    KNOWS_RESULTS.store(worker_version >= RESULT_VERSION, Ordering::Relaxed);
+    _ = SOCKET.set(socket);
+}
+
+/// Starts, once, a thread that empties the cache of mappings whenever the worker sends `CROWDED`.
+fn evict_when_crowded(socket: &'static OwnedFd) {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
+        let thread = thread::Builder::new().name("allhands-maps".into()).stack_size(64 << 10);
+        let listen = move || {
+            while let Ok((message, _)) = passing::receive(socket, CROWDED.len())
+                && message == CROWDED
+            {
+                cache::let_go();
+            }
+        };
+        // Without this thread, the worker waits until these mappings are evicted.
+        _ = own_threads::spawn(thread, listen);
+    });
+}
+
+/// A file range that the worker has lent.
+#[derive(Debug)]
+pub struct LentRange {
+    /// The range of the content that `file` holds.
+    pub bytes: Range<u64>,
+    pub file: FileRange,
+    /// The identity of the file, if it is a file in place.
+    pub in_place: Option<FileRef>,
+}
+
+/// Borrows a file that holds at least the bytes `range` of `content`.
+///
+/// # Errors
+/// The worker cannot provide them, or this process is no executor and has no worker.
+pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
+    let Some(socket) = SOCKET.get() else {
+        let message = format!(
+            "an array of {} bytes is not held by this process: keep the original handle alive \
+             while you use a deserialized copy of it",
+            content.bytes()
+        );
+        return Err(Cause::BlobLost { message, blob: None });
+    };
+    evict_when_crowded(socket);
+    let unlent = |what: &dyn Display| Cause::Unlent { message: format!("{content}: {what}") };
+    match round_trip(
+        socket,
+        &BlobRequest::Borrow { content, start: range.start, end: range.end },
+        None,
+    ) {
+        Ok((Reply::Lent { start, end, offset, in_place }, Some(file)))
+            if start <= range.start && range.end <= end =>
+        {
+            let file = FileRange { file, offset, bytes: end - start };
+            Ok(LentRange { bytes: start..end, file, in_place })
+        }
+        Ok((Reply::Lent { .. }, Some(_))) => Err(unlent(
+            &"the worker provided the wrong part of the array: this is a bug in allhands",
+        )),
+        Ok((Reply::Refused(cause), _)) => Err(cause),
+        Ok((Reply::Lent { .. } | Reply::Kept(_), _)) => Err(unlent(
+            &"the worker's reply lacks the array's file descriptor: are too many files open?",
+        )),
+        Err(error) => Err(unlent(&error)),
+    }
+}
+
+/// Hands an array that a task has put to the worker.
+///
+/// # Errors
+/// Memory or the worker's store has no room for the bytes.
+pub fn deposit(task: Begun, array: &[u8]) -> Result<BlobRef, Cause> {
+    hand_over(task, &[array], false)
+}
+
+/// Hands a task's long result, which consists of `pieces`, to the worker.
+///
+/// # Errors
+/// As [`deposit`].
+pub fn deposit_result(task: Begun, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
+    hand_over(task, pieces, KNOWS_RESULTS.load(Ordering::Relaxed))
+}
+
+fn hand_over(task: Begun, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
+    let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
+    let failed = |error: io::Error| Cause::BadResult {
+        message: format!("sending {bytes} bytes to the worker for storage failed: {error}"),
+    };
+    let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
+    let file = in_store(pieces).map_or_else(|| sealed(pieces), Ok).map_err(failed)?;
+    let request = match as_result {
+        true => BlobRequest::Result { task, bytes },
+        false => BlobRequest::Deposit { task, bytes },
+    };
+    kept(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
+}
+
+fn kept(reply: Reply) -> Result<BlobRef, Cause> {
+    match reply {
+        Reply::Kept(reference) => Ok(reference),
+        Reply::Refused(cause) => Err(cause),
+        Reply::Lent { .. } => Err(Cause::BadResult {
+            message: "unexpected reply from the worker: this is a bug in allhands".into(),
+        }),
+    }
+}
+
+/// An array that the worker stores while it is being written. Dropping it before `finish` discards the array.
+#[derive(Debug)]
+pub struct BlobStream {
+    pieces: PiecesWriter<PipeWriter>,
+    reply: OwnedFd,
+    _permit: WriterPermit,
+}
+
+/// One of the `WRITERS_MAX` permits of this process to write an array.
+#[derive(Debug)]
+struct WriterPermit;
+
+static WRITERS: AtomicUsize = AtomicUsize::new(0);
+
+impl WriterPermit {
+    fn take() -> Result<Self, Cause> {
+        let one_more = |writers| (writers < WRITERS_MAX).then_some(writers + 1);
+        match WRITERS.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
+            Ok(_) => Ok(Self),
+            Err(_) => Err(Cause::BadResult {
+                message: format!(
+                    "the tasks of this process are already writing {WRITERS_MAX} arrays, which \
+                     is the limit: finish some first"
+                ),
+            }),
+        }
+    }
+}
+
+impl Drop for WriterPermit {
+    fn drop(&mut self) {
+        WRITERS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Starts streaming an array from `task` to the worker's store.
+///
+/// # Errors
+/// There is no worker, or this process has too many files open or writes too many arrays.
+pub fn stream(task: Begun) -> Result<BlobStream, Cause> {
+    let permit = WriterPermit::take()?;
+    let start = || -> io::Result<BlobStream> {
+        let socket = SOCKET.get().ok_or(io::ErrorKind::NotConnected)?;
+        let (theirs, mine) = io::pipe()?;
+        let request = BlobRequest::Stream { task };
+        let reply = send_request(socket, &request, Some(&theirs.into()))?;
+        Ok(BlobStream { pieces: PiecesWriter::new(mine), reply, _permit: permit })
+    };
+    start().map_err(|error| unpoured(&error))
+}
+
+fn unpoured(error: &io::Error) -> Cause {
+    Cause::BadResult { message: format!("sending an array to the worker failed: {error}") }
+}
+
+impl BlobStream {
+    /// Appends `bytes`.
+    ///
+    /// # Errors
+    /// The worker has no room for it.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), Cause> {
+        self.pieces.push(bytes).map_err(|error| self.refusal(&error))
+    }
+
+    /// Ends the array and returns its reference.
+    ///
+    /// # Errors
+    /// As [`push`](Self::push).
+    pub fn finish(self) -> Result<BlobRef, Cause> {
+        let Self { pieces, reply, _permit } = self;
+        // If the worker has stopped reading, its reply says why.
+        _ = pieces.finish();
+        kept(receive_reply(&reply).map_err(|error| unpoured(&error))?.0)
+    }
+
+    /// Explains a failed write, with the worker's refusal if there is one.
+    fn refusal(&self, error: &io::Error) -> Cause {
+        if error.kind() == io::ErrorKind::BrokenPipe
+            && let Ok((Reply::Refused(cause), _)) = receive_reply(&self.reply)
+        {
+            return cause;
+        }
+        unpoured(error)
+    }
+}
+
+/// Writes `pieces` into a nameless file on the disk of the worker's store, which adopts it. `None` if this user may not, or the
+/// disk is full: only the worker can make room.
+fn in_store(pieces: &[&[u8]]) -> Option<OwnedFd> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let store = std::env::var_os(STORE_VARIABLE)?;
+    let mut file = File::from(rustix::fs::open(store, flags, Mode::RUSR).ok()?);
+    let (bytes, stat) =
+        (pieces.iter().map(|piece| piece.len() as u64).sum(), file.metadata().ok()?);
+    // Some file systems ignore owners and modes.
+    if stat.uid() != geteuid().as_raw() || !stat.permissions().readonly() {
+        return None;
+    }
+    fallocate(&file, FallocateFlags::empty(), 0, bytes).ok()?;
+    // One write lets the kernel use huge pages.
+    let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        let written = file.write_vectored(rest).ok().filter(|written| *written > 0)?;
+        IoSlice::advance_slices(&mut rest, written);
+    }
+    Some(file.into())
+}
+
+/// Copies `pieces` into a sealed memory file, which the worker can read without copying it first.
+fn sealed(pieces: &[&[u8]]) -> io::Result<OwnedFd> {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let mut file = File::from(memfd_create("allhands-result", flags)?);
+    pieces.iter().try_for_each(|piece| file.write_all(piece))?;
+    fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
+    Ok(file.into())
+}
+
+fn round_trip(
+    socket: &OwnedFd,
+    request: &BlobRequest,
+    file: Option<&OwnedFd>,
+) -> io::Result<(Reply, Option<OwnedFd>)> {
+    receive_reply(&send_request(socket, request, file)?)
+}
+
+/// Sends `request`. Returns the socket on which the reply arrives.
+fn send_request(
+    socket: &OwnedFd,
+    request: &BlobRequest,
+    file: Option<&OwnedFd>,
+) -> io::Result<OwnedFd> {
+    let (mine, theirs) = passing::pair()?;
+    let mut message = Vec::new();
+    codec::encode(request, &mut message).map_err(io::Error::other)?;
+    let files: Vec<_> = [Some(&theirs), file].into_iter().flatten().map(AsFd::as_fd).collect();
+    passing::send(socket, &message, &files)?;
+    // `theirs` is closed here. Otherwise this process would wait for ever if the worker died.
+    Ok(mine)
+}
+
+fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
+    let (answer, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
+    if answer.is_empty() {
+        return Err(io::Error::other("the worker closed the connection without a reply"));
+    }
+    let reply = codec::decode(&answer).map_err(io::Error::other)?;
+    Ok((reply, files.into_iter().next()))
+}

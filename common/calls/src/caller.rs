@@ -1,0 +1,66 @@
+//! The interface that takes all calls: those of `Parallel` and of `submit`, in Rust and in Python. In a program the caller is
+//! the session, in a task it is the worker. Calls work the same in both places, and consist of bytes only.
+//!
+//! | to | many calls, each outcome read once | one call, whose outcome can be passed on |
+//! |---|---|---|
+//! | open | [`Caller::open`], and an [`Outbox`] for each function and policy | its [`Key`](crate::submission::Key) finds a batch |
+//! | append arguments | [`Outbox::push`] | [`Caller::submit`] |
+//! | read outcomes | from the [`Inbox`] | from the [`Promise`] |
+//! | cancel | [`Outbox::cancel`] | [`Home::cancel`] |
+//! | detach | impossible: the cluster keeps no outcomes for another reader | drop the promise: the call runs on. With `Policy::detached` it is not cancelled with the task that made it |
+
+use std::fmt::Debug;
+use std::sync::{Arc, MutexGuard};
+use std::task::Waker;
+use std::time::Duration;
+
+use allhands_common::end::End;
+use allhands_common::policy::BatchSpec;
+
+use super::inbox::{Inbox, Mail, Wanted};
+use super::outbox::{Notify, Outbox};
+use super::promise::{Home, Promise};
+use super::submission::Submission;
+
+/// Takes calls and brings their outcomes.
+pub trait Caller: Home {
+    /// Opens a run of calls whose outcomes arrive in `inbox`.
+    fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier>;
+
+    /// Takes a single call. `spec` is called if a batch must be opened. Blocks while too many calls are under way.
+    ///
+    /// # Errors
+    /// The session has ended, or the task cannot make calls.
+    fn submit(
+        self: Arc<Self>,
+        call: Submission<'_>,
+        spec: &dyn Fn() -> BatchSpec,
+    ) -> Result<Arc<Promise>, End>;
+}
+
+/// Empties the outboxes of a run, and fills its inbox.
+pub trait Carrier: Debug + Send + Sync {
+    /// Picks up the changes in `outbox`: new tasks, the seal, consumed outcomes, or a cancellation.
+    fn take(&self, outbox: &Arc<Outbox>);
+
+    /// Waits until `inbox` meets `wanted`, or `patience` has passed. May return early.
+    fn wait<'a>(
+        self: Arc<Self>,
+        inbox: &'a Inbox,
+        wanted: Wanted,
+        patience: Option<Duration>,
+    ) -> MutexGuard<'a, Mail>;
+
+    /// Registers `waker` for when `inbox` meets `wanted`. Returns `false` if it already does.
+    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool;
+}
+
+impl dyn Carrier {
+    /// Calls `take` if `notify` asks for it.
+    #[inline]
+    pub fn tell(&self, notify: Notify, outbox: &Arc<Outbox>) {
+        if notify == Notify::Tell {
+            self.take(outbox);
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Errors between a program and its cluster, as users read them.
+//!
+//! Each message names the thing, the cause and the remedy. `retry_can_help` says whether a retry might succeed.
+
+mod message;
+
+pub use self::Kind as ErrorKind;
+pub use allhands_common::chain::chain;
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::time::Duration;
+
+use allhands_common::end::End;
+use allhands_common::failure::Cause;
+use allhands_common::id::{BlobId, ClusterId, JobId, TaskId};
+use allhands_common::wire::client::Placement;
+
+/// The result type of most functions of this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Something is wrong with the cluster, or between this process and it.
+///
+/// `Debug` prints what `Display` prints, for a `main` that returns it.
+pub struct Error {
+    kind: Box<Kind>,
+    source: Option<Box<dyn StdError + Send + Sync>>,
+}
+
+/// The kinds of [`Error`].
+#[derive(Debug)]
+pub enum Kind {
+    /// No coordinator answers, or none leads: causes by address.
+    NoCluster { causes: Vec<(String, Option<NoLink>)> },
+    /// The address list cannot be read.
+    Address { text: String, cause: String },
+    /// The identity's directory cannot be used.
+    Identity { directory: String },
+    /// `ALLHANDS_CLUSTER` is set, but the environment is invalid.
+    Environment { cause: String },
+    /// `init()` was not called.
+    NotInitialised,
+    /// This process is an executor.
+    InExecutor,
+    /// The library was built without the embedded cluster.
+    NoEmbedded,
+    /// The embedded cluster does not start.
+    Embedded { cause: String },
+    /// The embedded cluster has ended unexpectedly.
+    EmbeddedEnded { cause: String },
+    /// A thread, a socket or the executable of this process is unavailable. `what` is the action that failed.
+    Own { what: &'static str, cause: String },
+    /// The cluster does not run this program.
+    ProgramRefused { reason: String },
+    /// The cluster refused the call.
+    Refused { reason: String },
+    /// The result cache has failed or did not answer.
+    Cache { cause: String },
+    /// No leader was found within `waited`.
+    Leaderless { waited: Duration, reached: bool, last_words: Option<String> },
+    /// The session's lease had run out.
+    Expired,
+    /// The cluster forgot a call that it had taken.
+    Forgotten,
+    /// Results are stored and cannot be read.
+    Unreadable { reason: String },
+    /// The session has ended.
+    Closed,
+    /// An array's shape, range or use is invalid.
+    Shape(String),
+    /// Files that tasks need cannot be read or packed.
+    Files { cause: String },
+    /// An array cannot be stored, opened or mapped.
+    Data,
+    /// A handle on a file in place was serialized before this process connected to the cluster.
+    Early,
+    /// An array was put into another cluster than the one that is to use it.
+    OtherCluster,
+    /// This process has no session with an execution's cluster. `others`: it has one with another cluster.
+    Homeless { cluster: ClusterId, others: bool },
+    /// A call names an execution of another cluster.
+    OtherExecution { execution: TaskId, cluster: ClusterId },
+    /// A call names too many executions.
+    TooManyNamed { function: String, named: usize, limit: usize },
+    /// A detached job was requested from an embedded cluster.
+    EmbeddedJob,
+    /// The process left a detached job before all its calls were committed.
+    Uncommitted { job: JobId, calls: usize },
+    /// The calls of a detached job name too many arrays and long arguments.
+    TooManyPersisted,
+    /// The process left a detached job before workers had the blobs that its calls name.
+    Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
+    /// A call was submitted to a job of another process.
+    OthersJob { job: JobId },
+    /// Why a task cannot call or wait for another.
+    InTask(String),
+    /// An array cannot be fetched from a worker, or stored with one.
+    Blob(Cause),
+    /// An array was put on a thread of an executor on which no task runs.
+    NoTask,
+}
+
+impl Error {
+    pub fn new(kind: Kind) -> Self {
+        Self { kind: Box::new(kind), source: None }
+    }
+
+    pub fn caused(kind: Kind, source: impl StdError + Send + Sync + 'static) -> Self {
+        Self { kind: Box::new(kind), source: Some(Box::new(source)) }
+    }
+
+    pub fn thread(error: std::io::Error) -> Self {
+        Self::new(Kind::Own {
+            what: "start the thread that talks to the cluster",
+            cause: error.to_string(),
+        })
+    }
+
+    pub fn socket(cause: String) -> Self {
+        Self::new(Kind::Own { what: "open a connection to the cluster", cause })
+    }
+
+    pub fn data_plane(cause: String) -> Self {
+        Self::new(Kind::Own { what: "exchange data with workers", cause })
+    }
+
+    pub fn executable(error: std::io::Error) -> Self {
+        Self::new(Kind::Own {
+            what: "read this program's executable (/proc/self/exe)",
+            cause: error.to_string(),
+        })
+    }
+
+    pub fn files(cause: String) -> Self {
+        Self::new(Kind::Files { cause })
+    }
+
+    pub fn no_embedded() -> Self {
+        Self::new(Kind::NoEmbedded)
+    }
+
+    /// The embedded cluster does not start.
+    pub fn embedded(cause: String) -> Self {
+        Self::new(Kind::Embedded { cause })
+    }
+
+    /// An array cannot be stored, opened or mapped, for this reason.
+    pub fn data(source: impl StdError + Send + Sync + 'static) -> Self {
+        Self::caused(Kind::Data, source)
+    }
+
+    /// An error about an array that workers store.
+    pub fn blob(cause: Cause) -> Self {
+        Self::new(Kind::Blob(cause))
+    }
+
+    /// The cause, if the error is about data on workers: [`Cause::BlobLost`] if the data is lost, [`Cause::Unlent`] if it may
+    /// be available later.
+    pub fn cause(&self) -> Option<&Cause> {
+        match &*self.kind {
+            Kind::Blob(cause) => Some(cause),
+            _ => None,
+        }
+    }
+
+    /// The arrays and long arguments of a detached job that workers do not keep, each with its status.
+    pub fn unplaced(&self) -> Option<&[(BlobId, Placement)]> {
+        match &*self.kind {
+            Kind::Unplaced { blobs, .. } => Some(blobs),
+            _ => None,
+        }
+    }
+
+    /// Whether the calls were cancelled because the session's lease had expired.
+    pub fn is_expiry(&self) -> bool {
+        matches!(*self.kind, Kind::Expired)
+    }
+
+    /// Whether a retry might succeed without manual intervention.
+    pub fn retry_can_help(&self) -> bool {
+        match &*self.kind {
+            Kind::Blob(cause) => cause.retry_can_help(),
+            Kind::NoCluster { causes } => can_come(causes),
+            Kind::Leaderless { .. }
+            | Kind::Cache { .. }
+            | Kind::Expired
+            | Kind::Forgotten
+            | Kind::Uncommitted { .. }
+            | Kind::Unplaced { .. }
+            | Kind::Unreadable { .. }
+            | Kind::EmbeddedEnded { .. }
+            | Kind::Data
+            | Kind::Own { .. } => true,
+            Kind::Embedded { .. } => true,
+            Kind::Address { .. }
+            | Kind::Files { .. }
+            | Kind::Identity { .. }
+            | Kind::Environment { .. }
+            | Kind::NotInitialised
+            | Kind::InExecutor
+            | Kind::ProgramRefused { .. }
+            | Kind::Refused { .. }
+            | Kind::Shape(_)
+            | Kind::OtherCluster
+            | Kind::Early
+            | Kind::Homeless { .. }
+            | Kind::OtherExecution { .. }
+            | Kind::TooManyNamed { .. }
+            | Kind::InTask(_)
+            | Kind::EmbeddedJob
+            | Kind::TooManyPersisted
+            | Kind::OthersJob { .. }
+            | Kind::NoTask
+            | Kind::Closed => false,
+            Kind::NoEmbedded => false,
+        }
+    }
+}
+
+/// The error for a batch that ended with `end`. Returns `None` if the batch completed.
+pub fn error_of_end(end: &End) -> Option<Error> {
+    let kind = match end {
+        End::Complete { .. } => return None,
+        End::Refused(reason) => Kind::Refused { reason: reason.clone() },
+        End::ProgramRefused(reason) => Kind::ProgramRefused { reason: reason.clone() },
+        End::Expired => Kind::Expired,
+        End::Forgotten => Kind::Forgotten,
+        End::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
+        End::Leaderless { waited, reached, last_words } => {
+            Kind::Leaderless { waited: *waited, reached: *reached, last_words: last_words.clone() }
+        }
+        End::Lost(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
+        End::Closed => Kind::Closed,
+        End::InTask(why) => Kind::InTask(why.clone()),
+    };
+    Some(Error::new(kind))
+}
+
+/// Why there is no link to an address.
+#[derive(Debug, Clone)]
+pub struct NoLink {
+    /// A message for people.
+    pub cause: String,
+    /// Whether the link may come up without manual intervention.
+    pub retry_can_help: bool,
+    /// The fatal error that the coordinator reported, if any.
+    pub last_words: Option<String>,
+}
+
+/// Whether any of these links may come up without manual intervention.
+fn can_come(causes: &[(String, Option<NoLink>)]) -> bool {
+    causes.iter().any(|(_, cause)| cause.as_ref().is_none_or(|cause| cause.retry_can_help))
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.fmt(f)
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        self.source.as_ref().map(|source| &**source as _)
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", chain(self))
+    }
+}

@@ -1,0 +1,313 @@
+//! The inbox of a call: the outcome segments of its parts (one part per outbox), and their ends.
+//!
+//! The session writes and one caller reads. The caller states what it waits for, so that it is woken once, not for every
+//! segment. It parks on its own condition variable or leaves a waker, and never blocks in a runtime.
+
+mod arguments;
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Waker;
+use std::time::Duration;
+
+use allhands_common::end::End;
+use allhands_common::range::TaskRange;
+use allhands_common::segment::{ERROR, FAILED, is_value};
+use bytes::Bytes;
+
+use super::outcomes::Outcomes;
+pub use arguments::{PendingArguments, PendingSegment};
+
+/// Receives the outcomes of one call.
+#[derive(Debug)]
+pub struct Inbox {
+    mail: Mutex<Mail>,
+    bell: Condvar,
+    rules: Rules,
+    call: CallNumber,
+    /// Outcomes have arrived since the caller last asked. It asks for each task, so this is outside the lock.
+    has_news: AtomicBool,
+    leaves_long: AtomicBool,
+}
+
+/// The number of the first batch that was opened for a call. All batches with this number share one `n_jobs`.
+pub type CallNumber = Arc<OnceLock<u32>>;
+
+/// How a call treats its outcomes.
+#[derive(Debug, Clone, Copy)]
+pub struct Rules {
+    /// The caller keeps all outcomes until the end, so they count as consumed on arrival.
+    pub hold: bool,
+    /// The call is over after this many failures.
+    pub stop_after: Option<u64>,
+    /// Whether a function's own `Err` is a failure.
+    pub errors_count: bool,
+    /// How many workers keep the arrays that its tasks leave, if the caller chose a number.
+    pub replicas: Option<u8>,
+}
+
+/// The contents of an inbox.
+#[derive(Debug, Default)]
+pub struct Mail {
+    /// Segments that the caller has not taken.
+    pub arrived: VecDeque<Arrived>,
+    /// The parts that have ended, each with the reason.
+    pub ends: Vec<(u32, End)>,
+    /// Arguments of unfinished tasks, by part.
+    pub pending: Vec<PendingArguments>,
+    /// Tasks that ended, of all parts.
+    pub finished: u64,
+    /// Failed tasks. A function's own `Err` counts only with `errors_count`.
+    pub failures: u64,
+    /// Bytes of `arrived`.
+    pub arrived_bytes: usize,
+    /// Parts of the call.
+    pub parts: u32,
+    /// No part will be added, and no task to one.
+    pub sealed: bool,
+    /// The slots that the call's window must keep busy.
+    pub slots: u32,
+    waiting: Option<Wanted>,
+    waker: Option<(Wanted, Waker)>,
+}
+
+/// Outcomes of some tasks of a part.
+#[derive(Debug)]
+pub struct Arrived {
+    pub part: u32,
+    pub range: TaskRange,
+    pub outcomes: Outcomes,
+    /// The argument segments of these tasks, if any task has no value.
+    pub arguments: Vec<PendingSegment>,
+}
+
+/// The condition that a caller waits for. It is also woken when the call is over or reaches its failure limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wanted {
+    /// Any outcome.
+    Outcome,
+    /// At most this many bytes of arguments of unfinished tasks.
+    PendingBelow(usize),
+    /// At most this many bytes of uncommitted arguments.
+    UncommittedBelow(usize),
+    /// At least this many finished tasks.
+    Finished(u64),
+    /// The end of the call.
+    End,
+}
+
+impl Inbox {
+    pub fn new(rules: Rules, call: CallNumber) -> Self {
+        let (has_news, leaves_long) = Default::default();
+        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call, has_news, leaves_long }
+    }
+
+    /// Whether outcomes have arrived since the last call.
+    #[inline]
+    pub fn take_news(&self) -> bool {
+        self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::Relaxed)
+    }
+
+    /// Sets whether long results stay with their workers, like arrays, for a caller that only passes them on.
+    pub fn leave_long(&self, leaves: bool) {
+        self.leaves_long.store(leaves, Ordering::Relaxed);
+    }
+
+    pub fn leaves_long(&self) -> bool {
+        self.leaves_long.load(Ordering::Relaxed)
+    }
+
+    /// What other calls need to count towards the same `n_jobs`.
+    pub fn call_number(&self) -> CallNumber {
+        self.call.clone()
+    }
+
+    /// The call's number: the `sequence` of the first batch that was opened for it.
+    pub fn number_call(&self, sequence: u32) -> u32 {
+        *self.call.get_or_init(|| sequence)
+    }
+
+    #[inline]
+    pub const fn rules(&self) -> Rules {
+        self.rules
+    }
+
+    #[inline]
+    pub fn mail(&self) -> MutexGuard<'_, Mail> {
+        self.mail.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until `wanted` is met, or `patience` has passed. May return early.
+    pub fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
+        let mut mail = self.mail();
+        if mail.has(wanted, self.rules) {
+            return mail;
+        }
+        mail.waiting = Some(wanted);
+        let mut mail = match patience {
+            None => self.bell.wait(mail).unwrap_or_else(PoisonError::into_inner),
+            Some(patience) => {
+                self.bell.wait_timeout(mail, patience).unwrap_or_else(PoisonError::into_inner).0
+            }
+        };
+        mail.waiting = None;
+        mail
+    }
+
+    /// Registers `waker` for when `wanted` is met. Returns `false` if it already is.
+    pub fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
+        let mut mail = self.mail();
+        if mail.has(wanted, self.rules) {
+            return false;
+        }
+        mail.waker = Some((wanted, waker.clone()));
+        true
+    }
+
+    /// Whether the call has one part, and no other will come.
+    pub fn is_of_one_part(&self) -> bool {
+        let mail = self.mail();
+        mail.sealed && mail.parts == 1
+    }
+
+    /// Keeps an argument segment that was cut. `stored` is the extra weight of its stored arguments, in bytes.
+    pub fn keep(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
+        self.mail().pending_of(part).push(tasks, arguments, stored);
+    }
+
+    /// Records that the first `tasks` tasks of a part are committed.
+    pub fn commit(&self, part: u32, tasks: u32) {
+        let mut mail = self.mail();
+        let scale = mail.scale();
+        mail.pending_of(part).commit(tasks, scale);
+        self.ring(mail);
+    }
+
+    /// Adds outcomes. Returns whether the call has reached its failure limit.
+    pub fn deliver(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> bool {
+        let mail = self.put_in(part, range, outcomes);
+        let stopped = mail.is_stopped(self.rules);
+        self.ring(mail);
+        stopped
+    }
+
+    /// Adds the outcome of a one-task part, and ends the part.
+    pub fn finish(&self, part: u32, outcome: Outcomes) {
+        let mut mail = self.put_in(part, TaskRange::new(0, 1), outcome);
+        mail.ends.push((part, End::Complete { rest: None }));
+        self.ring(mail);
+    }
+
+    fn put_in(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> MutexGuard<'_, Mail> {
+        let (mut failures, mut valueless) = (0, false);
+        for (tag, tasks) in outcomes.runs() {
+            valueless |= !is_value(tag);
+            if tag == ERROR || (tag == FAILED && self.rules.errors_count) {
+                failures += u64::from(tasks.len());
+            }
+        }
+        let mut mail = self.mail();
+        let pending = mail.pending_of(part);
+        let arguments = if valueless { pending.covering(range) } else { Vec::new() };
+        pending.finish(range);
+        mail.finished += u64::from(range.len());
+        mail.failures += failures;
+        mail.arrived_bytes += outcomes.weight();
+        mail.arrived.push_back(Arrived { part, range, outcomes, arguments });
+        self.has_news.store(true, Ordering::Relaxed);
+        mail
+    }
+
+    /// Ends a part.
+    pub fn end(&self, part: u32, end: End) {
+        let mut mail = self.mail();
+        mail.ends.push((part, end));
+        self.ring(mail);
+    }
+
+    /// Wakes the caller if its condition is met.
+    fn ring(&self, mut mail: MutexGuard<'_, Mail>) {
+        let is_due = |wanted: Wanted| mail.has(wanted, self.rules);
+        let parked = mail.waiting.is_some_and(is_due);
+        let awaited = mail.waker.as_ref().is_some_and(|(wanted, _)| is_due(*wanted));
+        if parked {
+            mail.waiting = None;
+        }
+        let waker = if awaited { mail.waker.take() } else { None };
+        drop(mail);
+        if parked {
+            self.bell.notify_one();
+        }
+        if let Some((_, waker)) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl Mail {
+    /// Whether the call has reached its failure limit.
+    #[inline]
+    pub fn is_stopped(&self, rules: Rules) -> bool {
+        rules.stop_after.is_some_and(|most| self.failures >= most)
+    }
+
+    /// Whether the call is over: every part has ended, or one has ended early.
+    #[inline]
+    pub fn is_over(&self) -> bool {
+        if self.sealed && self.ends.len() >= self.parts as usize {
+            return true;
+        }
+        let in_order = |end: &End| match end {
+            // A part that takes no more tasks may end while others go on.
+            End::Complete { rest: None } => true,
+            End::Complete { rest: Some(_) } => self.sealed,
+            _ => false,
+        };
+        self.ends.iter().any(|(_, end)| !in_order(end))
+    }
+
+    #[inline]
+    pub fn is_met(&self, wanted: Wanted) -> bool {
+        match wanted {
+            Wanted::Outcome => !self.arrived.is_empty(),
+            Wanted::PendingBelow(bytes) => self.pending_bytes() <= bytes,
+            Wanted::UncommittedBelow(bytes) => self.uncommitted_bytes() <= bytes,
+            Wanted::Finished(tasks) => self.finished >= tasks,
+            Wanted::End => false,
+        }
+    }
+
+    /// Whether waiting can stop: `wanted` is met, or never will be.
+    #[inline]
+    pub fn has(&self, wanted: Wanted, rules: Rules) -> bool {
+        self.is_over() || self.is_stopped(rules) || self.is_met(wanted)
+    }
+
+    /// How many times wider than usual the window is: it has room for a mebibyte a slot, up to 256.
+    fn scale(&self) -> usize {
+        (self.slots as usize / 16).clamp(1, 16)
+    }
+
+    /// Bytes of arguments of unfinished tasks, as they count for the window.
+    pub fn pending_bytes(&self) -> usize {
+        self.pending.iter().map(|pending| pending.bytes(self.scale())).sum()
+    }
+
+    /// Bytes of arguments that are not committed.
+    pub fn uncommitted_bytes(&self) -> usize {
+        self.pending.iter().map(PendingArguments::uncommitted_bytes).sum()
+    }
+
+    /// The pending arguments of a part.
+    pub fn pending_of(&mut self, part: u32) -> &mut PendingArguments {
+        let part = part as usize;
+        if self.pending.len() <= part {
+            self.pending.resize_with(part + 1, PendingArguments::default);
+        }
+        &mut self.pending[part]
+    }
+}
+
+#[cfg(test)]
+mod tests;

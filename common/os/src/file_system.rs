@@ -1,0 +1,33 @@
+//! Detects directories that other machines may use at the same time. Those machines do not see this machine's locks.
+
+use std::path::Path;
+
+use rustix::fs::statfs;
+
+/// The `statfs` magic numbers of network file systems, and of FUSE and VM shares, which may be backed by a network.
+const SHARED: [u32; 19] = [
+    0x6969,      // NFS
+    0x517b,      // SMB
+    0xff53_4d42, // CIFS
+    0xfe53_4d42, // SMB 2 and 3
+    0x0bd0_0bd0, // Lustre
+    0x4750_4653, // GPFS
+    0x00c3_6400, // Ceph
+    0x1983_0326, // BeeGFS
+    0x5346_414f, // AFS, OpenAFS's
+    0x6b41_4653, // AFS, the kernel's
+    0x7375_7245, // Coda
+    0x2003_0528, // OrangeFS
+    0xaad7_aaea, // PanFS
+    0x7461_636f, // OCFS2
+    0x0116_1970, // GFS2
+    0x6573_5546, // FUSE, virtiofs
+    0x0102_1997, // 9p
+    0xbacb_acbc, // VMware's shared folders
+    0x786f_4256, // VirtualBox's
+];
+
+/// Whether other machines may use `directory`. If `statfs` fails, it counts as local.
+pub fn is_shared(directory: &Path) -> bool {
+    statfs(directory).is_ok_and(|system| SHARED.contains(&(system.f_type as u32)))
+}

@@ -1,0 +1,34 @@
+//! What allhands asks of Linux.
+//!
+//! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses. [`room`] allocates large
+//!   buffers.
+//! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others, between
+//!   processes.
+//! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`] tells an executor's threads
+//!   from those of its tasks, and [`asleep`] what a thread waits for. [`stack`] has an executor write the stack of a task.
+//! * [`command_line`] and [`moment`] bring a program's arguments, variables and directory to its executors, with the help of
+//!   [`hex`]. [`last_words`] prints a panic that aborts.
+//! * [`lock`] locks a directory, and [`file_system`] tells whether other machines may use it.
+//! * [`elf`] and [`glibc`] read glibc versions.
+//!
+//! Only `cell.rs`, `children.rs`, `futexes.rs`, `last_words.rs`, `moment.rs`, `room.rs` and `stack.rs` use `unsafe`.
+
+pub mod asleep;
+pub mod cell;
+pub mod children;
+pub mod command_line;
+pub mod elf;
+pub mod file_system;
+pub mod futexes;
+pub mod glibc;
+pub mod hex;
+pub mod last_words;
+pub mod lock;
+pub mod machine;
+pub mod moment;
+pub mod open_files;
+pub mod own_threads;
+pub mod passing;
+pub mod priority;
+pub mod room;
+pub mod stack;

@@ -1,0 +1,40 @@
+//! How a batch ends for its caller, be that a program or a task.
+
+use alloc::string::String;
+use core::time::Duration;
+
+use crate::failure::Failed;
+
+/// Why nothing more will come of a batch.
+#[derive(Debug, Clone, PartialEq)]
+pub enum End {
+    /// Every task has ended.
+    Complete {
+        /// The failure of the tasks that have no outcome.
+        rest: Option<Failed>,
+    },
+    /// The cluster does not take the batch.
+    Refused(String),
+    /// The cluster does not take the program.
+    ProgramRefused(String),
+    /// The session's lease had run out.
+    Expired,
+    /// The cluster had the batch and does not know it any more.
+    Forgotten,
+    /// Outcomes cannot be read any more.
+    Unreadable(String),
+    /// No coordinator has led for so long.
+    Leaderless {
+        waited: Duration,
+        /// Whether a coordinator could be reached.
+        reached: bool,
+        /// Why coordinators stopped, if they reported it.
+        last_words: Option<String>,
+    },
+    /// The cluster was in this process and has ended.
+    Lost(String),
+    /// The session has ended.
+    Closed,
+    /// A task made the call and cannot wait for it, for this reason.
+    InTask(String),
+}

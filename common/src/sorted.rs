@@ -1,0 +1,345 @@
+//! A sorted map and set that are quick to compile.
+//!
+//! The standard B-tree takes half a second to compile for each pair of key and value types, and the machines have over a hundred.
+//! These behave alike, in the same order, with a quarter of the code. The entries are in a list of sorted chunks. A look-up is
+//! two binary searches. A change moves entries within one chunk, and seldom the list.
+//!
+//! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a million. So it remains where each
+//! range or each of millions of tasks costs an entry, and in the state, whose maps are public.
+
+mod set;
+#[cfg(test)]
+mod tests;
+
+use alloc::vec::Vec;
+use core::borrow::Borrow;
+use core::ops::{Bound, Index, RangeBounds};
+use core::{fmt, iter, mem};
+
+pub use set::SortedSet;
+
+/// Size from which a chunk is split. Moving half of it takes about as long as a cache miss.
+const CHUNK_BYTES_MAX: usize = if cfg!(test) { 0 } else { 4096 };
+
+/// A chunk may always have this many entries, however large they are.
+const CHUNK_ENTRIES_MIN: usize = if cfg!(test) { 4 } else { 32 };
+
+/// A chunk's number and an index in it. The index may be the chunk's length.
+type Position = (usize, usize);
+
+/// The part of `BTreeMap`'s interface that the machines use.
+#[derive(Clone)]
+pub struct SortedMap<K, V> {
+    /// A chunk is empty only if it is the only one.
+    chunks: Vec<Vec<(K, V)>>,
+    len: usize,
+}
+
+impl<K, V> SortedMap<K, V> {
+    pub const fn new() -> Self {
+        Self { chunks: Vec::new(), len: 0 }
+    }
+
+    pub const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn clear(&mut self) {
+        *self = Self::new();
+    }
+
+    pub fn iter(&self) -> Iter<'_, K, V> {
+        Iter { chunks: &self.chunks, front: (0, 0), back: (self.chunks.len(), 0) }
+    }
+
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + Clone {
+        self.iter().map(|(key, _)| key)
+    }
+
+    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + Clone {
+        self.iter().map(|(_, value)| value)
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
+        self.chunks.iter_mut().flatten().map(|(key, value)| (&*key, value))
+    }
+
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.iter_mut().map(|(_, value)| value)
+    }
+
+    pub fn pop_first(&mut self) -> Option<(K, V)> {
+        (self.len > 0).then(|| self.remove_at((0, 0)))
+    }
+
+    pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
+        for chunk in &mut self.chunks {
+            self.len -= chunk.len();
+            chunk.retain_mut(|(key, value)| keep(key, value));
+            self.len += chunk.len();
+        }
+        let most = self.chunk_entries_max();
+        self.chunks.dedup_by(|next, chunk| merge(chunk, next, most));
+    }
+
+    /// Chunks grow with their number, so that moving the list stays as cheap as moving entries.
+    fn chunk_entries_max(&self) -> usize {
+        let by_size = CHUNK_BYTES_MAX / size_of::<(K, V)>().max(1);
+        by_size.max(CHUNK_ENTRIES_MIN).max(self.chunks.len() / 256)
+    }
+
+    fn value_at(&mut self, (chunk, index): Position) -> &mut V {
+        &mut self.chunks[chunk][index].1
+    }
+
+    #[inline(never)]
+    fn insert_at(&mut self, (mut chunk, mut index): Position, entry: (K, V)) -> &mut V {
+        if self.chunks.is_empty() {
+            self.chunks.reserve_exact(1);
+            self.chunks.push(Vec::new());
+        }
+        let len = self.chunks[chunk].len();
+        if len >= self.chunk_entries_max() {
+            let rest = self.chunks[chunk].split_off(len / 2);
+            self.chunks.insert(chunk + 1, rest);
+            if index > len / 2 {
+                (chunk, index) = (chunk + 1, index - len / 2);
+            }
+        }
+        self.chunks[chunk].insert(index, entry);
+        self.len += 1;
+        self.value_at((chunk, index))
+    }
+
+    #[inline(never)]
+    fn remove_at(&mut self, (chunk, index): Position) -> (K, V) {
+        let entry = self.chunks[chunk].remove(index);
+        self.len -= 1;
+        let most = self.chunk_entries_max();
+        for first in [chunk, chunk.saturating_sub(1)] {
+            if let [chunk, next, ..] = &mut self.chunks[first..]
+                && merge(chunk, next, most)
+            {
+                self.chunks.remove(first + 1);
+                break;
+            }
+        }
+        entry
+    }
+}
+
+/// Moves the entries of `next` to `chunk` if one is empty or both are sparse. Returns whether it did.
+fn merge<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, most: usize) -> bool {
+    let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= most / 2;
+    if merges {
+        chunk.append(next);
+    }
+    merges
+}
+
+impl<K: Ord, V> SortedMap<K, V> {
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let (chunk, index) = self.find(key).ok()?;
+        Some(&self.chunks[chunk][index].1)
+    }
+
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        Some(self.value_at(self.find(key).ok()?))
+    }
+
+    pub fn contains_key(&self, key: &K) -> bool {
+        self.find(key).is_ok()
+    }
+
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        match self.find(&key) {
+            Ok(at) => return Some(mem::replace(self.value_at(at), value)),
+            Err(at) => self.insert_at(at, (key, value)),
+        };
+        None
+    }
+
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        Some(self.remove_at(self.find(key).ok()?).1)
+    }
+
+    pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
+        Entry { map: self, key }
+    }
+
+    pub fn range(&self, range: impl RangeBounds<K>) -> Iter<'_, K, V> {
+        let mut iter = self.iter();
+        match range.start_bound() {
+            Bound::Included(key) => iter.front = self.edge(key, false),
+            Bound::Excluded(key) => iter.front = self.edge(key, true),
+            Bound::Unbounded => {}
+        }
+        match range.end_bound() {
+            Bound::Included(key) => iter.back = self.edge(key, true),
+            Bound::Excluded(key) => iter.back = self.edge(key, false),
+            Bound::Unbounded => {}
+        }
+        iter
+    }
+
+    /// The position before `key`, or `behind` it.
+    fn edge(&self, key: &K, behind: bool) -> Position {
+        match self.find(key) {
+            Ok((chunk, index)) => (chunk, index + usize::from(behind)),
+            Err(at) => at,
+        }
+    }
+
+    /// Where `key` is, or else where it belongs.
+    #[inline(never)]
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
+    where
+        K: Borrow<Q>,
+    {
+        let [_, later @ ..] = self.chunks.as_slice() else { return Err((0, 0)) };
+        let chunk = later.partition_point(|chunk| chunk[0].0.borrow() <= key);
+        match self.chunks[chunk].binary_search_by(|(other, _)| other.borrow().cmp(key)) {
+            Ok(index) => Ok((chunk, index)),
+            Err(index) => Err((chunk, index)),
+        }
+    }
+}
+
+/// A key that may not be in its map yet.
+#[derive(Debug)]
+pub struct Entry<'a, K, V> {
+    map: &'a mut SortedMap<K, V>,
+    key: K,
+}
+
+impl<'a, K: Ord, V> Entry<'a, K, V> {
+    pub fn or_insert_with(self, value: impl FnOnce() -> V) -> &'a mut V {
+        match self.map.find(&self.key) {
+            Ok(at) => self.map.value_at(at),
+            Err(at) => self.map.insert_at(at, (self.key, value())),
+        }
+    }
+
+    pub fn or_insert(self, value: V) -> &'a mut V {
+        self.or_insert_with(|| value)
+    }
+
+    pub fn or_default(self) -> &'a mut V
+    where
+        V: Default,
+    {
+        self.or_insert_with(V::default)
+    }
+}
+
+/// The entries from `front` to before `back`.
+#[derive(Debug)]
+pub struct Iter<'a, K, V> {
+    chunks: &'a [Vec<(K, V)>],
+    front: Position,
+    back: Position,
+}
+
+impl<'a, K, V> Iterator for Iter<'a, K, V> {
+    type Item = (&'a K, &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.front < self.back {
+            let (chunk, index) = self.front;
+            if let Some((key, value)) = self.chunks[chunk].get(index) {
+                self.front.1 += 1;
+                return Some((key, value));
+            }
+            self.front = (chunk + 1, 0);
+        }
+        None
+    }
+}
+
+impl<K, V> DoubleEndedIterator for Iter<'_, K, V> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        while self.front < self.back {
+            let (chunk, index) = self.back;
+            if index > 0 {
+                self.back.1 -= 1;
+                let (key, value) = &self.chunks[chunk][index - 1];
+                return Some((key, value));
+            }
+            self.back = (chunk - 1, self.chunks[chunk - 1].len());
+        }
+        None
+    }
+}
+
+impl<K, V> Clone for Iter<'_, K, V> {
+    fn clone(&self) -> Self {
+        Self { ..*self }
+    }
+}
+
+impl<'a, K, V> IntoIterator for &'a SortedMap<K, V> {
+    type Item = (&'a K, &'a V);
+    type IntoIter = Iter<'a, K, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+impl<K, V> IntoIterator for SortedMap<K, V> {
+    type Item = (K, V);
+    type IntoIter = iter::Flatten<alloc::vec::IntoIter<Vec<(K, V)>>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.chunks.into_iter().flatten()
+    }
+}
+
+impl<K: Ord, V> Extend<(K, V)> for SortedMap<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
+        for (key, value) in entries {
+            self.insert(key, value);
+        }
+    }
+}
+
+impl<K: Ord, V> FromIterator<(K, V)> for SortedMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut map = Self::new();
+        map.extend(entries);
+        map
+    }
+}
+
+impl<K: Ord, V> Index<&K> for SortedMap<K, V> {
+    type Output = V;
+
+    fn index(&self, key: &K) -> &V {
+        self.get(key).expect("the key is in the map")
+    }
+}
+
+impl<K, V> Default for SortedMap<K, V> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<K: PartialEq, V: PartialEq> PartialEq for SortedMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other)
+    }
+}
+
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SortedMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self).finish()
+    }
+}

@@ -1,0 +1,20 @@
+//! What the machines report when they check themselves, as tests and the simulator have them do after each step.
+
+use alloc::string::String;
+
+/// An invariant that does not hold.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{rule}: {what}")]
+pub struct Violation {
+    pub rule: &'static str,
+    /// Where and how it is broken.
+    pub what: String,
+}
+
+/// The result of a check that has failed.
+///
+/// # Errors
+/// Always.
+pub const fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
+    Err(Violation { rule, what })
+}

@@ -1,0 +1,319 @@
+//! The leader's soft state: which worker runs which tasks, which tasks wait, and which messages are due.
+//!
+//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of its own term is applied,
+//! and rebuilds the rest from the workers' registrations and inventories.
+//!
+//! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
+//! entries only ([`Event::Applied`]).
+//!
+//! Each part is a type with private fields. A step that involves several parts runs on one of the [`handlers`].
+//! The dispatcher itself routes events, runs the steps that involve nearly all parts, and answers operators.
+//!
+//! | what is decided | where |
+//! |---|---|
+//! | which worker gets which tasks, and how many at a time | `place` |
+//! | which tasks wait, and which batch is next | `backlog` |
+//! | the start of a range on a worker, and what follows from reports about it | `attempts` |
+//! | dependencies between tasks, and waits for outcomes | `graph` |
+//! | where blobs are, and which workers fetch or keep them | `blobs` |
+//! | the load of workers, orders to them, and their loss | `workers` |
+//! | messages to clients, and the delivery of outcomes | `clients` |
+//! | cache look-ups, and computing equal cached calls only once | `single_flight` |
+//! | that a named run replaces an earlier one | `named_runs` |
+//! | what operators see | `view` |
+
+mod attempts;
+mod backlog;
+mod blobs;
+mod check;
+mod clients;
+mod effects;
+mod graph;
+mod handlers;
+mod named_runs;
+mod place;
+mod single_flight;
+mod timers;
+mod view;
+mod workers;
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{BlobId, CoordinatorId, TaskId, Term};
+use allhands_common::range::TaskRange;
+use allhands_common::time::{ClusterTime, Instant};
+use allhands_common::wire::admin::Question;
+
+use crate::{Action, Command, Event, State};
+use attempts::Attempts;
+use backlog::Backlog;
+use blobs::Blobs;
+use clients::Clients;
+use graph::Graph;
+use graph::failures::Failures;
+use place::affinity::Affinities;
+use place::balance::Balancing;
+use single_flight::{Answer, SingleFlight};
+use timers::{Timer, Timers};
+use view::messages::TaskMessages;
+use view::record::Records;
+use view::usage::Usages;
+use workers::Workers;
+
+pub use view::explain::{Ending, Explanation};
+
+/// The settings of a dispatcher.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// The leader.
+    pub leader: CoordinatorId,
+    pub term: Term,
+    /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term used.
+    pub first_attempt: u64,
+    /// How long a worker may be silent.
+    pub worker_lost: Duration,
+    /// How long a client may be silent.
+    pub client_lease: Duration,
+    /// How long to wait for the workers of the roster before new work is given out.
+    pub resume_wait: Duration,
+    /// How long tasks wait when no present worker can run them. A suitable worker may be joining.
+    pub unplaceable_grace: Duration,
+    /// A batch gets no new attempts while its client has more bytes of unread results than this.
+    pub unread_bytes_max: u64,
+}
+
+impl Config {
+    /// The defaults (`common::limit`) for the leader of `term`.
+    pub const fn new(leader: CoordinatorId, term: Term) -> Self {
+        use allhands_common::limit;
+        Self {
+            leader,
+            term,
+            first_attempt: 0,
+            worker_lost: Duration::from_millis(limit::WORKER_LOST_MS),
+            client_lease: Duration::from_millis(limit::CLIENT_LEASE_MS),
+            resume_wait: Duration::from_millis(limit::WORKER_LOST_MS),
+            unplaceable_grace: Duration::from_secs(5),
+            unread_bytes_max: limit::UNREAD_BYTES_MAX,
+        }
+    }
+}
+
+/// The leader's soft state, and the decisions that are made from it.
+#[derive(Debug)]
+pub struct Dispatcher {
+    config: Config,
+    workers: Workers,
+    attempts: Attempts,
+    backlog: Backlog,
+    clients: Clients,
+    blobs: Blobs,
+    graph: Graph,
+    single_flight: SingleFlight,
+    records: Records,
+    failures: Failures,
+    messages: TaskMessages,
+    timers: Timers,
+    balancing: Balancing,
+    affinities: Affinities,
+    usages: Usages,
+}
+
+impl Dispatcher {
+    /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
+    pub fn resume(config: Config, now: Instant, state: &State) -> Self {
+        let mut timers = Timers::new(now, state.at);
+        let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
+        timers.set(now + wait, Timer::Resume);
+        let mut dispatcher = Self {
+            workers: Workers::awaiting(state),
+            attempts: Attempts::new(&config),
+            backlog: Backlog::new(&config),
+            clients: Clients::resume(&config, now, state, &mut timers),
+            blobs: Blobs::default(),
+            graph: Graph::default(),
+            single_flight: SingleFlight::default(),
+            records: Records::default(),
+            failures: Failures::default(),
+            messages: TaskMessages::default(),
+            timers,
+            balancing: Balancing::default(),
+            affinities: Affinities::default(),
+            usages: Usages::default(),
+            config,
+        };
+        for worker in state.workers.keys() {
+            let lost = now + dispatcher.config.worker_lost;
+            dispatcher.timers.set(lost, Timer::Worker(*worker));
+        }
+        for id in state.batches.keys() {
+            dispatcher.task_handler(state).watch_batch(*id, place::ANY);
+        }
+        for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
+            dispatcher.timers.watch_job(state, *job);
+        }
+        if !crate::planted("new_leader_keeps_nothing") {
+            dispatcher.blob_handler().claim_for_all_jobs(state);
+            dispatcher.blob_handler().claim_for_all_calls(state);
+        }
+        dispatcher
+    }
+
+    /// Handles the events of one step, and appends the resulting actions to `out` in order. Events come together because
+    /// work is assigned and messages are built once per step.
+    pub fn handle(
+        &mut self,
+        now: Instant,
+        state: &State,
+        events: impl IntoIterator<Item = Event>,
+        out: &mut Vec<Action>,
+    ) {
+        self.records.now = self.timers.moment(now);
+        let before = out.len();
+        events.into_iter().for_each(|event| self.take(now, state, event, out));
+        self.fire_timers(now, state, out);
+        if self.workers.take_slots_changed() {
+            self.task_handler(state).requeue_capped();
+        }
+        self.graph.settle(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
+        // A new leader first waits until it knows what is running.
+        if !self.workers.is_resuming() {
+            self.single_flight.ask_cache(&mut self.timers, now, out);
+            self.pump(now, state, out);
+        }
+        self.blob_handler().tell_placements(out);
+        self.workers.flush_orders(&mut self.timers, now, out);
+        self.clients.flush_notices(&mut self.timers, now, state, out);
+        self.records.note_proposals(state, &out[before..]);
+    }
+
+    fn take(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
+        match event {
+            Event::Tick => {}
+            Event::Applied(effects) => {
+                effects.into_iter().for_each(|effect| self.learn(now, state, effect, out));
+                if state.has_loose_calls() {
+                    // Each command removes a few loose calls, and no other command may come.
+                    out.push(Action::Propose(Command::Acknowledge(Vec::new())));
+                }
+            }
+            Event::Client { session, owner, message } => {
+                self.handle_client(now, state, session, owner, message, out);
+            }
+            Event::LookedUp { batch, range, keys, found } => {
+                self.task_handler(state).looked_up(
+                    now,
+                    Answer { batch, range, keys: &keys, found: &found },
+                    out,
+                );
+            }
+            Event::CacheNeeds { blobs, no_more } => {
+                self.blob_handler().cache_needs(blobs, &no_more)
+            }
+            Event::NotShared { tasks, its_own } => {
+                self.task_handler(state).not_shared(&tasks, its_own)
+            }
+            Event::ClientGone { session } => {
+                self.clients.gone(session);
+                self.blobs.client_gone(now, session);
+            }
+            Event::Worker { worker, message } => {
+                self.handle_worker(now, state, worker, message, out)
+            }
+            Event::WorkerGone { worker } => self.worker_gone(worker),
+            Event::Operator { name, question } => {
+                operator(state, &name, &question, out);
+                if let Question::CancelJob(job) = question
+                    && let Some(job) = state.jobs.get(&job)
+                {
+                    self.clients.note_cancelled(job.session, name);
+                }
+            }
+        }
+    }
+
+    /// When [`Event::Tick`] must come at the latest.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.timers.next()
+    }
+
+    /// The cluster's time, for the next entry.
+    pub fn cluster_time(&self, now: Instant) -> ClusterTime {
+        self.timers.cluster_time(now)
+    }
+
+    /// The leader's term.
+    pub const fn term(&self) -> Term {
+        self.config.term
+    }
+
+    /// Number of the next attempt of this term.
+    pub const fn next_attempt(&self) -> u64 {
+        self.attempts.next_number()
+    }
+
+    /// Whether each blob is complete on some present worker.
+    pub fn has_all(&self, blobs: &[BlobId]) -> bool {
+        self.blobs.has_all(&self.workers, blobs)
+    }
+}
+
+/// Turns an operator's cancel request into a proposal. Ignores all other questions.
+fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action>) {
+    let rest = cancelled(alloc::format!("by {name}"));
+    match question {
+        Question::CancelJob(job) if state.jobs.contains_key(job) => {
+            out.push(Action::Propose(Command::StopJob { job: *job, rest }));
+        }
+        Question::CancelBatch(batch) if state.batches.contains_key(batch) => {
+            out.push(Action::Propose(Command::Stop { batch: *batch, rest }));
+        }
+        Question::CancelTask(TaskId { batch, index }) if state.batches.contains_key(batch) => {
+            let (batch, range, failed) = (*batch, TaskRange::new(*index, *index + 1), rest);
+            out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
+        }
+        Question::CancelTasks(batch, range) if state.batches.contains_key(batch) => {
+            let (batch, range, failed) = (*batch, *range, rest);
+            out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
+        }
+        Question::CancelGroup(job, group) => {
+            let (job, group, failed) = (*job, group.clone(), rest);
+            out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
+        }
+        Question::CancelJob(_)
+        | Question::CancelBatch(_)
+        | Question::CancelTask(_)
+        | Question::CancelTasks(..)
+        | Question::Batches(_)
+        | Question::Usage
+        | Question::Demand(_)
+        | Question::Dismiss
+        | Question::Tasks { .. }
+        | Question::Status
+        | Question::Jobs
+        | Question::Job(_)
+        | Question::Explain(_)
+        | Question::Record { .. }
+        | Question::Notes(_)
+        | Question::Cache(_)
+        | Question::Blobs
+        | Question::Own
+        | Question::Trust(_)
+        | Question::Tokens
+        | Question::Identities
+        | Question::Members
+        | Question::Running
+        | Question::Live(_)
+        | Question::Over
+        | Question::History { .. }
+        | Question::Dashboard { .. }
+        | Question::ChangeMembers(_) => {}
+    }
+}
+
+fn cancelled(reason: String) -> Failed {
+    Failed { cause: Cause::Cancelled { reason }, worker: None, attempt: None, tries: 0 }
+}

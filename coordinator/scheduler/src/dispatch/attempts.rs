@@ -1,0 +1,268 @@
+//! Attempts: ranges of tasks that are assigned to one worker each, from their start to the commit of their outcomes.
+
+pub(super) mod call_off;
+mod give;
+mod outcomes;
+mod reconcile;
+pub(super) mod report;
+
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use core::time::Duration;
+
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
+use allhands_common::range::RangeSet;
+use allhands_common::resources::Resources;
+use allhands_common::time::Instant;
+use allhands_common::violation::{Violation, broken};
+use allhands_common::wire::worker::Order;
+
+use super::Config;
+use super::backlog::{ActiveBatch, Backlog};
+use super::handlers::AttemptHandler;
+use super::place::shares::is_shared;
+use super::workers::classes::ClassId;
+use super::workers::{Worker, Workers};
+
+/// Greater than the number of any message.
+pub(super) const UNSENT: u64 = u64::MAX;
+
+/// All attempts that are not over. Only this module changes one.
+#[derive(Debug)]
+pub(super) struct Attempts {
+    /// Boxed, because the oldest is removed first, which moves the others of its node.
+    by_id: BTreeMap<AttemptId, Box<Attempt>>,
+    /// The id of the next one.
+    next: AttemptId,
+}
+
+impl Attempts {
+    pub(super) const fn new(config: &Config) -> Self {
+        let next = AttemptId { term: config.term, number: config.first_attempt };
+        Self { by_id: BTreeMap::new(), next }
+    }
+
+    pub(super) fn get(&self, id: &AttemptId) -> Option<&Attempt> {
+        self.by_id.get(id).map(Box::as_ref)
+    }
+
+    /// Oldest first.
+    pub(super) const fn all(&self) -> &BTreeMap<AttemptId, Box<Attempt>> {
+        &self.by_id
+    }
+
+    pub(super) const fn next_number(&self) -> u64 {
+        self.next.number
+    }
+
+    fn new_id(&mut self) -> AttemptId {
+        let id = self.next;
+        self.next.number += 1;
+        if crate::planted("attempts_reused") { AttemptId { term: Term(0), ..id } } else { id }
+    }
+
+    /// Asks an attempt's worker to return up to `tasks` unstarted tasks.
+    pub(super) fn retract(
+        &mut self,
+        workers: &mut Workers,
+        now: Instant,
+        id: AttemptId,
+        tasks: u32,
+    ) {
+        let Some(attempt) = self.by_id.get_mut(&id) else { return };
+        attempt.retract_sent = Some(now);
+        workers.order(attempt.worker, Order::Retract { attempt: id, tasks });
+    }
+
+    /// See [`Attempt::move_deferred`].
+    pub(super) fn move_deferred(
+        &mut self,
+        id: AttemptId,
+    ) -> Option<(BatchId, &mut Option<Instant>)> {
+        self.by_id.get_mut(&id).map(|attempt| (attempt.batch, &mut attempt.move_deferred))
+    }
+
+    /// Counts whatever was sent in a worker's earlier registration as sent in message 0 of its new one.
+    pub(super) fn registered(&mut self, worker: &Worker) {
+        for id in &worker.attempts {
+            if let Some(attempt) = self.by_id.get_mut(id).filter(|attempt| attempt.sent != UNSENT) {
+                attempt.sent = 0;
+                attempt.retract_sent = None;
+            }
+        }
+    }
+
+    /// The worker and thread count of each range of a batch that occupies slots.
+    pub(super) fn lanes(&self, active: &ActiveBatch) -> impl Iterator<Item = (WorkerId, u32)> {
+        let attempts = active.attempts.iter().filter_map(|attempt| self.get(attempt));
+        attempts
+            .filter(|attempt| attempt.occupies())
+            .map(|attempt| (attempt.worker, attempt.threads.into()))
+    }
+
+    /// Whether a task is blocked on this worker.
+    pub(super) fn holds(&self, backlog: &Backlog, worker: WorkerId, task: TaskId) -> bool {
+        let attempts = backlog.get(&task.batch).into_iter().flat_map(|active| &active.attempts);
+        let mut live = attempts.filter_map(|id| self.get(id));
+        live.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
+    }
+
+    /// The blocked tasks of an attempt.
+    pub(super) fn blocked_in(&self, id: AttemptId) -> impl Iterator<Item = TaskId> + '_ {
+        self.get(&id).into_iter().flat_map(|attempt| {
+            let indices = attempt.blocked.iter().flat_map(|range| range.start..range.end);
+            indices.map(|index| TaskId { batch: attempt.batch, index })
+        })
+    }
+
+    /// Checks that attempts and workers refer to each other, and that no attempt is empty.
+    pub(super) fn check(&self, workers: &Workers) -> Result<(), Violation> {
+        for (id, attempt) in self.all() {
+            let worker_state = workers.get(&attempt.worker);
+            let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
+            if !listed && (!attempt.open.is_empty() || !attempt.owed.is_empty()) {
+                return broken(
+                    "an unfinished attempt must be in its worker's list of attempts",
+                    format!("attempt {id}"),
+                );
+            }
+            if attempt.is_over() {
+                return broken(
+                    "the leader must forget an attempt once all its tasks have finished",
+                    format!("attempt {id}"),
+                );
+            }
+        }
+        for (worker, worker_state) in workers.iter() {
+            if let Some(id) = worker_state.attempts.iter().find(|id| !self.all().contains_key(id)) {
+                return broken(
+                    "every attempt in a worker's list must also be in the leader's table of \
+                     attempts",
+                    format!("{id} of worker {worker}"),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `owed` and `settling`. The attempt is removed when all
+/// three are empty.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) batch: BatchId,
+    pub(super) job: JobId,
+    pub(super) class: ClassId,
+    pub(super) worker: WorkerId,
+    /// Tasks that are queued or running on the worker, as far as the leader knows.
+    pub(super) open: RangeSet,
+    /// The open tasks that have started and wait for the outcomes of other tasks.
+    pub(super) blocked: RangeSet,
+    /// The resources that the attempt currently holds on its worker.
+    pub(super) hold: Hold,
+    /// Tasks that the worker has finished, and whose outcomes have not arrived yet.
+    pub(super) owed: RangeSet,
+    /// Tasks whose outcomes have arrived and are being committed.
+    pub(super) settling: RangeSet,
+    /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is committed.
+    pub(super) sent: u64,
+    /// Whether the worker said that it runs.
+    pub(super) running: bool,
+    /// When the unanswered `Order::Retract` was sent, if there is one.
+    pub(super) retract_sent: Option<Instant>,
+    /// Since when balancing has left the tasks here because moving their data would take longer than waiting.
+    pub(super) move_deferred: Option<Instant>,
+    /// Whether some of its tasks were cancelled and may still be on the worker.
+    pub(super) called_off: bool,
+    /// When it was assigned.
+    pub(super) since: Instant,
+    /// Whether it was expected to finish within a message's round trip.
+    pub(super) short: bool,
+    /// Whether its tasks are a chain (`chains`).
+    pub(super) chained: bool,
+    /// Number of threads that share its tasks.
+    pub(super) threads: u16,
+    /// What it occupies on its worker while it runs.
+    pub(super) need: Resources,
+}
+
+/// How much of its need an attempt holds on its worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hold {
+    /// Everything.
+    All,
+    /// Everything but slots, because all open tasks are blocked.
+    AllButSlots,
+    /// Nothing, because no task is open.
+    Nothing,
+}
+
+/// How long to wait for the answer to an `Order::Retract`. No answer comes if all tasks have started, or if the order was
+/// lost.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+
+impl Attempt {
+    /// When the next `Order::Retract` may be sent. Counts from `now` if none is unanswered.
+    fn next_retract(&self, now: Instant) -> Instant {
+        self.retract_sent.unwrap_or(now) + ANSWER_PATIENCE
+    }
+
+    pub(super) fn may_retract(&self, now: Instant) -> bool {
+        self.retract_sent.is_none() || self.next_retract(now) <= now
+    }
+
+    /// The value that `hold` should have, given the open and blocked tasks.
+    pub(super) fn due(&self) -> Hold {
+        match self.open.len() {
+            0 => Hold::Nothing,
+            open if open > self.blocked.len() => Hold::All,
+            _ => Hold::AllButSlots,
+        }
+    }
+
+    /// Whether it occupies slots.
+    pub(super) fn occupies(&self) -> bool {
+        self.hold == Hold::All
+    }
+
+    /// The part of `need` that is currently held.
+    pub(super) fn held(&self) -> Resources {
+        match self.hold {
+            Hold::All => self.need.clone(),
+            Hold::AllButSlots => self.need.kept(),
+            Hold::Nothing => Resources::cpus(0),
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        self.open.is_empty() && self.owed.is_empty() && self.settling.is_empty()
+    }
+}
+
+impl AttemptHandler<'_> {
+    /// Updates what an attempt holds on its worker. It holds slots while some open task is not blocked, and its other
+    /// resources while any task is open.
+    fn occupy(&mut self, id: AttemptId) {
+        let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
+        let hold = match attempt.due() {
+            Hold::AllButSlots if crate::planted("blocked_keeps_its_slot") => Hold::All,
+            hold => hold,
+        };
+        if attempt.hold == hold {
+            return;
+        }
+        let (did, before) = (attempt.occupies(), attempt.held());
+        attempt.hold = hold;
+        let (does, after) = (attempt.occupies(), attempt.held());
+        let (batch, job, worker) = (attempt.batch, attempt.job, attempt.worker);
+        let long = i32::from(!attempt.short) * (i32::from(does) - i32::from(did));
+        self.workers.rehold(worker, &before, &after, long);
+        if did && !does && is_shared(self.state) {
+            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.since));
+        }
+        if did != does {
+            self.task_handler().count_range(job, batch, does);
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Reconciles a worker's inventory with the leader's attempts.
+//!
+//! A range counts as lost only if the worker has processed its message and does not list it. It then becomes pending again.
+//! A new leader adopts unknown attempts. If a task turns up in two, the first attempt stays.
+
+use alloc::vec::Vec;
+
+use allhands_common::failure::Cause;
+use allhands_common::hashed::HashMap;
+use allhands_common::id::{AttemptId, TaskId, WorkerId};
+use allhands_common::policy::{Policy, Prefer};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::wire::history::QueuedFor;
+use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
+
+use super::give::occupied;
+use super::report::Origin;
+use super::{Attempt, Hold};
+use crate::Action;
+use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::view::observed::SpanPlacement;
+
+impl AttemptHandler<'_> {
+    /// Compares an inventory with the worker's attempts.
+    pub(in crate::dispatch) fn reconcile(
+        &mut self,
+        id: WorkerId,
+        processed: u64,
+        inventory: &[Held],
+        out: &mut Vec<Action>,
+    ) {
+        let Some(worker) = self.workers.get(&id) else { return };
+        let listed: HashMap<AttemptId, RangeSet> = list(inventory);
+        let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
+        for attempt in &worker.attempts {
+            let Some(attempt_state) =
+                self.attempts.get(attempt).filter(|attempt_state| attempt_state.sent <= processed)
+            else {
+                continue;
+            };
+            let there = listed.get(attempt);
+            for range in attempt_state.open.iter().chain(attempt_state.owed.iter()) {
+                match there {
+                    None => missing.push((*attempt, range)),
+                    Some(there) => missing.extend(there.gaps(range).map(|gap| (*attempt, gap))),
+                }
+            }
+        }
+        for (attempt, range) in missing.into_iter().filter(|_| !crate::planted("no_reconciliation"))
+        {
+            self.lost_on_the_way(id, attempt, range, out);
+        }
+        for held in inventory {
+            let batch = self.state.batches.get(&held.batch);
+            let unwanted = batch.is_none_or(|batch| batch.stopped().is_some());
+            match self.attempts.by_id.get_mut(&held.attempt).filter(|attempt| attempt.worker == id)
+            {
+                Some(attempt) if !unwanted => {
+                    if held.running && !attempt.running {
+                        attempt.running = true;
+                        self.records.runs(held.attempt);
+                    }
+                    self.take_blocked(id, held);
+                }
+                Some(_) | None => self.disown(id, held, processed == 0),
+            }
+        }
+    }
+
+    /// Takes an attempt's set of blocked tasks from the inventory.
+    fn take_blocked(&mut self, worker: WorkerId, held: &Held) {
+        let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
+        let mut blocked = RangeSet::new();
+        for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
+        {
+            blocked.insert(TaskRange::new(*index, *index + 1));
+        }
+        if blocked.is_empty() && attempt.blocked.is_empty() {
+            return;
+        }
+        let gone: Vec<TaskRange> =
+            attempt.blocked.iter().flat_map(|was| blocked.gaps(was).collect::<Vec<_>>()).collect();
+        attempt.blocked = blocked;
+        gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
+        self.occupy(held.attempt);
+        for Blocked { index, on, .. } in &held.blocked {
+            let there =
+                self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
+            if there && !crate::planted("give_not_repeated") {
+                let task = TaskId { batch: held.batch, index: *index };
+                self.task_handler().block(worker, task, on.clone());
+            }
+        }
+    }
+
+    /// Handles a sent range that the worker does not have. The order or the report was lost.
+    fn lost_on_the_way(
+        &mut self,
+        worker: WorkerId,
+        attempt: AttemptId,
+        range: TaskRange,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
+        self.withdraw(attempt, range, false);
+        self.workers.forget_batch_sent(worker, batch);
+        if self
+            .state
+            .batches
+            .get(&batch)
+            .is_some_and(|batch_state| !batch_state.spec.policy.idempotent)
+        {
+            // It may have been started, and there is no way to tell.
+            self.fail(Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
+        } else {
+            self.task_handler().put_back(batch, range);
+        }
+    }
+
+    /// Tells a worker to drop an unwanted attempt. Its owed outcomes were already reported and decided, unless the worker
+    /// has just registered (`just_come`), in which case the report follows.
+    fn disown(&mut self, worker: WorkerId, held: &Held, just_come: bool) {
+        if !held.open.is_empty() {
+            self.workers.order(worker, Order::Cancel { attempt: held.attempt });
+        }
+        for range in &held.owed {
+            let batch = self.state.batches.get(&held.batch).filter(|_| just_come);
+            let wanted = batch.is_some_and(|batch| {
+                batch.stopped().is_none() && !batch.unfinished(*range).is_empty()
+            });
+            if !wanted {
+                let order = Order::Committed { attempt: held.attempt, range: *range };
+                self.workers.order(worker, order);
+            }
+        }
+    }
+
+    /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
+    pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[Held]) {
+        let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.total.clone())
+        else {
+            return;
+        };
+        let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
+        // A worker that was given up may hold an unnoticed range and a later one that needs the same GPU. The running one
+        // stays, unless the other is not idempotent.
+        let mut inventory: Vec<&Held> = inventory.iter().collect();
+        inventory.sort_by_key(|held| {
+            let batch = self.state.batches.get(&held.batch);
+            (batch.is_none_or(|batch| batch.spec.policy.idempotent), !held.running)
+        });
+        for held in inventory {
+            if self.attempts.all().contains_key(&held.attempt) {
+                continue;
+            }
+            let Some(batch) = self.state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
+            else {
+                continue;
+            };
+            let Some(job) = self.state.job_of(batch) else { continue };
+            let policy = &batch.spec.policy;
+            let (need, class) = (occupied(policy, &total), self.workers.class_of(job, policy));
+            let has_room = self
+                .workers
+                .get(&worker)
+                .is_some_and(|worker_state| worker_state.has_custom(&need));
+            if !held.open.is_empty() && !has_room {
+                continue;
+            }
+            let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
+                continue;
+            };
+            // A task that must not run twice belongs to the attempt that the log names. Another one is an earlier round.
+            let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
+            let others = started.filter(|started| started.attempt != held.attempt);
+            let others: Vec<TaskRange> = others.map(|started| started.range).collect();
+            let mut take = |ranges: &[TaskRange]| -> RangeSet {
+                let mut free = RangeSet::new();
+                for range in ranges {
+                    for part in batch.unfinished(*range).iter() {
+                        active.held.gaps(part).for_each(|part| free.insert(part));
+                    }
+                }
+                others.iter().for_each(|range| free.remove(*range));
+                free.iter().for_each(|part| active.hold(part));
+                free
+            };
+            let (open, owed) = (take(&held.open), take(&held.owed));
+            if open.is_empty() && owed.is_empty() {
+                continue;
+            }
+            let listed: u32 = held.open.iter().map(|range| range.len()).sum();
+            let behind = !open.is_empty() && open.len() < listed;
+            active.attempts.insert(held.attempt);
+            let mut blocked = RangeSet::new();
+            for index in held.blocked.iter().map(|blocked| blocked.index) {
+                blocked.insert(TaskRange::new(index, index + 1));
+            }
+            let blocked: RangeSet =
+                open.iter().flat_map(|o| blocked.intersection(o).collect::<Vec<_>>()).collect();
+            self.workers.add_attempt(worker, held.attempt);
+            let attempt = Attempt {
+                batch: held.batch,
+                job: batch.job,
+                class,
+                worker,
+                open,
+                blocked,
+                hold: Hold::Nothing,
+                owed,
+                settling: RangeSet::new(),
+                sent: 0,
+                running: held.running,
+                retract_sent: behind.then_some(self.now),
+                move_deferred: None,
+                called_off: false,
+                since: self.now,
+                short: false,
+                // The worker knows whether it is a chain, and returns a chain only as a whole.
+                chained: false,
+                threads: threads(policy, roster),
+                need,
+            };
+            let placement = SpanPlacement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };
+            let parts = attempt.open.iter().chain(attempt.owed.iter());
+            for range in parts {
+                let origin = Origin { batch: held.batch, attempt: held.attempt, worker };
+                self.records.assigned(origin, batch, range, placement, held.since_us);
+            }
+            for Blocked { index, on, since_us } in &held.blocked {
+                self.records.blocked(held.attempt, *index, on, *since_us, None);
+            }
+            self.attempts.by_id.insert(held.attempt, attempt.into());
+            if behind {
+                // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
+                // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
+                let (attempt, tasks) = (held.attempt, ALL_TASKS);
+                self.workers.order(worker, Order::Retract { attempt, tasks });
+            }
+            self.occupy(held.attempt);
+            self.task_handler().requeue(held.batch);
+        }
+    }
+
+    /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a new leader.
+    pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
+        for (id, batch) in &self.state.batches {
+            let Some(progress) = batch.progress() else { continue };
+            for started in &progress.started {
+                let held =
+                    self.backlog.get(id).map(|active| active.held.clone()).unwrap_or_default();
+                let unfinished = batch.unfinished(started.range);
+                let gone: Vec<TaskRange> = unfinished
+                    .iter()
+                    .flat_map(|part| held.gaps(part).collect::<Vec<_>>())
+                    .collect();
+                for part in gone {
+                    let origin =
+                        Origin { batch: *id, attempt: started.attempt, worker: started.worker };
+                    self.fail(origin, part, Cause::Abandoned, out);
+                }
+            }
+        }
+    }
+}
+
+/// Upper estimate of the threads that an earlier leader gave each of `workers` workers. Inventories do not report them.
+fn threads(policy: &Policy, workers: u32) -> u16 {
+    match (policy.prefer, u32::try_from(policy.n_jobs)) {
+        (Prefer::Threads, Ok(wanted)) => {
+            u16::try_from(wanted.div_ceil(workers)).unwrap_or(u16::MAX)
+        }
+        (Prefer::Threads, Err(_)) | (Prefer::Processes, _) => 1,
+    }
+}
+
+/// Everything that an inventory lists, by attempt.
+fn list(inventory: &[Held]) -> HashMap<AttemptId, RangeSet> {
+    let mut listed: HashMap<AttemptId, RangeSet> = HashMap::default();
+    listed.reserve(inventory.len());
+    for held in inventory {
+        let set = listed.entry(held.attempt).or_default();
+        held.open.iter().chain(&held.owed).for_each(|range| set.insert(*range));
+    }
+    listed
+}

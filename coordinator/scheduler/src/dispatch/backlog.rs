@@ -1,0 +1,600 @@
+//! The backlog: which tasks of each batch wait, which are assigned, and which batch is next.
+
+pub(super) mod cap;
+mod check;
+mod demand;
+pub(super) mod queue;
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use core::cmp::{Ordering, Reverse};
+
+use allhands_common::function::FunctionName;
+use allhands_common::hashed::HashMap;
+use allhands_common::id::{AttemptId, BatchId, JobId, LogIndex, TaskId};
+use allhands_common::policy::Prefer;
+use allhands_common::program::ProgramId;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::ClusterTime;
+
+use super::attempts::Attempts;
+use super::blobs::unfetched::Unfetched;
+use super::handlers::TaskHandler;
+use super::place::ANY;
+use super::place::limits::{could_start, passed};
+use super::place::memory::MemoryNeed;
+use super::place::shares::Sharing;
+use super::place::size::Cost;
+use super::workers::Workers;
+use super::workers::classes::ClassId;
+use super::{Config, Timer};
+use crate::State;
+use crate::state::{Batch, Job};
+use cap::{CallId, Capped};
+use queue::{QueuePosition, Queues};
+
+/// The batches that have tasks to run. Their queue entries follow their state through [`TaskHandler::requeue`].
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// Batches that need more than a queue entry, such as those with attempts.
+    active: HashMap<BatchId, Box<ActiveBatch>>,
+    queues: Queues,
+    pub(super) sharing: Sharing,
+    /// Batches with an `n_jobs` other than -1, by the call that they belong to.
+    capped: SortedMap<CallId, Capped>,
+    /// Measured run time of one task, per function. Kept while a job runs the program.
+    costs: SortedMap<(ProgramId, FunctionName), Cost>,
+    /// See [`Config::unread_bytes_max`].
+    unread_bytes_max: u64,
+}
+
+/// The states of a batch's unfinished tasks. Created on demand, such as for the first attempt.
+#[derive(Debug)]
+pub(super) struct ActiveBatch {
+    /// Tasks that may be assigned now.
+    pub(super) pending: RangeSet,
+    /// Tasks that belong to an attempt.
+    pub(super) held: RangeSet,
+    /// Tasks that wait for a delay or a retry, with the time at which they are due.
+    pub(super) delayed: BTreeMap<u32, ClusterTime>,
+    /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after which they were counted.
+    waiting: BTreeMap<u32, (u32, LogIndex)>,
+    /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue timeout, which counts
+    /// from then.
+    pub(super) ready: BTreeMap<u32, ClusterTime>,
+    /// Whether any of its tasks has ever blocked on another task after starting.
+    pub(super) has_blocked: bool,
+    /// Tasks that wait until a log entry about them is applied.
+    pub(super) deciding: RangeSet,
+    /// Tasks that wait for a cache look-up, or for another task with the same key.
+    pub(super) awaiting_cache: RangeSet,
+    /// Number of attempts that occupy slots.
+    ranges: u32,
+    pub(super) attempts: BTreeSet<AttemptId>,
+    /// Measured run time of a task.
+    pub(super) cost: Cost,
+    pub(super) memory: MemoryNeed,
+    /// Its position in the queue, while it is queued.
+    position: Option<QueuePosition>,
+    /// Its long results that are still on workers.
+    pub(super) unfetched: Unfetched,
+}
+
+impl ActiveBatch {
+    fn of(batch: &Batch) -> Self {
+        let mut active = Self {
+            pending: batch.unfinished(TaskRange::new(0, batch.tasks)),
+            held: RangeSet::new(),
+            delayed: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            ready: BTreeMap::new(),
+            has_blocked: false,
+            deciding: RangeSet::new(),
+            awaiting_cache: RangeSet::new(),
+            ranges: 0,
+            attempts: BTreeSet::new(),
+            cost: Cost::default(),
+            memory: MemoryNeed::default(),
+            position: None,
+            unfetched: Unfetched::default(),
+        };
+        if let Some(progress) = batch.progress() {
+            for (index, exception) in &progress.exceptions {
+                active.delay(*index, exception.not_before);
+            }
+            for started in &progress.started {
+                active.hold(started.range);
+                active.held.remove(started.range);
+                active.deciding.insert(started.range);
+            }
+        }
+        active
+    }
+
+    /// Marks tasks as belonging to an attempt, whatever their state was.
+    pub(super) fn hold(&mut self, range: TaskRange) {
+        self.pending.remove(range);
+        self.deciding.remove(range);
+        self.awaiting_cache.remove(range);
+        self.delayed.retain(|index, _| !range.contains(*index));
+        self.wait_no_more(range);
+        self.held.insert(range);
+    }
+
+    /// Makes a pending task wait for `others` dependencies; 0 means that it is about to be failed. Returns whether the task
+    /// was pending.
+    pub(super) fn hold_back(&mut self, index: u32, others: u32, applied: LogIndex) -> bool {
+        let waits = self.pending.contains(index);
+        if waits {
+            self.pending.remove(TaskRange::new(index, index + 1));
+            self.waiting.insert(index, (others, applied));
+        }
+        waits
+    }
+
+    /// Whether a task waits for dependencies.
+    pub(super) fn waits(&self, index: u32) -> bool {
+        self.waiting.contains_key(&index)
+    }
+
+    /// Whether a task has exactly one unmet dependency.
+    pub(super) fn waits_for_one(&self, index: u32) -> bool {
+        matches!(self.waiting.get(&index), Some((1, _)))
+    }
+
+    /// Tasks that wait for dependencies, with the number of unmet ones.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
+        self.waiting.iter().map(|(index, (others, _))| (*index, *others))
+    }
+
+    /// The tasks of `range` that neither belong to an attempt nor wait for a log entry.
+    pub(super) fn idle(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
+        let waiting = self.waiting.range(range.start..range.end).map(|(index, _)| *index);
+        let delayed = self.delayed.range(range.start..range.end).map(|(index, _)| *index);
+        let single = waiting.chain(delayed).map(|index| TaskRange::new(index, index + 1));
+        let here = self.pending.intersection(range).chain(self.awaiting_cache.intersection(range));
+        here.chain(single)
+    }
+
+    /// Counts one dependency of a task as met. Returns whether it was the last.
+    pub(super) fn dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
+        let Some((others, counted)) = self.waiting.get_mut(&index) else { return false };
+        // The count has left this dependency out. Its watcher is from an earlier wait of the task.
+        if *counted == applied {
+            return false;
+        }
+        *others = others.saturating_sub(1);
+        let last = *others == 0;
+        if last {
+            self.waiting.remove(&index);
+            self.pending.insert(TaskRange::new(index, index + 1));
+        }
+        last
+    }
+
+    /// Marks a task whose dependency cannot be met as waiting for its failure to be committed.
+    pub(super) fn give_up(&mut self, index: u32) {
+        self.waiting.remove(&index);
+        self.deciding.insert(TaskRange::new(index, index + 1));
+    }
+
+    /// Moves a pending, delayed or waiting task to `deciding`. Returns whether it was in one of those states.
+    pub(super) fn take_unbegun(&mut self, index: u32) -> bool {
+        let one = TaskRange::new(index, index + 1);
+        let here = self.pending.contains(index)
+            || self.delayed.contains_key(&index)
+            || self.waiting.contains_key(&index);
+        if here {
+            self.pending.remove(one);
+            self.delayed.remove(&index);
+            self.waiting.remove(&index);
+            self.deciding.insert(one);
+        }
+        here
+    }
+
+    /// Forgets the dependencies of tasks, such as those that have ended or were assigned.
+    pub(super) fn wait_no_more(&mut self, range: TaskRange) {
+        self.waiting.extract_if(range.start..range.end, |_, _| true).for_each(drop);
+    }
+
+    fn delay(&mut self, index: u32, until: ClusterTime) {
+        let one = TaskRange::new(index, index + 1);
+        if self.pending.contains(index) {
+            self.pending.remove(one);
+            self.delayed.insert(index, until);
+        }
+    }
+
+    /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts stay there.
+    pub(super) fn end(&mut self, range: TaskRange) {
+        self.pending.remove(range);
+        self.awaiting_cache.remove(range);
+        self.wait_no_more(range);
+        self.memory.end(range);
+        for times in [&mut self.delayed, &mut self.ready] {
+            times.extract_if(range.start..range.end, |_, _| true).for_each(drop);
+        }
+    }
+}
+
+impl Backlog {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { unread_bytes_max: config.unread_bytes_max, ..Self::default() }
+    }
+
+    /// The state of a batch, if it is [activated](Self::activate).
+    pub(super) fn get(&self, id: &BatchId) -> Option<&ActiveBatch> {
+        self.active.get(id).map(Box::as_ref)
+    }
+
+    pub(super) fn get_mut(&mut self, id: &BatchId) -> Option<&mut ActiveBatch> {
+        self.active.get_mut(id).map(Box::as_mut)
+    }
+
+    /// In no order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&BatchId, &ActiveBatch)> {
+        self.active.iter().map(|(id, active)| (id, &**active))
+    }
+
+    pub(super) const fn queues(&self) -> &Queues {
+        &self.queues
+    }
+
+    /// Whether a task waits for dependencies.
+    pub(super) fn waits(&self, task: TaskId) -> bool {
+        self.get(&task.batch).is_some_and(|active| active.waits(task.index))
+    }
+
+    /// Whether a task waits for a cache look-up, or for another task with the same key.
+    pub(super) fn awaits_cache(&self, task: TaskId) -> bool {
+        self.get(&task.batch).is_some_and(|active| active.awaiting_cache.contains(task.index))
+    }
+
+    /// The run time of a batch's tasks, as measured in it or else in others.
+    pub(super) fn cost(&self, state: &State, id: BatchId, batch: &Batch) -> Cost {
+        let own = self.get(&id).map(|active| active.cost).unwrap_or_default();
+        own.or(self.learned(state, batch))
+    }
+
+    /// Forgets the run times of programs that no job runs any more.
+    pub(super) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
+        self.costs.retain(|(program, _), _| used(program));
+    }
+
+    pub(super) fn forget_job(&mut self, job: JobId) {
+        self.queues.forget_job(job);
+    }
+
+    /// Removes a batch from the queue.
+    fn unqueue(&mut self, id: BatchId) {
+        if let Some(active) = self.get_mut(&id)
+            && let Some(place) = active.position.take()
+        {
+            self.queues.remove(place, id);
+        }
+    }
+
+    /// Returns the [`ActiveBatch`] of a batch, creating it if needed. The queue position is preserved.
+    pub(super) fn activate(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        id: BatchId,
+    ) -> Option<&mut ActiveBatch> {
+        let batch = state.batches.get(&id)?;
+        if !self.active.contains_key(&id) {
+            let mut active = ActiveBatch::of(batch);
+            if let Some(job) = state.job_of(batch) {
+                let place = untouched(batch, workers.class_of(job, &batch.spec.policy));
+                active.position = self.queues.contains(place, id).then_some(place);
+            }
+            self.active.insert(id, Box::new(active));
+        }
+        self.get_mut(&id)
+    }
+
+    /// Drops the [`ActiveBatch`] of a finished batch without attempts. A running task may have made a million such calls.
+    pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
+        let Some(active) = self.get(&id) else { return };
+        if active.attempts.is_empty()
+            && active.unfetched.is_empty()
+            && state.batches.get(&id).is_some_and(Batch::over)
+            // The state is ahead of the effects of its last entry, which still have to record these tasks.
+            && active.idle(ANY).next().is_none()
+        {
+            self.active.remove(&id);
+        }
+    }
+
+    /// The run time measured across batches for this batch's function, if it has only one.
+    pub(super) fn learned(&self, state: &State, batch: &Batch) -> Cost {
+        let key = state.job_of(batch).and_then(|job| cost_key(job, batch));
+        key.and_then(|key| self.costs.get(&key)).copied().unwrap_or_default()
+    }
+
+    /// Records that `tasks` tasks of a batch took `run_us` together, and returned `bytes`.
+    pub(super) fn learn_cost(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        tasks: u32,
+        run_us: u64,
+        bytes: usize,
+    ) {
+        let learn = |cost: &mut Cost| {
+            cost.measure(tasks, run_us);
+            cost.weigh(tasks, bytes);
+        };
+        if let Some(active) = self.get_mut(&id) {
+            learn(&mut active.cost);
+        }
+        let Some(batch) = state.batches.get(&id) else { return };
+        if let Some(key) = state.job_of(batch).and_then(|job| cost_key(job, batch)) {
+            learn(self.costs.entry(key).or_default());
+        }
+    }
+
+    /// Whether all pending tasks of a batch are expected to finish within a message's round trip.
+    pub(super) fn is_short(&self, state: &State, id: BatchId) -> bool {
+        let Some(batch) = state.batches.get(&id) else { return false };
+        let policy = &batch.spec.policy;
+        let plain = policy.resources.is_plain();
+        if !plain || policy.prefer == Prefer::Threads || !policy.idempotent {
+            return false;
+        }
+        let (cost, pending) = match self.get(&id) {
+            Some(active) => (active.cost, active.pending.len()),
+            None => (Cost::default(), batch.tasks),
+        };
+        cost.or(self.learned(state, batch)).is_short(pending)
+    }
+
+    /// Whether a task waits only for a worker. For a segment, whether any task of the batch does.
+    pub(super) fn is_pending(&self, state: &State, task: TaskId) -> bool {
+        let Some(batch) = state.batches.get(&task.batch) else { return false };
+        match (self.get(&task.batch), task.segment_number()) {
+            (Some(active), Some(_)) => !active.pending.is_empty(),
+            (Some(active), None) => active.pending.contains(task.index),
+            // No task was ever assigned.
+            (None, Some(_)) => !batch.over(),
+            (None, None) => task.index < batch.tasks && !batch.has_ended(task.index),
+        }
+    }
+
+    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies, its batch may be paused,
+    /// or it may come later by priority and position in its batch.
+    pub(super) fn is_held_up(&self, state: &State, task: TaskId, other: TaskId) -> bool {
+        let Some(active) = self.get(&task.batch) else { return false };
+        let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
+        let before = |task: TaskId| {
+            let pending = self.get(&task.batch).and_then(|active| active.pending.iter().next());
+            pending.map_or(0, |next| task.index.saturating_sub(next.start))
+        };
+        let later = || match priority(task).cmp(&priority(other)) {
+            Ordering::Less => true,
+            Ordering::Equal => before(task) > before(other),
+            Ordering::Greater => false,
+        };
+        let is_pending = active.pending.contains(task.index);
+        active.waits(task.index) || is_pending && (active.position.is_none() || later())
+    }
+
+    /// The queue position of a batch. `None` if it has no range to assign, or may not have more attempts now.
+    pub(super) fn queue_position(
+        &self,
+        workers: &Workers,
+        attempts: &Attempts,
+        id: BatchId,
+        batch: &Batch,
+        class: ClassId,
+    ) -> Option<QueuePosition> {
+        let policy = &batch.spec.policy;
+        let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
+        let is_full = self.get(&id).is_some_and(|active| active.unfetched.is_full());
+        if batch.over() || unread > self.unread_bytes_max || is_full {
+            return None;
+        }
+        let fixed = policy.batch_size;
+        let place = untouched(batch, class);
+        // With threads the cap depends on the worker, so `assignment` checks it.
+        if policy.prefer == Prefer::Processes && self.is_at_cap(attempts, batch, workers.slots()) {
+            return None;
+        }
+        let Some(active) = self.get(&id) else {
+            // No task was ever assigned, so all are pending.
+            let all = RangeSet::of(TaskRange::new(0, batch.tasks));
+            return enough(&all, fixed, batch).then_some(place);
+        };
+        // Batches called by a task keep their order, because the task may wait for the first one.
+        let running = if batch.depth() == 0 { active.ranges } else { 0 };
+        enough(&active.pending, fixed, batch).then_some(QueuePosition { running, ..place })
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Inserts, moves or removes a batch's queue entry to match its current state.
+    pub(super) fn requeue(&mut self, id: BatchId) {
+        let Some(batch) = self.state.batches.get(&id) else { return self.backlog.unqueue(id) };
+        let Some(job) = self.state.job_of(batch) else { return };
+        let old = self.backlog.get(&id).and_then(|active| active.position);
+        let class =
+            old.map_or_else(|| self.workers.class_of(job, &batch.spec.policy), |old| old.class);
+        let place = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
+        if old.is_some() && place == old {
+            return;
+        }
+        let Some(active) = self.backlog.get_mut(&id) else {
+            match place {
+                Some(place) => self.backlog.queues.insert(place, id),
+                None => self.backlog.queues.remove(untouched(batch, class), id),
+            }
+            return;
+        };
+        active.position = place;
+        // Insert first, so that the job's line is not freed and allocated again.
+        if let Some(place) = place {
+            self.backlog.queues.insert(place, id);
+        }
+        if let Some(old) = old {
+            self.backlog.queues.remove(old, id);
+            if place.is_none() && batch.spec.policy.caching.is_some() {
+                self.hand_over_stuck(id);
+            }
+        }
+    }
+
+    /// Starts tracking a batch that is new to this leader, with its tasks `among`. The state may have more already, whose
+    /// effects follow.
+    pub(super) fn watch_batch(&mut self, id: BatchId, among: TaskRange) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
+        if batch.stopped().is_some() {
+            return;
+        }
+        self.backlog.cap(id, batch);
+        let policy = &batch.spec.policy;
+        let limits = [policy.deadline_ms, policy.queue_timeout_ms, policy.task_deadline_ms];
+        let waits = limits.into_iter().flatten().min();
+        if let Some(wait) = waits {
+            self.timers.set_at(passed(batch.opened, wait), Timer::Batch(id));
+        }
+        let all = TaskRange::new(0, batch.tasks).intersection(among);
+        let is_cached = self.ask_first(id, all);
+        if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
+            self.backlog.activate(self.workers, self.state, id);
+            if !is_cached {
+                if !crate::planted("new_leader_forgets_dependants") || !self.workers.is_resuming() {
+                    self.depend(id, all);
+                }
+                self.apply_delay(id, all);
+            }
+            let delayed =
+                self.backlog.get(&id).map(|active| active.delayed.values().min().copied());
+            if let Some(Some(until)) = delayed {
+                self.timers.set_at(until, Timer::Batch(id));
+            }
+        }
+        self.requeue(id);
+    }
+
+    /// Delays the pending tasks of `range` until their policy's `delay_ms` is over.
+    pub(super) fn apply_delay(&mut self, id: BatchId, range: TaskRange) {
+        // A batch that was stopped before this leader saw it is not tracked.
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        else {
+            return;
+        };
+        if batch.spec.policy.delay_ms.is_none() || crate::planted("delay_ignored") {
+            return;
+        }
+        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+        let mut first = None;
+        for argument in batch.arguments_of(range) {
+            let until = could_start(batch, argument);
+            let tasks = argument.tasks.intersection(range);
+            (tasks.start..tasks.end).for_each(|index| active.delay(index, until));
+            first = first.min(Some(until)).or(Some(until));
+        }
+        if let Some(until) = first {
+            self.timers.set_at(until, Timer::Batch(id));
+        }
+    }
+
+    /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its delay ends. The log does not
+    /// say when the wait ended, so it also starts now under a new leader.
+    pub(super) fn note_ready(&mut self, id: BatchId, index: u32) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
+        let policy = &batch.spec.policy;
+        if policy.queue_timeout_ms.is_none() {
+            return;
+        }
+        let one = TaskRange::new(index, index + 1);
+        let Some(argument) = batch.arguments_of(one).next() else { return };
+        let due = could_start(batch, argument);
+        if let Some(active) = self.backlog.activate(self.workers, self.state, id) {
+            active.ready.insert(index, due.max(self.state.at));
+            self.timers.check_queue_timeout(batch, id);
+        }
+    }
+
+    /// Makes the unfinished tasks of `range` pending again after their attempt has dropped them.
+    pub(super) fn put_back(&mut self, id: BatchId, range: TaskRange) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
+        let Some(active) = self.backlog.get_mut(&id) else { return };
+        active.held.remove(range);
+        if batch.stopped().is_none() {
+            for part in batch.unfinished(range).iter() {
+                active.pending.insert(part);
+                self.records.became_ready(id, part, self.records.now);
+            }
+            // All tasks of a chain but the first had an unmet dependency when they were assigned.
+            self.depend(id, range);
+            self.timers.check_queue_timeout(batch, id);
+        }
+        self.requeue(id);
+    }
+
+    /// Removes a batch from the backlog.
+    pub(super) fn leave_backlog(&mut self, id: BatchId, job: JobId, sequence: u32, call: u32) {
+        let Some(active) = self.backlog.active.remove(&id) else {
+            self.uncap(id, (job, call), 0);
+            return self.backlog.queues.forget_untouched(job, sequence, id);
+        };
+        if let Some(place) = active.position {
+            self.backlog.queues.remove(place, id);
+        }
+        self.uncap(id, (job, call), active.ranges);
+    }
+
+    /// Starts tracking tasks that were appended to a batch.
+    pub(super) fn add_tasks(&mut self, id: BatchId, range: TaskRange) {
+        if let Some(active) = self.backlog.get_mut(&id) {
+            active.pending.insert(range);
+        }
+        if !self.ask_first(id, range) {
+            self.depend(id, range);
+            self.apply_delay(id, range);
+        }
+        if let Some(batch) = self.state.batches.get(&id)
+            && let Some(argument) = batch.arguments_of(range).next()
+        {
+            let policy = &batch.spec.policy;
+            let late =
+                policy.queue_timeout_ms.map(|limit| could_start(batch, argument).after(limit));
+            let after_ms = u64::from(argument.after_ms);
+            let deadline = policy.task_deadline_ms.map(|limit| after_ms.saturating_add(limit));
+            let deadline = deadline.map(|limit| passed(batch.opened, limit));
+            for moment in late.into_iter().chain(deadline) {
+                self.timers.set_at(moment, Timer::Batch(id));
+            }
+        }
+        self.requeue(id);
+    }
+}
+
+/// The key under which a batch's run time is remembered. `None` if it has several functions.
+fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
+    match batch.spec.functions.as_slice() {
+        [only] => Some((job.program.id, only.name)),
+        _ => None,
+    }
+}
+
+/// The queue position of a batch without attempts.
+fn untouched(batch: &Batch, class: ClassId) -> QueuePosition {
+    let (priority, sequence) = (batch.spec.policy.priority, batch.sequence);
+    let depth = Reverse(batch.depth());
+    QueuePosition { priority, class, job: batch.job, depth, running: 0, sequence }
+}
+
+/// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch sealed.
+fn enough(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
+    match (pending.first(), fixed) {
+        (None, _) => false,
+        (Some(_), None) => true,
+        (Some(first), Some(size)) => {
+            batch.sealed || first.start - first.start % size + size <= batch.tasks
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The cap `n_jobs`: how many tasks of a call run at once. A call is one batch, or several if its tasks have different
+//! policies.
+
+use alloc::vec::Vec;
+
+use allhands_common::id::{BatchId, JobId, WorkerId};
+use allhands_common::policy::Prefer;
+use allhands_common::sorted::{SortedMap, SortedSet};
+
+use super::Backlog;
+use crate::dispatch::attempts::Attempts;
+use crate::dispatch::handlers::TaskHandler;
+use crate::state::Batch;
+
+/// Identifies a call by its job and the number of its first batch in the session.
+pub(in crate::dispatch) type CallId = (JobId, u32);
+
+/// The batches of a call that has a cap.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Capped {
+    batches: SortedSet<BatchId>,
+    /// The batches that prefer threads.
+    threaded: SortedSet<BatchId>,
+    /// Number of assigned ranges of the other batches.
+    ranges: u32,
+}
+
+/// How much of its cap a call uses.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct CallUsage {
+    /// Ranges that run in processes, one task at a time each.
+    pub(in crate::dispatch) ranges: u32,
+    /// Threads at each worker.
+    pub(in crate::dispatch) lanes: SortedMap<WorkerId, u32>,
+}
+
+const fn call_of(batch: &Batch) -> CallId {
+    (batch.job, batch.call)
+}
+
+impl Backlog {
+    /// Notes a batch that has a cap.
+    pub(in crate::dispatch) fn cap(&mut self, id: BatchId, batch: &Batch) {
+        let policy = &batch.spec.policy;
+        if policy.n_jobs != -1 {
+            let capped = self.capped.entry(call_of(batch)).or_default();
+            capped.batches.insert(id);
+            if policy.prefer == Prefer::Threads {
+                capped.threaded.insert(id);
+            }
+        }
+    }
+
+    /// The usage of the call that a capped batch belongs to.
+    pub(in crate::dispatch) fn call_usage(&self, attempts: &Attempts, batch: &Batch) -> CallUsage {
+        let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
+        let mut out = CallUsage { ranges: capped.ranges, lanes: SortedMap::new() };
+        let threaded = capped.threaded.iter().filter_map(|id| self.get(id));
+        // Only one of a call's ranges runs on a worker at a time. The others are queued.
+        for (worker, threads) in threaded.flat_map(|active| attempts.lanes(active)) {
+            let lanes = out.lanes.entry(worker).or_default();
+            *lanes = (*lanes).max(threads);
+        }
+        out
+    }
+
+    /// Whether the call of a batch may start no more tasks, on a cluster of `slots` slots.
+    pub(in crate::dispatch) fn is_at_cap(
+        &self,
+        attempts: &Attempts,
+        batch: &Batch,
+        slots: u32,
+    ) -> bool {
+        let policy = &batch.spec.policy;
+        if policy.n_jobs == -1 {
+            return false;
+        }
+        let cap = policy.cap(slots);
+        let CallUsage { ranges, lanes } = self.call_usage(attempts, batch);
+        // Processes cannot outnumber the slots, so their ranges may queue at workers. Threads can.
+        let binds = cap < slots || !lanes.is_empty();
+        let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
+        binds && ranges + lanes.values().sum::<u32>() >= most
+    }
+
+    /// Whether a batch is registered as capped, and its call's range count is right.
+    pub(super) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
+        let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
+        let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.ranges);
+        let counted = capped
+            .batches
+            .iter()
+            .filter(|id| !capped.threaded.contains(id))
+            .map(ranges)
+            .sum::<u32>();
+        capped.batches.contains(&id) && capped.ranges == counted
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Removes a batch that had `ranges` assigned, and requeues the other batches of its call.
+    pub(super) fn uncap(&mut self, id: BatchId, call: CallId, ranges: u32) {
+        // A batch without a cap may share its call with batches that have one.
+        let Some(capped) = self.backlog.capped.get_mut(&call) else { return };
+        if !capped.batches.remove(&id) {
+            return;
+        }
+        if !capped.threaded.remove(&id) {
+            capped.ranges -= ranges;
+        }
+        if capped.batches.is_empty() {
+            self.backlog.capped.remove(&call);
+        } else {
+            self.requeue_all_of(call);
+        }
+    }
+
+    /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
+    /// crossed.
+    pub(in crate::dispatch) fn count_range(&mut self, job: JobId, id: BatchId, more: bool) {
+        self.backlog.queues.count(job, more);
+        let Some(active) = self.backlog.get_mut(&id) else { return };
+        active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
+        let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
+        let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.workers.slots()));
+        let capped =
+            self.backlog.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
+        let Some(capped) = capped else { return self.requeue(id) };
+        let threaded = !capped.threaded.is_empty();
+        if batch.spec.policy.prefer == Prefer::Processes {
+            capped.ranges = if more { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
+        }
+        // The cap was just reached or left.
+        let turns = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
+        if turns && capped.batches.len() > 1 {
+            self.requeue_all_of(call);
+        } else {
+            self.requeue(id);
+        }
+    }
+
+    fn requeue_all_of(&mut self, call: CallId) {
+        let all = self.backlog.capped.get(&call).into_iter().flat_map(|capped| &capped.batches);
+        let all: Vec<BatchId> = all.copied().collect();
+        all.into_iter().for_each(|id| self.requeue(id));
+    }
+
+    /// Requeues all capped batches, because caps depend on the number of slots.
+    pub(in crate::dispatch) fn requeue_capped(&mut self) {
+        let all = self.backlog.capped.values().flat_map(|capped| &capped.batches);
+        let all: Vec<BatchId> = all.copied().collect();
+        all.into_iter().for_each(|id| self.requeue(id));
+    }
+}

@@ -1,0 +1,129 @@
+//! The invariants of [`Backlog`].
+
+use alloc::format;
+
+use allhands_common::id::BatchId;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::violation::{Violation, broken};
+
+use super::Backlog;
+use crate::State;
+use crate::dispatch::attempts::Attempts;
+use crate::dispatch::workers::Workers;
+
+impl Backlog {
+    /// Each unfinished task of a running batch is in exactly one place.
+    pub(in crate::dispatch) fn check_tasks(
+        &self,
+        attempts: &Attempts,
+        state: &State,
+    ) -> Result<(), Violation> {
+        let mut held: SortedMap<BatchId, RangeSet> = SortedMap::new();
+        for (id, attempt) in attempts.all() {
+            let set = held.entry(attempt.batch).or_default();
+            for range in
+                attempt.open.iter().chain(attempt.owed.iter()).chain(attempt.settling.iter())
+            {
+                if set.intersection(range).next().is_some() {
+                    let what = format!("{range} of {}, also in attempt {id}", attempt.batch);
+                    return broken("a task is with one attempt", what);
+                }
+                set.insert(range);
+            }
+        }
+        for (id, active) in self.iter() {
+            let Some(batch) = state.batches.get(id) else {
+                return broken("only known batches are active", format!("{id}"));
+            };
+            if self.is_capped(*id, batch) != (batch.spec.policy.n_jobs != -1) {
+                return broken("a batch with a cap is among the capped", format!("{id}"));
+            }
+            let whole = TaskRange::new(0, batch.tasks);
+            if batch.stopped().is_some() {
+                continue;
+            }
+            let none = RangeSet::new();
+            let with_attempts = held.get(id).unwrap_or(&none);
+            for task in batch.unfinished(whole).iter().flat_map(|range| range.start..range.end) {
+                let places = [
+                    active.pending.contains(task),
+                    active.delayed.contains_key(&task),
+                    active.waits(task),
+                    active.deciding.contains(task),
+                    active.awaiting_cache.contains(task),
+                    with_attempts.contains(task),
+                ];
+                let count = places.iter().filter(|there| **there).count();
+                if count != 1 {
+                    let what = format!(
+                        "task {id}:{task} (pending, delayed, waiting, deciding, asked, held): {places:?}"
+                    );
+                    return broken("an unfinished task is in one place", what);
+                }
+                if with_attempts.contains(task) != active.held.contains(task) {
+                    return broken("held is what attempts have", format!("task {id}:{task}"));
+                }
+            }
+            let ended = batch.progress().map(|progress| &progress.ended);
+            if let Some(task) =
+                ended.and_then(|set| active.pending.iter().flat_map(|r| set.intersection(r)).next())
+            {
+                return broken("an ended task does not wait", format!("{id}:{}", task.start));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the range counts of batches and jobs against the attempts.
+    pub(in crate::dispatch) fn check_ranges(&self, attempts: &Attempts) -> Result<(), Violation> {
+        let (mut ranges, mut jobs) = (SortedMap::new(), SortedMap::new());
+        for attempt in attempts.all().values().filter(|attempt| attempt.occupies()) {
+            *ranges.entry(attempt.batch).or_insert(0) += 1;
+            *jobs.entry(attempt.job).or_insert(0) += 1;
+        }
+        for (id, active) in self.iter() {
+            let count = ranges.get(id).copied().unwrap_or(0);
+            if count != active.ranges {
+                let what = format!("{id}: {count}, books say {}", active.ranges);
+                return broken("a batch's ranges are those of its attempts", what);
+            }
+        }
+        if jobs != *self.queues.running() {
+            let what = format!("{jobs:?}, books say {:?}", self.queues.running());
+            return broken("a job's ranges are those of its attempts", what);
+        }
+        Ok(())
+    }
+
+    /// Checks that exactly the ready batches are queued, each at its position.
+    pub(in crate::dispatch) fn check_queue(
+        &self,
+        workers: &Workers,
+        attempts: &Attempts,
+        state: &State,
+    ) -> Result<(), Violation> {
+        let mut waiting: SortedSet<BatchId> = self.queues.batches().collect();
+        for (id, batch) in &state.batches {
+            let Some(job) = state.job_of(batch) else { continue };
+            let class = workers.known_class(&job.program, &batch.spec.policy.resources);
+            let place =
+                class.and_then(|class| self.queue_position(workers, attempts, *id, batch, class));
+            let there = waiting.remove(id);
+            if place.is_none() && there {
+                return broken("a batch that waits has tasks to be given out", format!("{id}"));
+            }
+            if place.is_some_and(|place| !there || !self.queues.contains(place, *id)) {
+                return broken("a batch that is ready waits", format!("{id} at {place:?}"));
+            }
+            if let Some(active) = self.get(id).filter(|active| active.position != place) {
+                let what = format!("{id} at {place:?}, books say {:?}", active.position);
+                return broken("a batch knows where it waits", what);
+            }
+        }
+        match waiting.pop_first() {
+            Some(id) => broken("only known batches wait", format!("{id}")),
+            None => Ok(()),
+        }
+    }
+}

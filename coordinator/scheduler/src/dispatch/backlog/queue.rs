@@ -1,0 +1,155 @@
+//! The queue of batches: the identity whose turn it is (`place::shares`), then the highest priority, then the job with the
+//! fewest assigned ranges, then the batch with the fewest.
+//!
+//! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource needs and program) has its
+//! own queue, so that a class without a free worker is skipped as a whole.
+
+use alloc::collections::BTreeSet;
+use core::cmp::Reverse;
+
+use allhands_common::id::{BatchId, JobId};
+use allhands_common::sorted::SortedMap;
+
+use crate::dispatch::workers::classes::ClassId;
+
+/// The position of a batch in the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::dispatch) struct QueuePosition {
+    pub(in crate::dispatch) priority: i16,
+    pub(in crate::dispatch) class: ClassId,
+    pub(in crate::dispatch) job: JobId,
+    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to the batch with fewer ranges
+    /// `running`, then to the lower `sequence`.
+    pub(in crate::dispatch) depth: Reverse<u32>,
+    pub(in crate::dispatch) running: u32,
+    pub(in crate::dispatch) sequence: u32,
+}
+
+/// Batches of one priority and class, by job.
+type Line = SortedMap<JobId, BTreeSet<Waiting>>;
+
+/// The sort key of a batch within its job: depth, assigned ranges, age.
+type Waiting = (Reverse<u32>, u32, u32, BatchId);
+
+/// All queued batches.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Queues {
+    lines: SortedMap<(Reverse<i16>, ClassId), Line>,
+    /// Number of assigned ranges per job.
+    running: SortedMap<JobId, u32>,
+}
+
+impl Queues {
+    pub(in crate::dispatch) fn insert(&mut self, place: QueuePosition, batch: BatchId) {
+        self.lines
+            .entry((Reverse(place.priority), place.class))
+            .or_default()
+            .entry(place.job)
+            .or_default()
+            .insert((place.depth, place.running, place.sequence, batch));
+    }
+
+    pub(in crate::dispatch) fn remove(&mut self, place: QueuePosition, batch: BatchId) {
+        let key = (Reverse(place.priority), place.class);
+        let Some(line) = self.lines.get_mut(&key) else { return };
+        let Some(batches) = line.get_mut(&place.job) else { return };
+        batches.remove(&(place.depth, place.running, place.sequence, batch));
+        if batches.is_empty() {
+            line.remove(&place.job);
+            if line.is_empty() {
+                self.lines.remove(&key);
+            }
+        }
+    }
+
+    pub(in crate::dispatch) fn contains(&self, place: QueuePosition, batch: BatchId) -> bool {
+        self.lines
+            .get(&(Reverse(place.priority), place.class))
+            .and_then(|line| line.get(&place.job))
+            .is_some_and(|batches| {
+                batches.contains(&(place.depth, place.running, place.sequence, batch))
+            })
+    }
+
+    /// The next batch that is not among those `passed`, and not among `full`: a whole class, or one job of it. `rank` orders the
+    /// identities of jobs, if there are several.
+    pub(in crate::dispatch) fn next<R: Ord>(
+        &self,
+        rank: Option<impl Fn(JobId) -> R>,
+        full: &[(ClassId, Option<JobId>)],
+        passed: &[BatchId],
+    ) -> Option<(ClassId, JobId, BatchId)> {
+        let held = |job: &JobId| self.running.get(job).copied().unwrap_or(0);
+        let first = |batches: &BTreeSet<Waiting>| {
+            batches.iter().map(|(.., batch)| *batch).find(|batch| !passed.contains(batch))
+        };
+        let lines = self.lines.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
+        // The first batch of each job in each line, by priority.
+        let mut all = lines.flat_map(|(&(priority, class), line)| {
+            let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
+            jobs.filter_map(move |(job, all)| Some((priority, held(job), class, *job, first(all)?)))
+        });
+        if let Some(rank) = rank {
+            let next = all.min_by_key(|(priority, held, _, job, _)| (rank(*job), *priority, *held));
+            return next.map(|(.., class, job, batch)| (class, job, batch));
+        }
+        let top = all.next()?;
+        let equals = core::iter::once(top).chain(all.take_while(|next| next.0 == top.0));
+        let (.., class, job, batch) = equals.min_by_key(|(_, held, ..)| *held)?;
+        Some((class, job, batch))
+    }
+
+    /// Removes a batch that never had an attempt.
+    pub(super) fn forget_untouched(&mut self, job: JobId, sequence: u32, batch: BatchId) {
+        self.lines.retain(|_, line| {
+            if let Some(batches) = line.get_mut(&job) {
+                batches.remove(&(Reverse(0), 0, sequence, batch));
+                if batches.is_empty() {
+                    line.remove(&job);
+                }
+            }
+            !line.is_empty()
+        });
+    }
+
+    /// Removes all batches of a job.
+    pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
+        self.lines.retain(|_, line| {
+            line.remove(&job);
+            !line.is_empty()
+        });
+    }
+
+    /// Counts one range of a job more or fewer.
+    pub(in crate::dispatch) fn count(&mut self, job: JobId, more: bool) {
+        let running = self.running.entry(job).or_insert(0);
+        *running = if more { *running + 1 } else { running.saturating_sub(1) };
+        if *running == 0 {
+            self.running.remove(&job);
+        }
+    }
+
+    /// Number of assigned ranges of each job that has any.
+    pub(in crate::dispatch) const fn running(&self) -> &SortedMap<JobId, u32> {
+        &self.running
+    }
+
+    /// The jobs that have batches waiting, once for each priority and class.
+    pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> + '_ {
+        self.lines.iter().flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
+    }
+
+    /// Every batch that waits, in no order.
+    pub(in crate::dispatch) fn batches(&self) -> impl Iterator<Item = BatchId> + '_ {
+        self.lines.values().flat_map(|line| line.values().flatten()).map(|(.., batch)| *batch)
+    }
+
+    /// The batches that wait of one class.
+    pub(in crate::dispatch) fn batches_of(
+        &self,
+        class: ClassId,
+    ) -> impl Iterator<Item = BatchId> + '_ {
+        let lines = self.lines.iter().filter(move |((_, of), _)| *of == class);
+        lines.flat_map(|(_, line)| line.values().flatten()).map(|(.., batch)| *batch)
+    }
+}

@@ -1,0 +1,547 @@
+//! The leader's directory of blobs, through which workers find chunks.
+//!
+//! The directory is soft state. Workers report their stores when they register and on each change. Clients repeat their
+//! offers after each attach. Nodes that lack chunks ask each new leader again. Sessions ask too, for long results, which
+//! stay on the worker that computed them.
+//!
+//! An answer names a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that
+//! has asked is named to later ones, because it will have chunks soon. If a complete holder exists, one is always named: all
+//! partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
+
+mod calls;
+mod check;
+mod claims;
+mod jobs;
+mod keeps;
+mod locations;
+pub(super) mod needs;
+mod offers;
+mod relay;
+mod sessions;
+pub(super) mod unfetched;
+mod view;
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::ops::Bound;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::{BlobId, SessionId, WorkerId};
+use allhands_common::limit::{HOLDERS_NAMED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
+use allhands_common::role::Role;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::data::{ADDRESSES_MAX, ChunkRange, Holder, Node};
+use allhands_common::wire::worker::StoreInfo;
+
+use super::clients::Clients;
+use super::handlers::BlobHandler;
+use crate::{Action, Asker};
+use keeps::ClaimedBlob;
+use locations::ChunkLocations;
+use needs::Needs;
+
+/// Maximum number of complete holders in one answer.
+const WHOLE_NAMED_MAX: usize = HOLDERS_NAMED_MAX / 2;
+
+/// If fewer workers than this have the complete blob, clients that offer it are named too.
+const WHOLE_ENOUGH: usize = 2;
+
+/// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory or disk may be bad.
+const CORRUPTION_REPORTS_MAX: usize = 2;
+
+/// Maximum number of clients in one answer. Each of them dials the worker.
+const CLIENTS_NAMED_MAX: usize = 2;
+
+/// The directory.
+#[derive(Debug, Default)]
+pub(super) struct Blobs {
+    directory: SortedMap<BlobId, BlobEntry>,
+    /// The store of every known worker.
+    stores: SortedMap<WorkerId, WorkerStore>,
+    offers: SortedMap<SessionId, Offers>,
+    /// The blobs that each session has asked for.
+    session_wants: SortedMap<SessionId, SortedSet<BlobId>>,
+    /// Blobs that workers must keep for some owner.
+    claimed: SortedMap<BlobId, ClaimedBlob>,
+    /// Number of blobs that the result cache claims.
+    cached: usize,
+    /// The blobs that each session claims, and whether it has confirmed the claim since it last attached.
+    session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
+    /// The blobs that each worker was told to keep.
+    kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
+    /// Claimed blobs with too few keepers. Planned again when a worker registers.
+    under_replicated: SortedSet<BlobId>,
+    /// Persisted blobs whose placement may have changed in this step.
+    replanned: SortedSet<BlobId>,
+    /// The worker that was last told to fetch a blob. Keepers are chosen in rotation.
+    last_keeper: Option<WorkerId>,
+    /// Per node name, the workers that received corrupt bytes from it.
+    corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
+    /// Nodes that cannot reach holders, and until when their blobs are relayed.
+    relayed_until: SortedMap<Asker, Instant>,
+    /// When a node that others may have tried to reach was last lost.
+    last_loss: Option<Instant>,
+    /// Which chunks went to which worker with its tasks.
+    locations: ChunkLocations,
+    pub(super) needs: Needs,
+    /// Blobs that tasks have just missed, and that a session can have recomputed.
+    missed: SortedSet<BlobId>,
+}
+
+/// What a session offers.
+#[derive(Debug)]
+struct Offers {
+    /// The name in its certificate, by which workers recognise its connections.
+    owner: String,
+    blobs: SortedSet<BlobId>,
+}
+
+/// The directory entry of a blob that some node has, offers or wants.
+#[derive(Debug, Default)]
+struct BlobEntry {
+    /// The length, as reported by the first node that named the blob.
+    bytes: u64,
+    /// Workers that hold all of it.
+    whole: SortedSet<WorkerId>,
+    /// Workers that hold some of it.
+    part: SortedSet<WorkerId>,
+    /// Holders that have sent corrupt bytes. They are named only if there is no other holder.
+    distrusted: SortedSet<WorkerId>,
+    /// Sessions that offer it.
+    offered: SortedSet<SessionId>,
+    /// Sessions whose in-place file for the blob has changed, with the file's path.
+    changed: SortedMap<SessionId, String>,
+    /// Workers that want it, with the last answer for each.
+    wanting: SortedMap<WorkerId, Availability>,
+    /// Sessions that want it, and whether a holder was named to them.
+    wanting_sessions: SortedMap<SessionId, bool>,
+    /// Rotation cursors: the last named complete holder, partial holder and wanting worker.
+    named: [Option<WorkerId>; 3],
+}
+
+/// What an answer says about a blob's holders.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Availability {
+    /// Nobody has it.
+    Nobody,
+    /// There are only partial holders. A disconnected client may bring the rest back.
+    Partial,
+    /// A complete holder was named, or no better holder can be expected.
+    All,
+}
+
+/// A worker's store.
+#[derive(Debug)]
+struct WorkerStore {
+    holder: Holder,
+    blobs: SortedSet<BlobId>,
+    wants: SortedSet<BlobId>,
+}
+
+impl Blobs {
+    /// Returns the entry of a blob, creating it if needed.
+    fn know(&mut self, blob: BlobRef) -> &mut BlobEntry {
+        self.directory
+            .entry(blob.id)
+            .or_insert_with(|| BlobEntry { bytes: blob.bytes, ..BlobEntry::default() })
+    }
+
+    fn add_holder(&mut self, worker: WorkerId, reference: BlobRef, whole: bool) -> bool {
+        let blob = reference.id;
+        let Some(store) = self.stores.get_mut(&worker) else { return false };
+        if !store.blobs.contains(&blob) && store.blobs.len() >= WORKER_BLOBS_MAX {
+            return false;
+        }
+        store.blobs.insert(blob);
+        let entry = self.know(reference);
+        let is_distrusted = entry.distrusted.contains(&worker);
+        entry.remove_holder(worker);
+        if is_distrusted {
+            entry.distrusted.insert(worker);
+        }
+        if !whole {
+            return entry.part.insert(worker);
+        }
+        let is_new = entry.whole.insert(worker);
+        self.locations.forget(worker, blob);
+        is_new
+    }
+
+    fn remove_holder(&mut self, worker: WorkerId, blob: BlobId) {
+        if let Some(store) = self.stores.get_mut(&worker) {
+            store.blobs.remove(&blob);
+        }
+        self.locations.forget(worker, blob);
+        self.change(blob, |entry| entry.remove_holder(worker));
+    }
+
+    /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
+    pub(super) fn has(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> u32 {
+        let entry = self.directory.get(blob);
+        if entry.is_some_and(|entry| entry.whole.contains(&worker)) {
+            return chunks.len();
+        }
+        let half = || match entry.is_some_and(|entry| entry.part.contains(&worker)) {
+            true => chunks.len().div_ceil(2),
+            false => 0,
+        };
+        self.locations.count(worker, blob, chunks).unwrap_or_else(half)
+    }
+
+    /// A few workers that may have some of these chunks: the last ones to be assigned them, then complete holders, then
+    /// partial ones.
+    pub(super) fn holders(
+        &self,
+        blob: BlobId,
+        chunks: ChunkRange,
+    ) -> impl Iterator<Item = WorkerId> + '_ {
+        const OF_EACH_MAX: usize = 2;
+        let entry = self.directory.get(&blob);
+        let whole = entry.into_iter().flat_map(|entry| entry.whole.iter().take(OF_EACH_MAX));
+        let part = entry.into_iter().flat_map(|entry| entry.part.iter().take(OF_EACH_MAX));
+        let last = self.locations.last_of(blob, chunks).take(OF_EACH_MAX);
+        last.chain(whole.chain(part).copied())
+    }
+
+    /// Notes that `node` sent corrupt bytes of a blob. The reporter may be the faulty one, so the node remains a last
+    /// resort. That is safe because receivers hash every chunk.
+    pub(super) fn distrust(&mut self, by: WorkerId, node: Node, blob: BlobId) {
+        let is_it = |store: &WorkerStore| store.holder.node == node;
+        if self.stores.values().any(is_it) {
+            self.corruption_reports.entry(node.name.clone()).or_default().insert(by);
+        }
+        let Some(entry) = self.directory.get_mut(&blob) else { return };
+        let holders = entry.whole.iter().chain(&entry.part);
+        let wrong = holders.copied().find(|worker| self.stores.get(worker).is_some_and(is_it));
+        entry.distrusted.extend(wrong);
+    }
+
+    /// Whether a worker may be named for a blob only as a last resort.
+    fn is_distrusted(&self, worker: WorkerId, blob: &BlobEntry) -> bool {
+        let node = self.stores.get(&worker).map(|store| &store.holder.node.name);
+        let corruption_reports = node.and_then(|node| self.corruption_reports.get(node));
+        blob.distrusted.contains(&worker)
+            || corruption_reports.is_some_and(|by| by.len() >= CORRUPTION_REPORTS_MAX)
+    }
+
+    fn add_want(&mut self, worker: WorkerId, reference: BlobRef, told: Availability) {
+        let blob = reference.id;
+        let Some(store) = self.stores.get_mut(&worker) else { return };
+        if !store.wants.contains(&blob) && store.wants.len() >= WORKER_WANTS_MAX {
+            return;
+        }
+        store.wants.insert(blob);
+        self.know(reference).wanting.insert(worker, told);
+    }
+
+    fn remove_want(&mut self, worker: WorkerId, blob: BlobId) {
+        if let Some(store) = self.stores.get_mut(&worker) {
+            store.wants.remove(&blob);
+        }
+        self.change(blob, |entry| _ = entry.wanting.remove(&worker));
+    }
+
+    /// Removes a worker with everything that it held and wanted.
+    fn remove_worker(&mut self, worker: WorkerId) {
+        let Some(store) = self.stores.remove(&worker) else { return };
+        for blob in store.blobs {
+            self.change(blob, |entry| entry.remove_holder(worker));
+        }
+        for blob in store.wants {
+            self.change(blob, |entry| _ = entry.wanting.remove(&worker));
+        }
+    }
+
+    /// Removes a session's offers and wants, because it has ended or will send them again.
+    pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.forget_session_wants(session);
+        let Some(offers) = self.offers.remove(&session) else { return };
+        for blob in offers.blobs {
+            self.change(blob, |entry| entry.remove_offer(session));
+        }
+    }
+
+    /// Changes the entry of a blob, and removes it if it becomes empty.
+    fn change(&mut self, blob: BlobId, change: impl FnOnce(&mut BlobEntry)) {
+        let Some(entry) = self.directory.get_mut(&blob) else { return };
+        change(entry);
+        if entry.is_empty() {
+            self.directory.remove(&blob);
+        }
+    }
+
+    /// Forgets a worker that may never come back.
+    pub(super) fn forget_worker(&mut self, worker: WorkerId) {
+        self.remove_worker(worker);
+        self.forget_keeper(worker);
+        self.locations.retain(worker, |_| false);
+    }
+
+    /// Forgets the wants of a disconnected worker. It asks again when it reconnects.
+    pub(super) fn forget_wants(&mut self, worker: WorkerId) {
+        let wants = self.stores.get(&worker).map(|store| store.wants.clone());
+        for blob in wants.unwrap_or_default() {
+            self.remove_want(worker, blob);
+        }
+    }
+
+    /// The addresses of workers, each with whether it has the complete blob.
+    fn holders_of(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
+        let holders = workers.iter().filter_map(|(worker, whole)| {
+            let store = self.stores.get(worker)?;
+            Some((store.holder.clone(), *whole))
+        });
+        holders.collect()
+    }
+
+    /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
+    fn may_come_back(&self, clients: &Clients, blob: BlobId) -> bool {
+        clients.away().any(|(session, was_attached)| {
+            let offers = self.offers.get(session);
+            offers.map_or(!was_attached, |offers| offers.blobs.contains(&blob))
+        })
+    }
+
+    /// Classifies an answer that names these holders.
+    fn told(&self, clients: &Clients, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
+        let Some(named) = named else { return Availability::Nobody };
+        let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
+        if has_all || !self.may_come_back(clients, blob) {
+            Availability::All
+        } else {
+            Availability::Partial
+        }
+    }
+}
+
+impl BlobEntry {
+    fn is_empty(&self) -> bool {
+        self.whole.is_empty()
+            && self.part.is_empty()
+            && self.offered.is_empty()
+            && self.changed.is_empty()
+            && self.wanting.is_empty()
+            && self.wanting_sessions.is_empty()
+    }
+
+    fn remove_holder(&mut self, worker: WorkerId) {
+        self.whole.remove(&worker);
+        self.part.remove(&worker);
+        self.distrusted.remove(&worker);
+    }
+
+    fn remove_offer(&mut self, session: SessionId) {
+        self.offered.remove(&session);
+        self.changed.remove(&session);
+    }
+}
+
+/// Iterates over a sorted collection in rotation, starting after `last`.
+fn after<'a, I: Iterator<Item = &'a WorkerId>>(
+    last: Option<WorkerId>,
+    from: impl Fn((Bound<WorkerId>, Bound<WorkerId>)) -> I,
+) -> impl Iterator<Item = WorkerId> {
+    let (behind, before) = match last {
+        Some(last) => (Bound::Excluded(last), Bound::Included(last)),
+        // The first range has everything, the second is empty.
+        None => (Bound::Unbounded, Bound::Excluded(WorkerId(0))),
+    };
+    from((behind, Bound::Unbounded)).chain(from((Bound::Unbounded, before))).copied()
+}
+
+/// The holders in one answer. Each worker comes with whether it has the complete blob.
+#[derive(Debug, Default)]
+struct NamedHolders {
+    workers: Vec<(WorkerId, bool)>,
+    clients: Vec<SessionId>,
+}
+
+impl BlobHandler<'_> {
+    /// Replaces what is known of a worker's store with the contents of its registration.
+    pub(super) fn register_store(
+        &mut self,
+        worker: WorkerId,
+        store_info: StoreInfo,
+        out: &mut Vec<Action>,
+    ) {
+        self.blobs.remove_worker(worker);
+        let StoreInfo { node, mut addresses, blobs, .. } = store_info;
+        addresses.truncate(ADDRESSES_MAX);
+        let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
+        let (blobs_of, wants) = (SortedSet::new(), SortedSet::new());
+        let store = WorkerStore { holder, blobs: blobs_of, wants };
+        self.blobs.stores.insert(worker, store);
+        let is_all = blobs.len() < WORKER_BLOBS_MAX;
+        for (blob, whole) in blobs.into_iter().take(WORKER_BLOBS_MAX) {
+            self.blobs.add_holder(worker, blob, whole);
+            self.serve_waiting(blob.id, out);
+        }
+        if is_all {
+            self.blobs.recheck_keeper(worker);
+        }
+        self.resend_keeps(worker);
+        // Earlier observations remain valid for the blobs that it still has.
+        let Blobs { stores, locations, .. } = &mut self.blobs;
+        let there = stores.get(&worker).map(|store| &store.blobs);
+        locations.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
+    }
+
+    /// Restores a worker that was given up and has reappeared on its old connection.
+    pub(super) fn store_is_back(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
+        self.resend_keeps(worker);
+        let Some(store) = self.blobs.stores.get(&worker) else { return };
+        let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wants).copied().collect();
+        both.into_iter().for_each(|blob| self.serve_waiting(blob, out));
+    }
+
+    pub(super) fn blobs_changed(
+        &mut self,
+        worker: WorkerId,
+        come: &[(BlobRef, bool)],
+        gone: &[BlobId],
+        out: &mut Vec<Action>,
+    ) {
+        for blob in gone {
+            self.blobs.remove_holder(worker, *blob);
+            self.blobs.remove_want(worker, *blob);
+        }
+        for (blob, whole) in come {
+            // The worker has the blob or is receiving it, so it no longer waits for a holder.
+            self.blobs.remove_want(worker, blob.id);
+            if self.blobs.add_holder(worker, *blob, *whole) {
+                self.serve_waiting(blob.id, out);
+            }
+            if *whole {
+                self.keeper_has(worker, blob.id);
+            }
+        }
+    }
+
+    /// Handles a worker's request for the holders of a blob.
+    pub(super) fn want_blob(&mut self, worker: WorkerId, blob: BlobRef, out: &mut Vec<Action>) {
+        if !self.blobs.stores.contains_key(&worker) {
+            return;
+        }
+        let entry = self.blobs.directory.get(&blob.id);
+        let before = entry.and_then(|entry| entry.wanting.get(&worker).copied());
+        let named = self.name_holders(Some(worker), blob.id);
+        let told = self.blobs.told(self.clients, blob.id, named.as_ref());
+        self.blobs.add_want(worker, blob, told);
+        // Without an answer the worker asks again. By then the offering client may be back, or gone for good.
+        let is_answer = match told {
+            Availability::All => true,
+            Availability::Partial => before.is_none_or(|before| before == Availability::Nobody),
+            Availability::Nobody => !self.blobs.may_come_back(self.clients, blob.id),
+        };
+        if is_answer {
+            self.answer_want(worker, blob.id, named.unwrap_or_default(), out);
+        }
+    }
+
+    /// Notifies the nodes that wait for a blob after a holder has appeared.
+    fn serve_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
+        let Some(entry) = self.blobs.directory.get(&blob) else { return };
+        let there = |id: &WorkerId| self.workers.is_present(*id);
+        let waiting =
+            entry.wanting.iter().filter(|(id, told)| **told != Availability::All && there(id));
+        let waiting: Vec<(WorkerId, Availability)> =
+            waiting.map(|(id, told)| (*id, *told)).collect();
+        let reference = BlobRef { id: blob, bytes: entry.bytes };
+        for (worker, before) in waiting {
+            let Some(named) = self.name_holders(Some(worker), blob) else { continue };
+            let told = self.blobs.told(self.clients, blob, Some(&named));
+            if told != before {
+                self.blobs.add_want(worker, reference, told);
+                self.answer_want(worker, blob, named, out);
+            }
+        }
+        self.serve_sessions(blob, out);
+    }
+
+    fn answer_want(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobId,
+        named: NamedHolders,
+        out: &mut Vec<Action>,
+    ) {
+        let clients = named.clients.iter().filter_map(|session| {
+            let name = self.blobs.offers.get(session)?.owner.clone();
+            let node = Node { role: Role::Client, name };
+            Some((Holder { node, addresses: Vec::new() }, true))
+        });
+        let mut holders = self.blobs.holders_of(&named.workers);
+        holders.extend(clients);
+        // Two clients with the same name are one node to the worker.
+        holders.dedup();
+        out.push(Action::Holders { worker, blob, holders });
+        let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
+        for session in named.clients {
+            if let Some(by) = by.clone() {
+                self.clients.tell(session, ToClient::Wanted { blob, by }, out);
+            }
+        }
+    }
+
+    /// Chooses holders that `worker` can reach, or that a client can if `worker` is `None`. Returns `None` if there are
+    /// none.
+    fn name_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<NamedHolders> {
+        let trusted = self.name_some(worker, blob, true);
+        trusted.or_else(|| self.name_some(worker, blob, false))
+    }
+
+    fn name_some(
+        &mut self,
+        worker: Option<WorkerId>,
+        blob: BlobId,
+        only_trusted: bool,
+    ) -> Option<NamedHolders> {
+        let nobody = BlobEntry::default();
+        let entry = self.blobs.directory.get(&blob).unwrap_or(&nobody);
+        let can_be_dialled = |id: &WorkerId| {
+            self.blobs.stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty())
+        };
+        let usable = |id: &WorkerId| {
+            Some(*id) != worker
+                && !(only_trusted && self.blobs.is_distrusted(*id, entry))
+                && can_be_dialled(id)
+                && self.workers.is_present(*id)
+        };
+        let [last_whole, last_part, last_wanting] = entry.named;
+        let keepers: SortedSet<WorkerId> =
+            self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
+        // A confirmed keeper has the blob, even if its own list of blobs omits it.
+        let kept = keepers.iter().copied().filter(usable);
+        let whole = after(last_whole, |range| entry.whole.range(range)).filter(usable);
+        let whole = whole.filter(|id| !keepers.contains(id)).chain(kept);
+        let whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
+        // Clients cannot be dialled, so they are named only to workers that they can dial.
+        let attached = |session: &&SessionId| self.clients.is_attached(session);
+        let mut clients: Vec<SessionId> = Vec::new();
+        if whole.len() < WHOLE_ENOUGH && worker.as_ref().is_some_and(can_be_dialled) {
+            clients.extend(entry.offered.iter().filter(attached).take(CLIENTS_NAMED_MAX));
+        }
+        let left = HOLDERS_NAMED_MAX - whole.len() - clients.len();
+        let part = after(last_part, |range| entry.part.range(range)).filter(usable);
+        let part = part.filter(|id| !keepers.contains(id));
+        let part: Vec<WorkerId> = part.take(left).collect();
+        if whole.is_empty() && part.is_empty() && clients.is_empty() {
+            return None;
+        }
+        let holds = |id: &WorkerId| {
+            entry.whole.contains(id) || entry.part.contains(id) || keepers.contains(id)
+        };
+        let soon = after(last_wanting, |range| entry.wanting.range(range).map(|(id, _)| id));
+        let soon = soon.filter(|id| usable(id) && !holds(id)).take(left - part.len());
+        let soon: Vec<WorkerId> = soon.collect();
+        let last = [whole.last(), part.last(), soon.last()].map(Option::<&_>::copied);
+        if let Some(entry) = self.blobs.directory.get_mut(&blob) {
+            entry.named = [0, 1, 2].map(|list| last[list].or(entry.named[list]));
+        }
+        let whole = whole.into_iter().map(|id| (id, true));
+        let partly = part.into_iter().chain(soon).map(|id| (id, false));
+        Some(NamedHolders { workers: whole.chain(partly).collect(), clients })
+    }
+}

@@ -1,0 +1,190 @@
+//! The directory's invariants.
+
+use alloc::format;
+use alloc::string::String;
+
+use allhands_common::limit::{
+    SESSION_KEEPS_MAX, SESSION_OFFERS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
+};
+use allhands_common::sorted::SortedMap;
+use allhands_common::violation::{Violation, broken};
+
+use super::Blobs;
+use super::claims::{Claim, Owner};
+use crate::State;
+use crate::dispatch::clients::Clients;
+use crate::dispatch::workers::Workers;
+
+impl Blobs {
+    pub(in crate::dispatch) fn check(
+        &self,
+        state: &State,
+        workers: &Workers,
+        clients: &Clients,
+    ) -> Result<(), Violation> {
+        self.check_directory(workers, clients)?;
+        self.check_claims_of_jobs(state)?;
+        self.check_claims_of_calls(state)?;
+        self.needs.check(clients, state)
+    }
+
+    /// Checks that the indexes by blob, worker and session agree and are bounded.
+    fn check_directory(&self, workers: &Workers, clients: &Clients) -> Result<(), Violation> {
+        let wrong = |what: String| broken("the directory of blobs is of one piece", what);
+        if !self.stores.keys().eq(workers.iter().map(|(id, _)| id)) {
+            return wrong("its workers are others".into());
+        }
+        let (mut held, mut wanted, mut offered, mut awaited) = (0, 0, 0, 0);
+        for (blob, entry) in &self.directory {
+            if entry.is_empty() {
+                return wrong(format!("nobody has to do with {blob}"));
+            }
+            let store = |id| self.stores.get(id);
+            let mut holders = entry.whole.iter().chain(&entry.part);
+            if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
+                return wrong(format!("a holder of {blob} does not hold it"));
+            }
+            if entry.wanting.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
+                return wrong(format!("a worker that wants {blob} does not"));
+            }
+            let offers = |id| self.offers.get(id);
+            let offering = || entry.offered.iter().chain(entry.changed.keys());
+            if offering().any(|id| offers(id).is_none_or(|o| !o.blobs.contains(blob))) {
+                return wrong(format!("a session that offers {blob} does not"));
+            }
+            let wants = |id| self.session_wants.get(id);
+            if entry.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
+                return wrong(format!("a session that wants {blob} does not"));
+            }
+            if entry.changed.keys().any(|id| entry.offered.contains(id)) {
+                return wrong(format!("a session offers {blob}, and has it not any more"));
+            }
+            let holds = |id| entry.whole.contains(id) || entry.part.contains(id);
+            if !entry.distrusted.iter().all(holds) {
+                return wrong(format!("one that has nothing of {blob} is distrusted for it"));
+            }
+            if entry.part.iter().any(|id| entry.whole.contains(id)) {
+                return wrong(format!("a worker holds {blob}, and a part of it"));
+            }
+            held += entry.whole.len() + entry.part.len();
+            wanted += entry.wanting.len();
+            offered += offering().count();
+            awaited += entry.wanting_sessions.len();
+        }
+        let counts = (
+            self.stores.values().map(|store| store.blobs.len()).sum::<usize>(),
+            self.stores.values().map(|store| store.wants.len()).sum::<usize>(),
+            self.offers.values().map(|offers| offers.blobs.len()).sum::<usize>(),
+            self.session_wants.values().map(|wants| wants.len()).sum::<usize>(),
+        );
+        if counts != (held, wanted, offered, awaited) {
+            let by_blob = (held, wanted, offered, awaited);
+            return wrong(format!("{counts:?} by holder, {by_blob:?} by blob"));
+        }
+        self.check_keeps(clients)?;
+        let full = self.stores.values().any(|store| {
+            store.blobs.len() > WORKER_BLOBS_MAX || store.wants.len() > WORKER_WANTS_MAX
+        });
+        let full = full || self.session_wants.values().any(|w| w.len() > SESSION_WANTS_MAX);
+        if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
+            return wrong("somebody has more than its share".into());
+        }
+        if let Some(session) = self.offers.keys().find(|id| !clients.knows(id)) {
+            return wrong(format!("session {session} is not known"));
+        }
+        if let Some(what) = self.locations.fault(|worker| self.stores.contains_key(&worker)) {
+            return wrong(what);
+        }
+        let attached = |id| clients.is_attached(id);
+        if let Some(session) = self.session_wants.keys().find(|id| !attached(id)) {
+            return wrong(format!("session {session} wants something and is away"));
+        }
+        Ok(())
+    }
+
+    /// Checks that the claims by blob, session and worker agree and are bounded.
+    fn check_keeps(&self, clients: &Clients) -> Result<(), Violation> {
+        let wrong = |what: String| broken("what is kept for sessions is of one piece", what);
+        let (mut by, mut at) = (0, 0);
+        for (blob, kept) in &self.claimed {
+            if kept.claims.is_empty() {
+                return wrong(format!("{blob} is kept for nobody"));
+            }
+            let keeps =
+                |id| self.session_claims.get(id).is_some_and(|keeps| keeps.contains_key(blob));
+            if !kept.sessions().all(keeps) {
+                return wrong(format!("a session for which {blob} is kept keeps it not"));
+            }
+            let told = |id| self.kept_by_worker.get(id).is_some_and(|told| told.contains(blob));
+            if !kept.keepers.keys().all(told) {
+                return wrong(format!("a worker that keeps {blob} was not told"));
+            }
+            if kept.keepers.keys().any(|id| kept.unable.contains(id)) {
+                return wrong(format!("a worker that keeps {blob} cannot"));
+            }
+            by += kept.sessions().count();
+            at += kept.keepers.len();
+        }
+        let counts = (
+            self.session_claims.values().map(|keeps| keeps.len()).sum::<usize>(),
+            self.kept_by_worker.values().map(|told| told.len()).sum::<usize>(),
+        );
+        if counts != (by, at) {
+            return wrong(format!("{counts:?} by session and worker, {:?} by blob", (by, at)));
+        }
+        if self.session_claims.values().any(|keeps| keeps.len() > SESSION_KEEPS_MAX) {
+            return wrong("a session has more than its share".into());
+        }
+        if self.claimed.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
+            != self.cached
+        {
+            return wrong("cached results need more of it, or less".into());
+        }
+        match self.session_claims.keys().find(|id| !clients.knows(id)) {
+            Some(session) => wrong(format!("session {session} is not known")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the claims of jobs match the state.
+    fn check_claims_of_jobs(&self, state: &State) -> Result<(), Violation> {
+        let mut needed = 0;
+        for (id, job) in &state.jobs {
+            let blobs = job.detached.iter().flat_map(|detached| detached.blobs.iter());
+            for (blob, wanted) in blobs {
+                let kept = self.claimed.get(blob);
+                let kept = kept.and_then(|kept| kept.claims.get(&Owner::Job(*id)));
+                if kept != Some(&Claim::replicas(wanted.replicas())) {
+                    let what = format!("{blob} of job {id}: {kept:?}, not {wanted:?}");
+                    return broken("workers keep what jobs need", what);
+                }
+                needed += 1;
+            }
+        }
+        let owners = self.claimed.values().flat_map(|kept| kept.claims.keys());
+        let kept = owners.filter(|owner| matches!(owner, Owner::Job(_))).count();
+        match kept == needed {
+            true => Ok(()),
+            false => broken("workers keep what jobs need", format!("{kept}, not {needed}")),
+        }
+    }
+
+    /// Checks that the claims of calls match the state.
+    fn check_claims_of_calls(&self, state: &State) -> Result<(), Violation> {
+        let mut needed: SortedMap<_, u32> = SortedMap::new();
+        for (holder, blob) in state.arrays_of_calls() {
+            *needed.entry((blob.id, holder)).or_default() += 1;
+        }
+        let lent = self.claimed.iter().flat_map(|(blob, kept)| {
+            kept.claims.iter().filter_map(|(owner, claim)| match owner {
+                Owner::Calls(holder) => Some(((*blob, *holder), claim.calls)),
+                Owner::Job(_) | Owner::Session(_) | Owner::Cache => None,
+            })
+        });
+        let lent: SortedMap<_, u32> = lent.collect();
+        match lent == needed {
+            true => Ok(()),
+            false => broken("what calls need is kept", format!("{lent:?}, not {needed:?}")),
+        }
+    }
+}

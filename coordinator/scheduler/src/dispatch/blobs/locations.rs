@@ -1,0 +1,258 @@
+//! Which chunks partial holders have, inferred from the tasks that they were assigned.
+//!
+//! A worker reports only whether it has all of a blob, not which chunks. The chunks of assigned tasks count as *coming*, and
+//! those of finished tasks as *here*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost
+//! with the leader. A missing entry only causes an extra transfer.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::id::{BlobId, WorkerId};
+use allhands_common::wire::data::{ChunkRange, ChunkSet};
+
+use allhands_common::sorted::SortedMap;
+
+/// Maximum number of blobs tracked per worker.
+pub(super) const SEEN_BLOBS_MAX: usize = 256;
+
+/// Maximum number of chunk runs per worker and blob. At both limits a worker takes 2 MiB.
+pub(super) const SEEN_RUNS_MAX: usize = 1024;
+
+/// Maximum number of entries in `ChunkLocations::last`: about 5 MiB.
+pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
+
+/// Which worker has which chunks, as far as the leader has seen.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct ChunkLocations {
+    pub(super) seen: SortedMap<WorkerId, SortedMap<BlobId, Seen>>,
+    /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
+    pub(super) last: SortedMap<(BlobId, u32), (u32, WorkerId)>,
+}
+
+/// Chunks of one blob at one worker.
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    pub(super) here: ChunkSet,
+    /// Chunks that assigned tasks need.
+    pub(super) coming: ChunkSet,
+}
+
+impl ChunkLocations {
+    /// Notes that a worker was assigned tasks that need these chunks.
+    pub(super) fn send(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        let blobs = self.seen.entry(worker).or_default();
+        if !blobs.contains_key(&blob) && blobs.len() >= SEEN_BLOBS_MAX {
+            return;
+        }
+        let seen = blobs.entry(blob).or_default();
+        if seen.coming.iter().count() < SEEN_RUNS_MAX {
+            seen.coming.insert(chunks);
+        }
+        self.note_last(worker, blob, chunks);
+    }
+
+    /// Notes that tasks that need these chunks ran on a worker.
+    pub(super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        self.change(worker, blob, |seen| {
+            seen.coming.remove(chunks);
+            if seen.here.iter().count() < SEEN_RUNS_MAX {
+                seen.here.insert(chunks);
+            }
+        });
+    }
+
+    /// Notes that tasks that need these chunks were returned unstarted.
+    pub(super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        self.change(worker, blob, |seen| seen.coming.remove(chunks));
+    }
+
+    /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for that worker.
+    pub(super) fn count(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
+        let seen = self.seen.get(&worker)?.get(blob)?;
+        let count =
+            |set: &ChunkSet, of: ChunkRange| set.intersection(of).map(|run| run.len()).sum();
+        let here: u32 = count(&seen.here, chunks);
+        let others = seen.here.gaps(chunks).map(|gap| count(&seen.coming, gap)).sum::<u32>();
+        Some(here + others)
+    }
+
+    /// The workers that were last assigned these chunks, in chunk order.
+    pub(super) fn last_of(
+        &self,
+        blob: BlobId,
+        chunks: ChunkRange,
+    ) -> impl Iterator<Item = WorkerId> + '_ {
+        let before = self.last.range((blob, 0)..(blob, chunks.start)).next_back();
+        let before = before.filter(move |(_, (end, _))| *end > chunks.start);
+        let within = self.last.range((blob, chunks.start)..(blob, chunks.end));
+        before.into_iter().chain(within).map(|(_, (_, worker))| *worker)
+    }
+
+    /// Stops tracking a blob for a worker that has all of it or none.
+    pub(in crate::dispatch) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
+        let Some(blobs) = self.seen.get_mut(&worker) else { return };
+        if blobs.remove(&blob).is_none() {
+            return;
+        }
+        if blobs.is_empty() {
+            self.seen.remove(&worker);
+        }
+        self.forget_last(blob, |last| last == worker);
+    }
+
+    /// Keeps tracking only those blobs of a worker for which `is_there` holds.
+    pub(in crate::dispatch) fn retain(
+        &mut self,
+        worker: WorkerId,
+        is_there: impl Fn(&BlobId) -> bool,
+    ) {
+        let Some(blobs) = self.seen.get(&worker) else { return };
+        let gone: Vec<BlobId> = blobs.keys().filter(|blob| !is_there(blob)).copied().collect();
+        gone.into_iter().for_each(|blob| self.forget(worker, blob));
+    }
+
+    /// Describes a broken invariant, if there is one.
+    pub(super) fn fault(&self, is_known: impl Fn(WorkerId) -> bool) -> Option<String> {
+        if let Some(worker) = self.seen.keys().find(|worker| !is_known(**worker)) {
+            return Some(format!("chunks are recorded for the unknown worker {worker}"));
+        }
+        for (worker, blobs) in &self.seen {
+            let empty = |seen: &Seen| seen.here.is_empty() && seen.coming.is_empty();
+            if blobs.is_empty() || blobs.len() > SEEN_BLOBS_MAX || blobs.values().any(empty) {
+                return Some(format!(
+                    "the record of which chunks worker {worker} holds ({} blobs) is empty, too \
+                     long, or has an empty entry",
+                    blobs.len()
+                ));
+            }
+        }
+        let mut end = None;
+        for ((blob, first), (behind, worker)) in &self.last {
+            let overlaps = end.is_some_and(|(of, end)| of == *blob && end > *first);
+            if overlaps || behind <= first || !is_known(*worker) {
+                return Some(format!(
+                    "invalid record that chunks {first}..{behind} of blob {blob} were assigned to \
+                     worker {worker}: the range is empty or overlaps another, or the worker is \
+                     unknown"
+                ));
+            }
+            end = Some((*blob, *behind));
+        }
+        (self.last.len() > LAST_RUNS_MAX).then(|| {
+            "the leader's table of chunks assigned to workers exceeds its size limit".into()
+        })
+    }
+
+    fn change(&mut self, worker: WorkerId, blob: BlobId, change: impl FnOnce(&mut Seen)) {
+        let Some(blobs) = self.seen.get_mut(&worker) else { return };
+        let Some(seen) = blobs.get_mut(&blob) else { return };
+        change(seen);
+        if seen.here.is_empty() && seen.coming.is_empty() {
+            self.forget(worker, blob);
+        }
+    }
+
+    /// Makes `worker` the last assignee of these chunks.
+    fn note_last(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        if self.last.len() + 2 > LAST_RUNS_MAX {
+            return;
+        }
+        let (mut start, mut end) = (chunks.start, chunks.end);
+        let before = self.last.range((blob, 0)..(blob, start)).next_back();
+        if let Some(((_, first), (behind, who))) = before
+            && *behind >= start
+        {
+            let (old_end, old) = (*behind, *who);
+            if old == worker {
+                (start, end) = (*first, end.max(old_end));
+            } else {
+                self.last.insert((blob, *first), (start, old));
+                if old_end > end {
+                    self.last.insert((blob, end), (old_end, old));
+                }
+            }
+        }
+        let covered = self.last.range((blob, start)..=(blob, end));
+        let covered: Vec<_> =
+            covered.map(|((_, first), (end, who))| (*first, *end, *who)).collect();
+        for (first, old_end, old) in covered {
+            if old == worker {
+                end = end.max(old_end);
+                self.last.remove(&(blob, first));
+            } else if first < end {
+                self.last.remove(&(blob, first));
+                if old_end > end {
+                    self.last.insert((blob, end), (old_end, old));
+                }
+            }
+        }
+        self.last.insert((blob, start), (end, worker));
+    }
+
+    fn forget_last(&mut self, blob: BlobId, is_gone: impl Fn(WorkerId) -> bool) {
+        let of_blob = self.last.range((blob, 0)..=(blob, u32::MAX));
+        let gone = of_blob.filter(|(_, (_, worker))| is_gone(*worker));
+        let gone: Vec<(BlobId, u32)> = gone.map(|(key, _)| *key).collect();
+        gone.iter().for_each(|key| _ = self.last.remove(key));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BLOB: BlobId = BlobId([1; 32]);
+    const A: WorkerId = WorkerId(1);
+    const B: WorkerId = WorkerId(2);
+
+    fn range(start: u32, end: u32) -> ChunkRange {
+        ChunkRange::new(start, end)
+    }
+
+    #[test]
+    fn leader_remembers_the_chunks_that_arrived_before_a_transfer_was_cancelled() {
+        let mut locations = ChunkLocations::default();
+        locations.send(A, BLOB, range(0, 8));
+        assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
+        locations.arrived(A, BLOB, range(0, 4));
+        locations.recall(A, BLOB, range(0, 8));
+        assert_eq!(locations.count(A, &BLOB, range(0, 8)), Some(4));
+        assert_eq!(locations.count(B, &BLOB, range(0, 8)), None);
+        locations.forget(A, BLOB);
+        assert_eq!(locations.count(A, &BLOB, range(0, 8)), None);
+        assert!(locations.seen.is_empty() && locations.last.is_empty());
+    }
+
+    #[test]
+    fn leader_remembers_the_last_worker_that_each_chunk_was_sent_to() {
+        // Every pair of ranges, and who asks about which chunk, against a list of chunks.
+        let mut seed = 7u32;
+        let mut next = |below: u32| {
+            seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            (seed >> 8) % below
+        };
+        let mut locations = ChunkLocations::default();
+        let mut model = [None; 40];
+        for _ in 0..2_000 {
+            let start = next(38);
+            let chunks = range(start, start + 1 + next(40 - start - 1).min(9));
+            let worker = WorkerId(u64::from(next(3)));
+            locations.send(worker, BLOB, chunks);
+            (chunks.start..chunks.end).for_each(|chunk| model[chunk as usize] = Some(worker));
+            for chunk in 0..40 {
+                let last: Vec<_> = locations.last_of(BLOB, range(chunk, chunk + 1)).collect();
+                let expected: Vec<_> = model[chunk as usize].into_iter().collect();
+                assert_eq!(last, expected, "chunk {chunk}");
+            }
+            let runs: Vec<_> = locations
+                .last
+                .iter()
+                .map(|((_, start), (end, who))| (*start, *end, *who))
+                .collect();
+            let touch =
+                |pair: &[(u32, u32, WorkerId)]| pair[0].1 == pair[1].0 && pair[0].2 == pair[1].2;
+            assert!(runs.windows(2).all(|pair| pair[0].1 <= pair[1].0 && !touch(pair)), "{runs:?}");
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! The chunks that tasks map, as announced by their clients (`common::wire::needs`). `place` uses them to choose workers.
+//!
+//! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost with the leader. A batch
+//! that maps nothing has no entry and costs one look-up. Needs of a batch that is never opened are bounded, and are dropped
+//! with the session.
+
+mod check;
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use allhands_common::id::{BatchId, BlobId, SessionId, WorkerId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::data::ChunkRange;
+use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
+
+use super::Blobs;
+use crate::State;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::place::ANY;
+
+/// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks are placed as if they
+/// mapped nothing.
+const SESSION_RUNS_MAX: usize = 1 << 16;
+
+/// What tasks map.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Needs {
+    batches: SortedMap<BatchId, BatchNeeds>,
+    /// Number of runs per session, if it has any.
+    runs_of: SortedMap<SessionId, usize>,
+    /// Per task, the worker that could not provide its data (`Cause::Unlent`). The retry goes elsewhere if another has room.
+    unlent: SortedMap<(BatchId, u32), WorkerId>,
+}
+
+/// Maximum number of entries in `Needs::unlent`: 1 MiB.
+const UNLENT_MAX: usize = 1 << 14;
+
+/// What the tasks of one batch map.
+#[derive(Debug)]
+struct BatchNeeds {
+    session: SessionId,
+    /// By their first task; they do not overlap.
+    runs: SortedMap<u32, Run>,
+    /// Since when tasks have waited for a worker with their data, although another worker could take them.
+    waits_since: Option<Instant>,
+    /// The task at which the next scan starts, if the last one was cut short.
+    look_from: u32,
+}
+
+/// Consecutive tasks that map the same.
+#[derive(Debug)]
+struct Run {
+    end: u32,
+    parts: Box<[MappedChunks]>,
+}
+
+/// Chunks of a blob that a task maps.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::dispatch) struct MappedChunks {
+    pub(in crate::dispatch) blob: BlobId,
+    pub(in crate::dispatch) chunks: ChunkRange,
+}
+
+impl Needs {
+    /// Whether anything is known of a batch.
+    pub(in crate::dispatch) fn has(&self, batch: BatchId) -> bool {
+        self.batches.contains_key(&batch)
+    }
+
+    /// Splits `range` into pieces whose tasks map the same chunks. Pieces that map nothing are included.
+    pub(in crate::dispatch) fn pieces(
+        &self,
+        batch: BatchId,
+        range: TaskRange,
+    ) -> impl Iterator<Item = (TaskRange, &[MappedChunks])> {
+        let runs = self.batches.get(&batch).map(|wanted| &wanted.runs);
+        let mut at = range.start;
+        core::iter::from_fn(move || {
+            if at >= range.end {
+                return None;
+            }
+            let here = runs.and_then(|runs| runs.range(..=at).next_back());
+            let (end, parts) = match here.filter(|(_, run)| run.end > at) {
+                Some((_, run)) => (run.end, &*run.parts),
+                None => {
+                    let next = runs.and_then(|runs| runs.range(at..).next());
+                    (next.map_or(range.end, |(start, _)| *start), &[][..])
+                }
+            };
+            let piece = TaskRange::new(at, end.min(range.end));
+            at = piece.end;
+            Some((piece, parts))
+        })
+    }
+
+    fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, wire_needs: WireNeeds) {
+        let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
+        let batch_state = self.batches.get(&batch);
+        let next = batch_state.and_then(|wanted| wanted.runs.iter().next_back());
+        // A client may repeat itself over another connection.
+        let again = next.is_some_and(|(_, run)| run.end > first);
+        let foreign = batch_state.is_some_and(|wanted| wanted.session != session);
+        if again
+            || foreign
+            || runs_of + wire_needs.runs.len() > SESSION_RUNS_MAX
+            || !wire_needs.is_valid()
+        {
+            return;
+        }
+        let mut runs = Vec::with_capacity(wire_needs.runs.len());
+        let mut start = first;
+        for run in wire_needs.runs {
+            let Some(end) = start.checked_add(run.tasks) else { return };
+            let part = |part: &WirePart| {
+                let blob = wire_needs.blobs.get(usize::from(part.blob)).copied()?;
+                Some(MappedChunks { blob, chunks: part.chunks })
+            };
+            let parts: Box<[MappedChunks]> = run.parts.iter().filter_map(part).collect();
+            if !parts.is_empty() {
+                runs.push((start, Run { end, parts }));
+            }
+            start = end;
+        }
+        if runs.is_empty() {
+            return;
+        }
+        self.runs_of.insert(session, runs_of + runs.len());
+        let new =
+            || BatchNeeds { session, runs: SortedMap::new(), waits_since: None, look_from: 0 };
+        self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
+    }
+
+    /// Forgets the needs of tasks that have ended.
+    pub(in crate::dispatch) fn ended(&mut self, batch: BatchId, range: TaskRange) {
+        self.forget_unlent(batch, range);
+        let Some(wanted) = self.batches.get_mut(&batch) else { return };
+        let before = wanted.runs.len();
+        let touched = wanted.runs.range(..range.end).rev();
+        let touched = touched.take_while(|(_, run)| run.end > range.start);
+        let touched: Vec<u32> = touched.map(|(start, _)| *start).collect();
+        for start in touched {
+            let Some(run) = wanted.runs.get_mut(&start) else { continue };
+            if range.start > start && range.end < run.end {
+                // Removing the middle would split the run in two, so it stays whole.
+                continue;
+            }
+            if range.start > start {
+                run.end = range.start;
+                continue;
+            }
+            let Some(run) = wanted.runs.remove(&start) else { continue };
+            if run.end > range.end {
+                wanted.runs.insert(range.end, run);
+            }
+        }
+        let gone = before - wanted.runs.len();
+        let (session, is_empty) = (wanted.session, wanted.runs.is_empty());
+        if is_empty {
+            self.batches.remove(&batch);
+        }
+        self.discount(session, gone);
+    }
+
+    /// Forgets a batch that is over or was refused.
+    pub(in crate::dispatch) fn forget(&mut self, batch: BatchId) {
+        self.forget_unlent(batch, ANY);
+        if let Some(wanted) = self.batches.remove(&batch) {
+            self.discount(wanted.session, wanted.runs.len());
+        }
+    }
+
+    /// Forgets all batches of a session.
+    pub(in crate::dispatch) fn forget_session(&mut self, session: SessionId) {
+        if self.runs_of.remove(&session).is_some() {
+            self.batches.retain(|_, wanted| wanted.session != session);
+        }
+    }
+
+    fn forget_unlent(&mut self, batch: BatchId, range: TaskRange) {
+        if self.unlent.is_empty() {
+            return;
+        }
+        let gone = self.unlent.range((batch, range.start)..(batch, range.end));
+        let gone: Vec<(BatchId, u32)> = gone.map(|(task, _)| *task).collect();
+        gone.iter().for_each(|task| _ = self.unlent.remove(task));
+    }
+
+    /// Whether any task has a worker to avoid.
+    pub(in crate::dispatch) fn has_unlent(&self) -> bool {
+        !self.unlent.is_empty()
+    }
+
+    /// The first task of `range` whose data `worker` could not provide.
+    pub(in crate::dispatch) fn first_unlent(
+        &self,
+        batch: BatchId,
+        range: TaskRange,
+        worker: WorkerId,
+    ) -> Option<u32> {
+        let mut tasks = self.unlent.range((batch, range.start)..(batch, range.end));
+        tasks.find(|(_, unlent)| **unlent == worker).map(|((_, index), _)| *index)
+    }
+
+    fn discount(&mut self, session: SessionId, runs: usize) {
+        let Some(count) = self.runs_of.get_mut(&session) else { return };
+        *count -= runs;
+        if *count == 0 {
+            self.runs_of.remove(&session);
+        }
+    }
+
+    /// Since when tasks of a batch have waited for a worker with their data.
+    pub(in crate::dispatch) fn waits_since(&self, batch: BatchId) -> Option<Instant> {
+        self.batches.get(&batch)?.waits_since
+    }
+
+    pub(in crate::dispatch) fn set_waits_since(&mut self, batch: BatchId, since: Option<Instant>) {
+        if let Some(wanted) = self.batches.get_mut(&batch) {
+            wanted.waits_since = since;
+        }
+    }
+
+    /// The ranges of `pending` in rotation, starting where the last scan stopped.
+    pub(in crate::dispatch) fn in_turn<'a>(
+        &'a self,
+        batch: BatchId,
+        pending: &'a RangeSet,
+    ) -> impl Iterator<Item = TaskRange> + 'a {
+        let from = self.batches.get(&batch).map_or(0, |wanted| wanted.look_from);
+        let behind = pending.intersection(TaskRange::new(from, u32::MAX));
+        behind.chain(pending.intersection(TaskRange::new(0, from)))
+    }
+
+    pub(in crate::dispatch) fn set_look_from(&mut self, batch: BatchId, index: u32) {
+        if let Some(wanted) = self.batches.get_mut(&batch) {
+            wanted.look_from = index;
+        }
+    }
+}
+
+impl Blobs {
+    /// Stores what a client's tasks from `first` on will map.
+    pub(in crate::dispatch) fn set_needs(
+        &mut self,
+        state: &State,
+        session: SessionId,
+        batch: BatchId,
+        first: u32,
+        wire_needs: WireNeeds,
+    ) {
+        if state.batches.get(&batch).is_none_or(|batch_state| batch_state.stopped().is_none()) {
+            self.needs.insert(session, batch, first, wire_needs);
+        }
+    }
+
+    /// Notes that the chunks of newly assigned tasks are coming to a worker.
+    pub(in crate::dispatch) fn needs_given(
+        &mut self,
+        worker: WorkerId,
+        batch: BatchId,
+        range: TaskRange,
+    ) {
+        for part in self.needs.pieces(batch, range).flat_map(|(_, parts)| parts) {
+            let is_whole =
+                self.directory.get(&part.blob).is_some_and(|entry| entry.whole.contains(&worker));
+            if !is_whole && self.stores.contains_key(&worker) {
+                self.locations.send(worker, part.blob, part.chunks);
+            }
+        }
+    }
+
+    /// Notes that a worker has the chunks of tasks that ran on it.
+    pub(in crate::dispatch) fn needs_there(
+        &mut self,
+        worker: WorkerId,
+        batch: BatchId,
+        range: TaskRange,
+    ) {
+        for (_, parts) in self.needs.pieces(batch, range) {
+            let locations = &mut self.locations;
+            parts.iter().for_each(|part| locations.arrived(worker, part.blob, part.chunks));
+        }
+    }
+
+    /// Notes that a worker has not fetched the chunks of tasks that it returned unstarted.
+    pub(in crate::dispatch) fn needs_recalled(
+        &mut self,
+        worker: WorkerId,
+        batch: BatchId,
+        range: TaskRange,
+    ) {
+        for (_, parts) in self.needs.pieces(batch, range) {
+            let locations = &mut self.locations;
+            parts.iter().for_each(|part| locations.recall(worker, part.blob, part.chunks));
+        }
+    }
+
+    /// Notes that a worker could not provide the chunks of a task.
+    pub(in crate::dispatch) fn needs_not_there(
+        &mut self,
+        worker: WorkerId,
+        batch: BatchId,
+        task: u32,
+    ) {
+        for (_, parts) in self.needs.pieces(batch, TaskRange::new(task, task + 1)) {
+            let locations = &mut self.locations;
+            parts.iter().for_each(|part| locations.forget(worker, part.blob));
+        }
+        if self.needs.unlent.len() < UNLENT_MAX {
+            self.needs.unlent.insert((batch, task), worker);
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Number of stored runs of needs, for monitoring memory.
+    pub fn needs_runs(&self) -> usize {
+        self.blobs.needs.runs_of.values().sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use allhands_common::wire::needs::Run as WireRun;
+    use alloc::vec;
+
+    use super::*;
+
+    const BATCH: BatchId = BatchId([1; 16]);
+    const SESSION: SessionId = SessionId([2; 16]);
+
+    /// Needs with runs of these lengths. Every second run maps nothing.
+    fn needs(runs: &[u32]) -> Needs {
+        let mut needs = Needs::default();
+        let run = |(number, tasks): (usize, &u32)| {
+            let part = WirePart { blob: 0, chunks: ChunkRange::new(number as u32, 100) };
+            let parts = if number % 2 == 0 { vec![part] } else { Vec::new() };
+            WireRun { tasks: *tasks, parts }
+        };
+        let runs = runs.iter().enumerate().map(run).collect();
+        needs.insert(SESSION, BATCH, 10, WireNeeds { blobs: vec![BlobId([3; 32])], runs });
+        needs
+    }
+
+    fn pieces(needs: &Needs, start: u32, end: u32) -> Vec<(u32, u32, Option<u32>)> {
+        let pieces = needs.pieces(BATCH, TaskRange::new(start, end));
+        let first = |parts: &[MappedChunks]| parts.first().map(|part| part.chunks.start);
+        pieces.map(|(piece, parts)| (piece.start, piece.end, first(parts))).collect()
+    }
+
+    #[test]
+    fn range_is_split_without_gaps_into_groups_of_tasks_that_need_the_same_chunks() {
+        let needs = needs(&[5, 5, 1]);
+        let all =
+            [(0, 10, None), (10, 15, Some(0)), (15, 20, None), (20, 21, Some(2)), (21, 99, None)];
+        assert_eq!(pieces(&needs, 0, 99), all);
+        assert_eq!(pieces(&needs, 12, 13), [(12, 13, Some(0))]);
+        assert_eq!(pieces(&needs, 14, 14), []);
+        assert_eq!(pieces(&Needs::default(), 3, 9), [(3, 9, None)]);
+    }
+
+    #[test]
+    fn leader_forgets_which_chunks_a_task_needs_once_it_has_finished() {
+        let mut needs = needs(&[10, 2, 10]);
+        let end = |needs: &mut Needs, start, end| needs.ended(BATCH, TaskRange::new(start, end));
+        end(&mut needs, 12, 15);
+        assert_eq!(pieces(&needs, 10, 20), [(10, 20, Some(0))], "what ends in the middle stays");
+        end(&mut needs, 0, 12);
+        end(&mut needs, 19, 23);
+        assert_eq!(
+            pieces(&needs, 0, 40),
+            [(0, 12, None), (12, 19, Some(0)), (19, 23, None), (23, 32, Some(2)), (32, 40, None)]
+        );
+        assert_eq!(needs.runs_of[&SESSION], 2);
+        end(&mut needs, 12, 19);
+        end(&mut needs, 20, 40);
+        assert!(needs.batches.is_empty() && needs.runs_of.is_empty());
+    }
+}

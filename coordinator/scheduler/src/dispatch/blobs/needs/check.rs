@@ -1,0 +1,58 @@
+//! The invariants of [`Needs`].
+
+use alloc::format;
+
+use allhands_common::sorted::SortedMap;
+use allhands_common::violation::{Violation, broken};
+
+use super::{Needs, SESSION_RUNS_MAX, UNLENT_MAX};
+use crate::State;
+use crate::dispatch::clients::Clients;
+
+impl Needs {
+    /// Runs do not overlap, are counted, and belong to sessions that are known.
+    pub(in crate::dispatch) fn check(
+        &self,
+        clients: &Clients,
+        state: &State,
+    ) -> Result<(), Violation> {
+        let wrong = |what| broken("what tasks map is of one piece", what);
+        let mut counts = SortedMap::new();
+        for (batch, wanted) in &self.batches {
+            if wanted.runs.is_empty() {
+                return wrong(format!("nothing is known of {batch}"));
+            }
+            let mut end = 0;
+            for (start, run) in &wanted.runs {
+                if *start < end || run.end <= *start || run.parts.is_empty() {
+                    return wrong(format!("tasks {start}..{} of {batch}", run.end));
+                }
+                end = run.end;
+            }
+            *counts.entry(wanted.session).or_insert(0) += wanted.runs.len();
+        }
+        if counts != self.runs_of {
+            return wrong(format!("{counts:?}, books say {:?}", self.runs_of));
+        }
+        if let Some(session) = counts.keys().find(|id| !clients.knows(id)) {
+            return wrong(format!("session {session} is not known"));
+        }
+        let waits = |(batch, index): &(_, u32)| {
+            let batch_state =
+                state.batches.get(batch).filter(|batch_state| batch_state.stopped().is_none());
+            batch_state.is_some_and(|batch_state| {
+                *index < batch_state.tasks && !batch_state.has_ended(*index)
+            })
+        };
+        if let Some((batch, index)) = self.unlent.keys().find(|task| !waits(task)) {
+            return wrong(format!("{batch}:{index} is not tried again, wherever"));
+        }
+        if self.unlent.len() > UNLENT_MAX {
+            return wrong(format!("{} tasks could not be provided for", self.unlent.len()));
+        }
+        match counts.iter().find(|(_, runs)| **runs > SESSION_RUNS_MAX) {
+            Some((session, runs)) => wrong(format!("{runs} runs of session {session}")),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! What an operator is shown of the blobs.
+
+use alloc::string::String;
+
+use allhands_common::id::SessionId;
+use allhands_common::sorted::SortedSet;
+use allhands_common::wire::admin::{
+    BLOB_NAME_BYTES_MAX, BLOB_NAMES_SHOWN_MAX, BLOBS_SHOWN_MAX, BlobView, Blobs,
+};
+
+use super::super::Dispatcher;
+use super::BlobEntry;
+use super::keeps::ClaimedBlob;
+
+impl Dispatcher {
+    /// Blobs that some node has, offers or wants.
+    pub fn blobs(&self) -> Blobs {
+        let shown = self.blobs.directory.iter().take(BLOBS_SHOWN_MAX);
+        let more = self.blobs.directory.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;
+        Blobs { blobs: shown.map(|(id, entry)| self.blob(*id, entry)).collect(), more }
+    }
+
+    fn blob(&self, blob: allhands_common::id::BlobId, entry: &BlobEntry) -> BlobView {
+        let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
+        let whole = entry.whole.iter().map(|id| (id, true));
+        let part = entry.part.iter().map(|id| (id, false));
+        let workers = whole.chain(part).take(BLOB_NAMES_SHOWN_MAX).filter_map(|(id, whole)| {
+            Some((short(&self.blobs.stores.get(id)?.holder.node.name), whole))
+        });
+        let clients = entry.offered.iter().take(BLOB_NAMES_SHOWN_MAX);
+        let clients = clients.filter_map(|id| Some(short(&self.blobs.offers.get(id)?.owner)));
+        let kept = self.blobs.claimed.get(&blob);
+        let offering = entry.offered.iter().chain(entry.changed.keys());
+        let keeping = kept.into_iter().flat_map(ClaimedBlob::sessions);
+        let holding: SortedSet<&SessionId> = offering.chain(keeping).collect();
+        BlobView {
+            blob,
+            workers: workers.collect(),
+            workers_count: count(entry.whole.len() + entry.part.len()),
+            clients: clients.collect(),
+            clients_count: count(entry.offered.len()),
+            wanted_by: count(entry.wanting.len() + entry.wanting_sessions.len()),
+            bytes: entry.bytes,
+            handles: count(holding.len()),
+            kept_by: count(kept.map_or(0, |kept| kept.keepers.len())),
+        }
+    }
+}
+
+fn short(name: &str) -> String {
+    name[..name.floor_char_boundary(BLOB_NAME_BYTES_MAX)].into()
+}

@@ -1,0 +1,39 @@
+//! The dispatcher's invariants. Tests and the simulator check them after each step.
+
+use alloc::format;
+
+use allhands_common::violation::{Violation, broken};
+
+use super::Dispatcher;
+use crate::State;
+
+impl Dispatcher {
+    /// Checks every invariant.
+    ///
+    /// # Errors
+    /// The first that does not hold.
+    pub fn check(&self, state: &State) -> Result<(), Violation> {
+        self.backlog.check_tasks(&self.attempts, state)?;
+        self.workers.check(&self.attempts)?;
+        self.attempts.check(&self.workers)?;
+        self.backlog.check_ranges(&self.attempts)?;
+        self.blobs.check(state, &self.workers, &self.clients)?;
+        self.graph.check(&self.backlog, &self.attempts, &self.clients, &self.workers, state)?;
+        self.check_records()?;
+        if !self.single_flight.is_consistent() {
+            return broken("a key is computed by one task", format!("{:?}", self.single_flight));
+        }
+        self.backlog.check_queue(&self.workers, &self.attempts, state)
+    }
+
+    /// Checks the record's counters, and that its open attempts exist.
+    fn check_records(&self) -> Result<(), Violation> {
+        if !self.records.is_counted_right() {
+            return broken("what is recorded is counted", format!("{:?}", self.records));
+        }
+        match self.records.live().find(|id| !self.attempts.all().contains_key(id)) {
+            Some(id) => broken("only attempts that there are go on in the record", format!("{id}")),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,564 @@
+//! Clients: turns their requests into proposals, and closes sessions whose lease has expired.
+
+pub(super) mod deliver;
+pub(super) mod detached;
+
+use alloc::collections::VecDeque;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use core::time::Duration;
+
+use allhands_common::execution::Awaited;
+use allhands_common::id::{BatchId, RequestId, SessionId, Term, WorkerId};
+use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::client::{Appended, FromClient, ToClient};
+
+use super::timers::{Silence, Timers};
+use super::view::messages::MessageBudget;
+use super::{Config, Dispatcher, Timer, cancelled};
+use crate::state::Batch;
+use crate::{Action, Asker, Command, State};
+use deliver::Delivery;
+
+/// The clients, and what each of them is owed.
+#[derive(Debug)]
+pub(super) struct Clients {
+    term: Term,
+    /// How long a client may be silent, unless it has asked for another lease.
+    lease: Duration,
+    by_session: SortedMap<SessionId, ClientEntry>,
+    deliveries: SortedMap<BatchId, Delivery>,
+    /// Clients with unsent [`Notices`].
+    with_notices: SortedSet<SessionId>,
+    /// Clients that get another message in this step, which their notices can travel with.
+    messaged: SortedSet<SessionId>,
+    /// The latest sessions whose job an operator has cancelled, with that operator's name.
+    cancelled: VecDeque<(SessionId, String)>,
+}
+
+/// A client that this leader knows of.
+#[derive(Debug)]
+struct ClientEntry {
+    /// Whether it has a connection to this leader.
+    attached: bool,
+    /// Whether it has ever attached to this leader. If so, its offers are known.
+    was_attached: bool,
+    last_heard: Instant,
+    /// The batches that it named when attaching, with the number of outcome segments received. Kept until it is welcomed.
+    batches: Vec<(BatchId, u32)>,
+    /// Requests below this id are known to be answered.
+    low: RequestId,
+    notices: Notices,
+    /// Rate limit for forwarding its tasks' messages.
+    message_budget: MessageBudget,
+}
+
+/// Batches whose commit progress a client has not been told yet. Sent with the next message to it, or after a short delay.
+#[derive(Debug, Default)]
+struct Notices {
+    batches: SortedSet<BatchId>,
+    /// Bytes of arguments that were committed.
+    bytes: u64,
+    due: Option<Instant>,
+}
+
+/// How long a notice waits for another message to travel with.
+const NOTICE_PATIENCE: Duration = Duration::from_millis(5);
+
+/// Worker names per message. With at most 64 bytes each, that is about 400 KiB of a head that may have 6 MiB.
+const NAMES_MAX: usize = 4096;
+
+/// From this many committed bytes on, a notice is sent at once, because the client may run out of credit.
+const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
+
+/// Cancelled jobs that a leader remembers for programs that are asleep. People cancel them one by one.
+const CANCELLED_MAX: usize = 1024;
+
+impl ClientEntry {
+    /// A client that has not attached to this leader yet.
+    fn absent(now: Instant) -> Self {
+        Self {
+            attached: false,
+            was_attached: false,
+            last_heard: now,
+            batches: Vec::new(),
+            low: RequestId(0),
+            notices: Notices::default(),
+            message_budget: MessageBudget::default(),
+        }
+    }
+}
+
+impl Clients {
+    /// The clients of a new leader: those of all sessions, none attached yet.
+    pub(super) fn resume(
+        config: &Config,
+        now: Instant,
+        state: &State,
+        timers: &mut Timers,
+    ) -> Self {
+        let mut clients = Self {
+            term: config.term,
+            lease: config.client_lease,
+            by_session: SortedMap::new(),
+            deliveries: SortedMap::new(),
+            with_notices: SortedSet::new(),
+            messaged: SortedSet::new(),
+            cancelled: VecDeque::new(),
+        };
+        for session in state.sessions.keys() {
+            timers.set(now + clients.lease_of(state, session), Timer::Session(*session));
+            clients.by_session.insert(*session, ClientEntry::absent(now));
+        }
+        clients
+    }
+
+    pub(super) fn knows(&self, session: &SessionId) -> bool {
+        self.by_session.contains_key(session)
+    }
+
+    pub(super) fn is_attached(&self, session: &SessionId) -> bool {
+        self.by_session.get(session).is_some_and(|client| client.attached)
+    }
+
+    /// The clients without a connection, each with whether it has ever attached to this leader.
+    pub(super) fn away(&self) -> impl Iterator<Item = (&SessionId, bool)> {
+        let away = self.by_session.iter().filter(|(_, client)| !client.attached);
+        away.map(|(session, client)| (session, client.was_attached))
+    }
+
+    /// Notes that a client has lost its connection.
+    pub(super) fn gone(&mut self, session: SessionId) {
+        if let Some(client) = self.by_session.get_mut(&session) {
+            client.attached = false;
+        }
+    }
+
+    /// Tells a client that its session is closed, and forgets it.
+    pub(super) fn close(&mut self, session: SessionId, out: &mut Vec<Action>) {
+        self.tell(session, ToClient::SessionExpired, out);
+        self.by_session.remove(&session);
+    }
+
+    /// Notes that an operator has cancelled the job of a session.
+    pub(super) fn note_cancelled(&mut self, session: SessionId, operator: String) {
+        self.cancelled.truncate(CANCELLED_MAX - 1);
+        self.cancelled.push_front((session, operator));
+    }
+
+    /// Answers a client whose session was closed while it was away. It submits its calls again, unless they are refused first.
+    fn tell_expired(&self, session: SessionId, out: &mut Vec<Action>) {
+        if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
+            let reason = format!(
+                "{operator} cancelled this program's job while the program was disconnected"
+            );
+            let message = ToClient::Refused { batch: None, request: None, reason };
+            out.push(Action::Tell { session, message });
+        }
+        out.push(Action::Tell { session, message: ToClient::SessionExpired });
+    }
+
+    pub(super) fn message_budget(&mut self, session: SessionId) -> Option<&mut MessageBudget> {
+        Some(&mut self.by_session.get_mut(&session)?.message_budget)
+    }
+
+    /// Sends a client outcomes that it awaits.
+    pub(super) fn give(&mut self, session: SessionId, of: Vec<Awaited>, out: &mut Vec<Action>) {
+        self.messaged.insert(session);
+        out.push(Action::Give { session, of });
+    }
+
+    /// Tells clients the number of slots, for their progress displays and `n_jobs`.
+    pub(super) fn announce_slots(&self, slots: u32, out: &mut Vec<Action>) {
+        let clients = self.by_session.iter().filter(|(_, client)| client.attached);
+        out.extend(clients.map(|(session, _)| Action::Tell {
+            session: *session,
+            message: ToClient::Slots { slots },
+        }));
+    }
+
+    /// Sends a message to a client if it is attached.
+    pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
+        if self.is_attached(&session) {
+            self.messaged.insert(session);
+            out.push(Action::Tell { session, message });
+        }
+    }
+
+    /// How long a client may be away.
+    fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
+        let own = state.leases.get(session).map(|ms| Duration::from_millis((*ms).into()));
+        own.unwrap_or(self.lease)
+    }
+
+    /// Closes a session whose lease has expired. `at` is when this check was due.
+    pub(super) fn check_lease(
+        &mut self,
+        timers: &mut Timers,
+        at: Instant,
+        now: Instant,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(client) = self.by_session.get(&session) else { return };
+        let lease = self.lease_of(state, &session);
+        let next = match Silence::of(client.last_heard + lease, at, now, lease) {
+            Silence::Until(then) => then,
+            Silence::TooLong => {
+                out.push(Action::Propose(Command::CloseSession { session }));
+                now + lease
+            }
+        };
+        timers.set(next, Timer::Session(session));
+    }
+
+    /// Welcomes the client of a session that is now in the state.
+    pub(super) fn session_opened(
+        &mut self,
+        slots: u32,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let message = ToClient::Attached { term: self.term, batches: Vec::new(), slots };
+        self.tell(session, message, out);
+        self.name_workers(state, session, out);
+    }
+
+    /// Sends a client the names of all workers.
+    fn name_workers(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
+        let mut roster = state.workers.iter().map(|(id, record)| (*id, record.short_name()));
+        loop {
+            let names: Vec<_> = roster.by_ref().take(NAMES_MAX).collect();
+            if names.is_empty() {
+                return;
+            }
+            self.tell(session, ToClient::Workers(names), out);
+        }
+    }
+
+    /// Sends all clients the name of a worker that has joined.
+    pub(super) fn name_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
+        let Some(record) = state.workers.get(&worker) else { return };
+        let sessions: Vec<SessionId> = self.by_session.keys().copied().collect();
+        for session in sessions {
+            let names = vec![(worker, record.short_name())];
+            self.tell(session, ToClient::Workers(names), out);
+        }
+    }
+
+    fn welcome_client(
+        &mut self,
+        slots: u32,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(client) = self.by_session.get_mut(&session) else { return };
+        let named: SortedMap<BatchId, u32> = client.batches.drain(..).collect();
+        let theirs = |id: &BatchId| {
+            let batch = state.batches.get(id)?;
+            state.job_of(batch).filter(|job| job.session == session).map(|_| batch)
+        };
+        let batches: Vec<(BatchId, u32)> =
+            named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
+        let message = ToClient::Attached { term: self.term, batches, slots };
+        self.tell(session, message, out);
+        self.name_workers(state, session, out);
+        // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
+        // with a batch says so explicitly, on each connection.
+        for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
+            self.redeliver(state, *id, *received, out);
+            self.tell_appended(state, *id, 0);
+        }
+    }
+
+    /// Queues a notice of a batch's commit progress. `bytes` of arguments were newly committed.
+    pub(super) fn tell_appended(&mut self, state: &State, batch: BatchId, bytes: u64) {
+        let batch_state = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
+        let Some(job) = batch_state.and_then(|batch| state.job_of(batch)) else {
+            return;
+        };
+        if let Some(client) = self.by_session.get_mut(&job.session) {
+            client.notices.batches.insert(batch);
+            client.notices.bytes += bytes;
+            self.with_notices.insert(job.session);
+        }
+    }
+
+    /// Sends the notices that are due or can travel with another message. Skips batches whose end the client knows.
+    pub(super) fn flush_notices(
+        &mut self,
+        timers: &mut Timers,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        let mut waiting = SortedSet::new();
+        let company = core::mem::take(&mut self.messaged);
+        for session in core::mem::take(&mut self.with_notices) {
+            let Some(client) = self.by_session.get_mut(&session) else { continue };
+            let notices = &mut client.notices;
+            let due = *notices.due.get_or_insert(now + NOTICE_PATIENCE);
+            if !company.contains(&session) && notices.bytes < NOTICE_BYTES && now < due {
+                timers.set(due, Timer::Send);
+                waiting.insert(session);
+                continue;
+            }
+            let batches = core::mem::take(notices).batches.into_iter();
+            let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.end_is_told());
+            let appended: Vec<Appended> = batches
+                .filter(|id| !told(id))
+                .filter_map(|id| state.batches.get(&id).map(|batch| appended(id, batch)))
+                .collect();
+            if !appended.is_empty() && client.attached {
+                out.push(Action::Tell { session, message: ToClient::Appended(appended) });
+            }
+        }
+        self.with_notices = waiting;
+    }
+}
+
+impl Dispatcher {
+    pub(super) fn handle_client(
+        &mut self,
+        now: Instant,
+        state: &State,
+        session: SessionId,
+        owner: String,
+        message: FromClient,
+        out: &mut Vec<Action>,
+    ) {
+        if let FromClient::Attach { low, batches, .. } = message {
+            let client = ClientEntry {
+                attached: true,
+                was_attached: true,
+                batches,
+                low,
+                ..ClientEntry::absent(now)
+            };
+            return self.attach(state, session, owner, client, out);
+        }
+        let Some(client) = self.clients.by_session.get_mut(&session) else {
+            return self.clients.tell_expired(session, out);
+        };
+        if !client.attached {
+            return;
+        }
+        client.last_heard = now;
+        let mine = |batch: &BatchId| {
+            let its_job = state.batches.get(batch).and_then(|batch| state.job_of(batch));
+            its_job.is_none_or(|job| job.session == session)
+        };
+        let command = match message {
+            FromClient::Attach { .. }
+            | FromClient::Alive
+            | FromClient::Program(_)
+            | FromClient::WantWorker
+            | FromClient::Tree(..)
+            | FromClient::Arguments(..)
+            | FromClient::WantRelay { .. }
+            | FromClient::Expect(_)
+            | FromClient::Exit(_)
+            | FromClient::ProgramPiece { .. } => return,
+            FromClient::OpenJob { request, program, name, detached } => {
+                let low = client.low;
+                Command::OpenJob { session, request, low, program, name, detached }
+            }
+            FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
+            FromClient::Read(batches) => return self.clients.read(state, session, batches, out),
+            FromClient::LookAtJob(job) => return self.look_at_job(state, session, job, out),
+            FromClient::CancelJob { job, reason } => {
+                if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
+                    return;
+                }
+                Command::StopJob { job, rest: cancelled(reason) }
+            }
+            FromClient::CancelGroup { group } => {
+                let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
+                for (job, _) in jobs {
+                    let failed = cancelled("the task's group was cancelled".into());
+                    let (job, group) = (*job, group.clone());
+                    out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
+                }
+                return;
+            }
+            FromClient::OpenBatch {
+                batch,
+                sequence,
+                call,
+                job,
+                spec,
+                context,
+                tasks,
+                segment,
+                sealed,
+                kept,
+                dependencies,
+            } => {
+                if let Some(reason) = refusal(&spec) {
+                    self.blobs.needs.forget(batch);
+                    let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
+                    return self.clients.tell(session, refused, out);
+                }
+                Command::OpenBatch {
+                    session,
+                    batch,
+                    sequence,
+                    call,
+                    job,
+                    spec,
+                    context,
+                    tasks,
+                    segment,
+                    sealed,
+                    kept,
+                    dependencies,
+                }
+            }
+            FromClient::Append { batch, first, tasks, segment, dependencies } if mine(&batch) => {
+                Command::Append { batch, first, tasks, segment, dependencies }
+            }
+            FromClient::Seal { batch, tasks } if mine(&batch) => Command::Seal { batch, tasks },
+            FromClient::Acknowledge(mut batches) => {
+                batches.retain(|(batch, _)| mine(batch));
+                for (batch, segments) in &batches {
+                    self.clients.consumed(state, *batch, *segments, out);
+                }
+                if batches.is_empty() {
+                    return;
+                }
+                Command::Acknowledge(batches)
+            }
+            FromClient::Cancel { batch, reason } if mine(&batch) => {
+                Command::Stop { batch, rest: cancelled(reason) }
+            }
+            FromClient::Fetched { batch, tasks } if mine(&batch) => {
+                return self.fetched(state, batch, tasks);
+            }
+            FromClient::CancelTasks { batch, range } if mine(&batch) => {
+                let failed = cancelled("the caller no longer needs the result".into());
+                Command::CancelTasks { batch, range, failed }
+            }
+            FromClient::Append { .. }
+            | FromClient::Seal { .. }
+            | FromClient::Cancel { .. }
+            | FromClient::CancelTasks { .. }
+            | FromClient::Fetched { .. } => return,
+            FromClient::Offer { blobs } => {
+                return self.blob_handler().offered(session, &owner, &blobs, out);
+            }
+            FromClient::Withdraw { blobs } => {
+                return self.blob_handler().withdrawn(session, &blobs);
+            }
+            // The shell answers this.
+            FromClient::AskCache { .. } => return,
+            FromClient::WantBlob { blob, pass_on } => {
+                if !self.blob_handler().try_relay(now, Asker::Session(session), blob, pass_on, out)
+                {
+                    self.blob_handler().session_wants(session, blob, out);
+                }
+                return;
+            }
+            FromClient::UnwantBlob { blob } => {
+                return self.blobs.remove_session_want(session, blob);
+            }
+            FromClient::Await(of) => return self.graph.client_awaits(state, session, of),
+            FromClient::Unawait(of) => return self.graph.client_unawaits(state, session, &of),
+            FromClient::Keep { blobs, all } => {
+                return self.blob_handler().keep(session, blobs, all);
+            }
+            FromClient::LetGo { blobs } => return self.blob_handler().let_go(session, &blobs),
+            FromClient::Needs { batch, first, needs } if mine(&batch) => {
+                return self.blobs.set_needs(state, session, batch, first, needs);
+            }
+            FromClient::Needs { .. } => return,
+            FromClient::Persist { job, blobs } => Command::Persist { session, job, blobs },
+            FromClient::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
+            FromClient::Lease(ms) => Command::Lease { session, ms },
+            FromClient::Detach => Command::CloseSession { session },
+        };
+        out.push(Action::Propose(command));
+    }
+
+    fn attach(
+        &mut self,
+        state: &State,
+        session: SessionId,
+        owner: String,
+        client: ClientEntry,
+        out: &mut Vec<Action>,
+    ) {
+        let session_state = state.sessions.get(&session);
+        if session_state.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
+            return self.clients.tell_expired(session, out);
+        }
+        if session_state.is_some_and(|session_state| session_state.owner != owner) {
+            let reason = "this session belongs to another identity".to_string();
+            let message = ToClient::Refused { batch: None, request: None, reason };
+            out.push(Action::Tell { session, message });
+            return;
+        }
+        let lease = self.clients.lease_of(state, &session);
+        self.timers.set(client.last_heard + lease, Timer::Session(session));
+        self.clients.by_session.insert(session, client);
+        // The client will repeat its offers, wants, awaits and claims.
+        self.blobs.remove_session(session);
+        self.graph.forget_awaited(session);
+        self.blobs.unconfirm_claims(session);
+        if session_state.is_none() {
+            out.push(Action::Propose(Command::OpenSession { session, owner }));
+            return;
+        }
+        self.clients.welcome_client(self.workers.slots(), state, session, out);
+    }
+
+    /// Handles a client's report that it has fetched the results of `tasks`.
+    fn fetched(&mut self, state: &State, batch: BatchId, tasks: Vec<TaskRange>) {
+        if !state.batches.contains_key(&batch) {
+            // Its workers were told to forget it.
+            return;
+        }
+        if let Some(active) = self.backlog.get_mut(&batch) {
+            active.unfetched.fetched(&tasks);
+        }
+        self.workers.tell_fetched(batch, &tasks);
+        self.task_handler(state).requeue(batch);
+    }
+}
+
+/// The commit progress of a batch. A stopped batch counts as fully committed, so that its client drops what it would append.
+fn appended(batch: BatchId, batch_state: &Batch) -> Appended {
+    let stopped = batch_state.stopped().is_some();
+    let tasks = if stopped { u32::MAX } else { batch_state.tasks };
+    Appended { batch, tasks, sealed: batch_state.sealed || stopped }
+}
+
+/// The reason why a batch with this specification is refused, if it is.
+pub(super) fn refusal(spec: &allhands_common::policy::BatchSpec) -> Option<String> {
+    let policy = &spec.policy;
+    if policy.n_jobs == 0 {
+        return Some(
+            "n_jobs is 0: give the number of tasks that may run at once, or -1 for all slots"
+                .into(),
+        );
+    }
+    if policy.batch_size == Some(0) {
+        return Some(
+            "batch_size is 0: set it to 1 or more, or leave it unset so that allhands chooses"
+                .into(),
+        );
+    }
+    if policy.resources.cpus == 0 {
+        return Some("the tasks ask for 0 cpus: ask for at least 1".into());
+    }
+    if spec.functions.is_empty() {
+        return Some("the call names no function; this is a bug in allhands".into());
+    }
+    None
+}

@@ -1,0 +1,551 @@
+//! Waiters for outcomes: dependants that have not started, blocked tasks that have, and clients.
+//!
+//! A waiter is registered at the end of the chain of forwards that starts at the task it names. It is checked again when
+//! that task ends. None of this is replicated. A new leader finds dependants in the state, blocked tasks in the workers'
+//! inventories, and is told again by clients.
+
+pub(super) mod chains;
+pub(super) mod check;
+pub(super) mod cycles;
+pub(super) mod deadlocks;
+pub(super) mod defers;
+pub(super) mod failures;
+mod unheard;
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::ToString;
+use alloc::vec::Vec;
+
+use allhands_common::bulk::Bulk;
+use allhands_common::execution::{Awaited, Given, Need, SEGMENT_IDS_START};
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
+use allhands_common::limit::AWAITED_MAX;
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::history::QueuedFor;
+use allhands_common::wire::record::End;
+use allhands_common::wire::worker::Order;
+
+use super::clients::Clients;
+use super::handlers::TaskHandler;
+use super::timers::Timers;
+use super::view::record::Records;
+use super::workers::Workers;
+use crate::state::{Batch, Fate, FaultKind, unknown_execution};
+use crate::{Action, Command, State};
+use deadlocks::DeadlockCheck;
+use unheard::Unheard;
+
+/// Weighted size of an `Order::Give` without its outcome.
+const GIVE_BYTES: usize = 4 * 80;
+
+/// A waiter for an outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Watcher {
+    /// A task that cannot start without the outcome.
+    Dependant {
+        task: TaskId,
+        need: Need,
+        /// The dependency as the task names it, before following forwards.
+        named: TaskId,
+    },
+    /// Blocked tasks of a worker.
+    Worker(WorkerId, Awaited),
+    /// A client.
+    Session(SessionId, Awaited),
+}
+
+/// Everything that waits for outcomes.
+#[derive(Debug, Default)]
+pub(super) struct Graph {
+    watchers: BTreeMap<TaskId, SortedSet<Watcher>>,
+    /// Tasks that have started and wait for outcomes.
+    blocked: BTreeMap<TaskId, Waits>,
+    /// Outcomes that clients get at the end of this step.
+    given: SortedMap<SessionId, Vec<Awaited>>,
+    /// Number of outcomes that each client awaits.
+    awaited: SortedMap<SessionId, usize>,
+    /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
+    hopeless: Vec<(TaskId, Cause)>,
+    unheard: Unheard,
+    /// How far each forwarded task has been followed, so that each forward is walked once for all waiters.
+    ends: BTreeMap<TaskId, TaskId>,
+    deadlock_check: DeadlockCheck,
+}
+
+impl Graph {
+    /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its fate.
+    fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, Fate<'a>) {
+        let so_far = self.so_far(task);
+        let (end, fate) = state.follow(so_far);
+        if end != so_far {
+            self.ends.insert(task, end);
+        }
+        (end, fate)
+    }
+
+    /// Follows the forwards of an awaited task, if the waiter wants that.
+    fn advance(&mut self, state: &State, awaited: Awaited) {
+        if awaited.follow {
+            self.follow(state, awaited.task);
+        }
+    }
+
+    /// Removes the watchers for which `gone` holds.
+    fn unwatch(&mut self, gone: impl Fn(&Watcher) -> bool) {
+        self.watchers.retain(|_, watchers| {
+            watchers.retain(|by| !gone(by));
+            !watchers.is_empty()
+        });
+    }
+
+    /// The last known task in a chain of forwards.
+    fn so_far(&self, task: TaskId) -> TaskId {
+        self.ends.get(&task).copied().unwrap_or(task)
+    }
+
+    /// Forgets the forwards of a batch whose tasks can no longer be named.
+    pub(super) fn forget(&mut self, batch: BatchId) {
+        let at = |index| TaskId { batch, index };
+        self.ends.extract_if(at(0)..=at(u32::MAX), |_, _| true).for_each(drop);
+    }
+
+    /// The task at which a waiter for `awaited` is registered.
+    fn end_of(&self, state: &State, awaited: Awaited) -> TaskId {
+        match awaited.follow {
+            true => state.follow(self.so_far(awaited.task)).0,
+            false => state.same_as(awaited.task),
+        }
+    }
+
+    /// The task to wait at, and whether it is unknown. `None` if the waiter can be answered now.
+    fn wait_at(
+        &self,
+        state: &State,
+        owner: Option<&str>,
+        awaited: Awaited,
+    ) -> Option<(TaskId, bool)> {
+        if owner.is_some() && !may_read(state, owner, awaited.task) {
+            return None;
+        }
+        let end = self.end_of(state, awaited);
+        match state.fate(end) {
+            Fate::Unfinished => Some((end, false)),
+            Fate::Unknown if !state.batches.contains_key(&end.batch) => Some((end, true)),
+            Fate::Unknown
+            | Fate::Value
+            | Fate::Fault(_)
+            | Fate::Stopped(_)
+            | Fate::Forwarded(_) => None,
+        }
+    }
+
+    /// The state of `task`'s dependency on `named`. Registers a watcher if it is pending.
+    fn check_dependency(
+        &mut self,
+        state: &State,
+        task: TaskId,
+        named: TaskId,
+        need: Need,
+    ) -> DependencyState {
+        let (end, fate) = match crate::planted("forwarded_not_followed") {
+            true => (named, state.fate(named)),
+            false => self.follow(state, named),
+        };
+        let owner = owner_of(state, task);
+        if !may_read(state, owner, named) || end != named && !may_read(state, owner, end) {
+            return DependencyState::Failed(unreadable(named));
+        }
+        match (fate, need) {
+            (Fate::Value, _) => DependencyState::Met,
+            (Fate::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
+                DependencyState::Met
+            }
+            (Fate::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), Need::Returned) => {
+                DependencyState::Met
+            }
+            (Fate::Fault(_) | Fate::Stopped(_), Need::End) => DependencyState::Met,
+            (Fate::Unknown, _) if state.batches.contains_key(&end.batch) => {
+                DependencyState::Failed(expired(named))
+            }
+            (Fate::Unknown | Fate::Unfinished | Fate::Forwarded(_), _) => {
+                self.watch(end, Watcher::Dependant { task, need, named }, fate == Fate::Unknown);
+                DependencyState::Pending
+            }
+            (Fate::Fault(_) | Fate::Stopped(_), _) => DependencyState::Failed(failed(end, fate)),
+        }
+    }
+
+    fn watch(&mut self, end: TaskId, watcher: Watcher, unheard: bool) {
+        let is_new = self.watchers.entry(end).or_default().insert(watcher);
+        // A worker repeats its waits with each heartbeat. That must not prolong their grace.
+        if is_new || !matches!(watcher, Watcher::Worker(..)) {
+            self.unheard.end_grace(end, watcher);
+        }
+        if unheard {
+            self.unheard.note(end, watcher);
+        }
+    }
+
+    /// Handles a client's request for outcomes.
+    pub(super) fn client_awaits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
+        for awaited in of {
+            if self.awaited.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
+                self.answer_client(state, session, awaited);
+            }
+        }
+    }
+
+    /// Removes a client's waits for `of`.
+    pub(super) fn client_unawaits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
+        for awaited in of {
+            let end = self.end_of(state, *awaited);
+            if let Some(watchers) = self.watchers.get_mut(&end)
+                && watchers.remove(&Watcher::Session(session, *awaited))
+            {
+                if watchers.is_empty() {
+                    self.watchers.remove(&end);
+                }
+                self.count_awaited(session, false);
+            }
+        }
+    }
+
+    /// Removes all waits of a client that is gone or will repeat them.
+    pub(super) fn forget_awaited(&mut self, session: SessionId) {
+        if self.awaited.remove(&session).is_some() {
+            self.unwatch(|by| matches!(by, Watcher::Session(of, _) if *of == session));
+        }
+    }
+
+    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same calls. A stale answer
+    /// could then report a call as unknown while it is being committed.
+    pub(super) fn forget_watches(&mut self, worker: WorkerId) {
+        self.unwatch(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
+    }
+
+    fn count_awaited(&mut self, session: SessionId, more: bool) {
+        let count = self.awaited.entry(session).or_insert(0);
+        *count = if more { *count + 1 } else { count.saturating_sub(1) };
+        if *count == 0 {
+            self.awaited.remove(&session);
+        }
+    }
+
+    fn answer_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
+        let owner = state.sessions.get(&session).map(|session_state| session_state.owner.as_str());
+        self.advance(state, awaited);
+        if let Some((end, unheard)) = self.wait_at(state, owner, awaited) {
+            let watcher = Watcher::Session(session, awaited);
+            let new = self.watchers.get(&end).is_none_or(|all| !all.contains(&watcher));
+            self.watch(end, watcher, unheard);
+            if new {
+                self.count_awaited(session, true);
+            }
+        } else {
+            self.given.entry(session).or_default().push(awaited);
+        }
+    }
+
+    /// Forgets the waits of tasks that have resumed or left their worker.
+    pub(super) fn unblock(&mut self, batch: BatchId, range: TaskRange) {
+        let at = |index| TaskId { batch, index };
+        let gone = self.blocked.range(at(range.start)..at(range.end));
+        let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
+        gone.iter().for_each(|task| _ = self.blocked.remove(task));
+    }
+
+    /// The outcomes that a task is blocked on, if it is blocked.
+    pub(super) fn is_blocked(&self, task: TaskId) -> Option<&[Awaited]> {
+        self.blocked.get(&task).map(|waits| waits.on.as_slice())
+    }
+
+    fn answer_worker(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        awaited: Awaited,
+    ) {
+        self.advance(state, awaited);
+        // A worker runs tasks of many owners. Access was checked when the task began to wait.
+        match self.wait_at(state, None, awaited) {
+            Some((end, unheard)) => self.watch(end, Watcher::Worker(worker, awaited), unheard),
+            None => workers.give(state, worker, awaited),
+        }
+    }
+
+    /// Handles a worker's request to be sent outcomes when they exist.
+    pub(super) fn watch_for(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        owner: &str,
+        all: Vec<Awaited>,
+    ) {
+        // The worker repeats the request until the answer arrives.
+        for of in all {
+            if workers.was_given(worker, of) {
+                continue;
+            }
+            match may_read(state, Some(owner), of.task) {
+                true => self.answer_worker(workers, state, worker, of),
+                false => workers.refuse(worker, Some(owner), of),
+            }
+        }
+    }
+
+    /// Handles a task's poll for an outcome.
+    pub(super) fn look_up(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        owner: &str,
+        of: Awaited,
+    ) {
+        if !may_read(state, Some(owner), of.task) {
+            return workers.refuse(worker, Some(owner), of);
+        }
+        match self.wait_at(state, None, of) {
+            Some(_) => workers.order(worker, Order::NotYet { of }),
+            None => workers.give(state, worker, of),
+        }
+    }
+
+    /// Ends a step: fails hopeless dependants, sets timers for unknown tasks, and answers clients.
+    pub(super) fn settle(
+        &mut self,
+        clients: &mut Clients,
+        records: &mut Records,
+        timers: &mut Timers,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        for (TaskId { batch, index }, cause) in core::mem::take(&mut self.hopeless) {
+            let range = TaskRange::new(index, index + 1);
+            if let Some(batch_state) = state.batches.get(&batch) {
+                records.not_run(batch, batch_state, range, End::Hopeless, QueuedFor::Slot);
+            }
+            let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
+            out.push(Action::Propose(Command::Fail { batch, range, failed }));
+        }
+        self.unheard.begin_graces(timers, now);
+        for (session, of) in core::mem::take(&mut self.given) {
+            clients.give(session, of, out);
+        }
+    }
+
+    /// Whether any task has started and waits for outcomes.
+    pub(super) fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+}
+
+/// What a blocked task waits for.
+#[derive(Debug)]
+struct Waits {
+    on: Vec<Awaited>,
+    /// Whether the task is part of a cycle and is being told so.
+    stuck: bool,
+}
+
+/// The state of one dependency of a task.
+enum DependencyState {
+    Met,
+    Pending,
+    Failed(Cause),
+}
+
+impl Workers {
+    pub(super) fn give(&mut self, state: &State, id: WorkerId, of: Awaited) {
+        let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
+        self.order_sized(id, give(owner_of(state, of.task), of), bytes);
+        self.note_given(id, of);
+    }
+
+    /// Answers tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
+    fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
+        self.order_sized(id, give(owner, of), GIVE_BYTES);
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Makes the tasks of `range` wait for their unfinished dependencies.
+    pub(super) fn depend(&mut self, id: BatchId, range: TaskRange) {
+        let Some(links) = self.state.batches.get(&id).and_then(Batch::links) else { return };
+        for (index, named) in links.dependencies.range(range.start..range.end) {
+            let task = TaskId { batch: id, index: *index };
+            let needs: SortedSet<&(TaskId, Need)> =
+                named.iter().filter(|(_, need)| need.waits()).collect();
+            let (mut waits, mut hopeless) = (0, None);
+            for (on, need) in needs {
+                match self.graph.check_dependency(self.state, task, *on, *need) {
+                    DependencyState::Met => {}
+                    DependencyState::Pending => waits += 1,
+                    DependencyState::Failed(cause) => hopeless = Some(cause),
+                }
+            }
+            if waits == 0 && hopeless.is_none() {
+                // The dependencies were met at submission, or this leader does not know since when they are.
+                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
+                    self.note_ready(id, *index);
+                }
+                continue;
+            }
+            let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+            if !active.hold_back(*index, waits, self.state.applied) {
+                continue;
+            }
+            match hopeless {
+                Some(cause) => self.fail_dependant(task, cause),
+                None => self.look_for_cycle(task),
+            }
+        }
+    }
+
+    /// Fails a dependant at the end of this step, because a dependency cannot be met.
+    fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
+        let active = self.backlog.get_mut(&task.batch).filter(|active| active.waits(task.index));
+        if let Some(active) = active {
+            active.give_up(task.index);
+            self.graph.hopeless.push((task, cause));
+        }
+    }
+
+    /// Checks the waiters of tasks that have ended or can no longer exist.
+    pub(super) fn release(&mut self, batch: BatchId, range: TaskRange) {
+        let at = |index| TaskId { batch, index };
+        let ended =
+            self.graph.watchers.range(at(range.start)..at(range.end.min(SEGMENT_IDS_START)));
+        let segments = self.graph.watchers.range(at(SEGMENT_IDS_START)..=at(u32::MAX));
+        let ended: Vec<TaskId> = ended.chain(segments).map(|(task, _)| *task).collect();
+        let mut changed = SortedSet::new();
+        for end in ended {
+            for watcher in self.graph.watchers.remove(&end).unwrap_or_default() {
+                match watcher {
+                    Watcher::Dependant { task, need, named } => {
+                        changed.insert(task.batch);
+                        self.recheck_dependant(task, named, need);
+                    }
+                    Watcher::Worker(worker, awaited) => self.answer_again(worker, awaited),
+                    Watcher::Session(session, awaited) => {
+                        self.graph.count_awaited(session, false);
+                        self.graph.answer_client(self.state, session, awaited);
+                    }
+                }
+            }
+        }
+        changed.into_iter().for_each(|batch| self.requeue(batch));
+    }
+
+    /// Checks a dependant again after one of its dependencies has ended.
+    fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: Need) {
+        let waits = self.backlog.waits(task);
+        let unfinished = self.state.fate(task) == Fate::Unfinished;
+        if !waits || !unfinished {
+            return;
+        }
+        match self.graph.check_dependency(self.state, task, named, need) {
+            DependencyState::Pending => self.look_for_cycle(task),
+            DependencyState::Met => {
+                let active = self.backlog.get_mut(&task.batch);
+                if active
+                    .is_some_and(|active| active.dependency_met(task.index, self.state.applied))
+                {
+                    self.note_ready(task.batch, task.index);
+                    let one = TaskRange::new(task.index, task.index + 1);
+                    self.records.became_ready(task.batch, one, self.records.now);
+                }
+                self.apply_delay(task.batch, TaskRange::new(task.index, task.index + 1));
+            }
+            DependencyState::Failed(cause) => self.fail_dependant(task, cause),
+        }
+    }
+
+    /// Notes that a started task waits for the outcomes `on`.
+    pub(super) fn block(&mut self, worker: WorkerId, task: TaskId, mut on: Vec<Awaited>) {
+        let owner = owner_of(self.state, task);
+        on.retain(|awaited| {
+            let may = owner.is_none() || may_read(self.state, owner, awaited.task);
+            if !may {
+                self.workers.refuse(worker, owner, *awaited);
+            }
+            may
+        });
+        for awaited in &on {
+            if !self.workers.was_given(worker, *awaited) {
+                self.graph.answer_worker(self.workers, self.state, worker, *awaited);
+            }
+        }
+        // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
+        let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
+        let (new, stuck) = (blocked.is_none(), blocked.is_some_and(|blocked| blocked.stuck));
+        if new {
+            self.graph.blocked.insert(task, Waits { on, stuck });
+        }
+        if stuck || new && self.stays_stuck(task) {
+            self.graph.tell_stuck(self.workers, self.state, worker, task);
+        }
+    }
+}
+
+/// An answer for tasks of `owner`. The shell fills in the outcome.
+fn give(owner: Option<&str>, of: Awaited) -> Order {
+    Order::Give { owner: owner.map(Into::into), given: unfilled(of) }
+}
+
+/// An answer whose outcome is not filled in yet.
+pub(super) fn unfilled(of: Awaited) -> Given {
+    Given { of, first: 0, outcome: Bulk::default() }
+}
+
+/// Approximate size of a kept task's outcome, or of a segment.
+pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
+    if task.segment_number().is_some() {
+        return state.outcome_segment_of(task).map_or(0, |all| all.bytes as usize);
+    }
+    let (end, _) = state.follow(task);
+    state.outcome_of(end).map_or(0, |outcome| (outcome.bytes / outcome.tasks.len().max(1)) as usize)
+}
+
+/// The certificate name of the client that opened a task's job.
+fn owner_of(state: &State, task: TaskId) -> Option<&str> {
+    state.job_by_batch(&task.batch).map(|job| job.owner.as_str())
+}
+
+/// Whether a job of `owner` may read a task's outcome. True if the task's owner is unknown.
+fn may_read(state: &State, owner: Option<&str>, task: TaskId) -> bool {
+    let theirs = owner_of(state, task);
+    theirs.is_none() || theirs == owner
+}
+
+fn expired(task: TaskId) -> Cause {
+    Cause::Expired { message: unknown_execution(task) }
+}
+
+fn unreadable(task: TaskId) -> Cause {
+    Cause::Expired { message: format!("execution {task} belongs to a job of another identity") }
+}
+
+/// Why a dependant of `end` does not run.
+fn failed(end: TaskId, fate: Fate<'_>) -> Cause {
+    let (root, message) = match fate {
+        Fate::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
+        Fate::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
+        Fate::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
+        Fate::Fault(FaultKind::Cycle) => {
+            (end, "tasks returned each other's handles in a cycle, so none has a result".into())
+        }
+        Fate::Stopped(rest) => (end, rest.cause.to_string()),
+        Fate::Unknown | Fate::Unfinished | Fate::Value | Fate::Forwarded(_) => {
+            (end, "the cluster has no record of its result or error".into())
+        }
+    };
+    Cause::DependencyFailed { root, message }
+}

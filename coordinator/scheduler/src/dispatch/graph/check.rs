@@ -1,0 +1,110 @@
+//! The invariants of [`Graph`].
+
+use alloc::format;
+
+use allhands_common::id::{SessionId, TaskId};
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::violation::{Violation, broken};
+
+use super::{Graph, Watcher};
+use crate::State;
+use crate::dispatch::attempts::Attempts;
+use crate::dispatch::backlog::Backlog;
+use crate::dispatch::clients::Clients;
+use crate::dispatch::workers::Workers;
+use crate::state::Fate;
+
+impl Graph {
+    pub(in crate::dispatch) fn check(
+        &self,
+        backlog: &Backlog,
+        attempts: &Attempts,
+        clients: &Clients,
+        workers: &Workers,
+        state: &State,
+    ) -> Result<(), Violation> {
+        if !self.hopeless.is_empty() || !self.unheard.is_settled() || !self.given.is_empty() {
+            return broken("a step works off what it has found of the graph", format!("{self:?}"));
+        }
+        self.check_watchers(backlog, clients, state)?;
+        self.check_blocked(attempts, workers, state)
+    }
+
+    /// Checks that only unfinished tasks are watched, and that the counts of waits are right.
+    fn check_watchers(
+        &self,
+        backlog: &Backlog,
+        clients: &Clients,
+        state: &State,
+    ) -> Result<(), Violation> {
+        let mut edges: SortedMap<TaskId, u32> = SortedMap::new();
+        let mut awaited: SortedMap<SessionId, usize> = SortedMap::new();
+        for (end, watchers) in &self.watchers {
+            let fate = state.fate(*end);
+            if watchers.is_empty() || fate.is_final() {
+                let what = format!("{end}, {fate:?}: {watchers:?}");
+                return broken("only what has not ended is waited for", what);
+            }
+            for watcher in watchers {
+                match watcher {
+                    Watcher::Dependant { task, .. } => *edges.entry(*task).or_default() += 1,
+                    Watcher::Session(session, _) => *awaited.entry(*session).or_default() += 1,
+                    Watcher::Worker(..) => {}
+                }
+            }
+        }
+        if awaited != self.awaited {
+            let what = format!("{awaited:?}, books say {:?}", self.awaited);
+            return broken("what clients await is counted", what);
+        }
+        if let Some(session) = awaited.keys().find(|session| !clients.knows(session)) {
+            return broken("only clients that are known await", format!("{session}"));
+        }
+        for (id, active) in backlog.iter() {
+            for (index, others) in active.waiting() {
+                let task = TaskId { batch: *id, index };
+                let there = edges.get(&task).copied().unwrap_or(0);
+                if others == 0 || there != others {
+                    let what = format!("{task} waits for {others}, watches {there}");
+                    return broken("a dependant watches all that it waits for", what);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each blocked task belongs to an attempt and will be answered.
+    fn check_blocked(
+        &self,
+        attempts: &Attempts,
+        workers: &Workers,
+        state: &State,
+    ) -> Result<(), Violation> {
+        let mut blocked = SortedSet::new();
+        for attempt in attempts.all().values() {
+            for index in attempt.blocked.iter().flat_map(|range| range.start..range.end) {
+                let task = TaskId { batch: attempt.batch, index };
+                blocked.insert(task);
+                let Some(waits) = self.blocked.get(&task) else {
+                    return broken("it is known for what a blocked task waits", format!("{task}"));
+                };
+                let unseen = waits.on.iter().filter(|_| !waits.stuck).find(|awaited| {
+                    let end = self.end_of(state, **awaited);
+                    let watcher = Watcher::Worker(attempt.worker, **awaited);
+                    let watched = self.watchers.get(&end);
+                    state.fate(end) == Fate::Unfinished
+                        && !watched.is_some_and(|all| all.contains(&watcher))
+                        && !workers.was_given(attempt.worker, **awaited)
+                });
+                if let Some(awaited) = unseen {
+                    let what = format!("{task} waits for {awaited:?}");
+                    return broken("what a blocked task waits for is watched", what);
+                }
+            }
+        }
+        match self.blocked.keys().find(|task| !blocked.contains(task)) {
+            Some(task) => broken("a blocked task is with an attempt", format!("{task}")),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Cycle detection: tasks that would wait for themselves through arguments, forwarded outcomes or blocking. Each new edge is
+//! checked when it appears. The task that closes a cycle gets an error, which breaks the cycle.
+//!
+//! This is soft state: a new leader finds the edges again, and the cycles with them.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use allhands_common::execution::Awaited;
+use allhands_common::failure::Cause;
+use allhands_common::id::{BatchId, TaskId, WorkerId};
+use allhands_common::limit::BLOCKED_ON_MAX;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::SortedMap;
+
+use super::{Graph, Waits};
+use crate::State;
+use crate::dispatch::handlers::{TaskHandler, WaitSearch};
+use crate::dispatch::workers::Workers;
+use crate::state::{Batch, Fate};
+
+/// Maximum number of tasks that one search visits. Longer cycles are not found.
+const CYCLE_TASKS_MAX: usize = 1 << 16;
+
+/// Maximum number of tasks of one batch that a search visits. A search runs whenever an outcome segment arrives.
+const VISITED_TASKS_MAX: usize = 1 << 10;
+
+impl Graph {
+    /// Answers all waits of a blocked task that is part of a cycle. It gets that error instead of the outcomes.
+    pub(super) fn tell_stuck(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        task: TaskId,
+    ) {
+        let Some(blocked) = self.blocked.get_mut(&task) else { return };
+        blocked.stuck = true;
+        for awaited in blocked.on.clone() {
+            if !workers.was_given(worker, awaited) {
+                workers.give(state, worker, awaited);
+            }
+        }
+    }
+}
+
+impl WaitSearch<'_> {
+    /// For `tasks` and all that they transitively wait for, the number of required waits that can never end.
+    ///
+    /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a blocked task if any
+    /// awaited task is. A task that was already told of a cycle is free too. The remaining tasks wait in a cycle, or for a
+    /// pending task of a batch that `has_no_room`.
+    pub(super) fn unmet_waits(
+        &self,
+        tasks: Vec<TaskId>,
+        has_no_room: &dyn Fn(BatchId) -> bool,
+    ) -> SortedMap<TaskId, usize> {
+        let mut waits: SortedMap<TaskId, usize> = SortedMap::new();
+        let mut waited_for_by: SortedMap<TaskId, Vec<TaskId>> = SortedMap::new();
+        let (mut open, mut free) = (tasks, Vec::new());
+        while let Some(next) = open.pop() {
+            if waits.contains_key(&next) {
+                continue;
+            }
+            if waits.len() >= CYCLE_TASKS_MAX {
+                return SortedMap::new();
+            }
+            let (on, enough) = self.waits_of(next, has_no_room);
+            waits.insert(next, enough);
+            if enough == 0 {
+                free.push(next);
+            }
+            for other in on {
+                waited_for_by.entry(other).or_default().push(next);
+                open.push(other);
+            }
+        }
+        while let Some(one) = free.pop() {
+            for waiting in waited_for_by.remove(&one).unwrap_or_default() {
+                if let Some(left) = waits.get_mut(&waiting).filter(|left| **left > 0) {
+                    *left -= 1;
+                    if *left == 0 {
+                        free.push(waiting);
+                    }
+                }
+            }
+        }
+        waits
+    }
+
+    /// The waits of a batch's next segment: any one of the remaining tasks, provided that all of them wait too.
+    fn waits_of_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
+        let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
+        let all = batch.unfinished(TaskRange::new(0, batch.tasks));
+        let left = match self.backlog.get(&id) {
+            _ if !has_no_room => all,
+            Some(active) => all.iter().flat_map(|part| active.pending.gaps(part)).collect(),
+            // No task was ever assigned.
+            None => RangeSet::new(),
+        };
+        let left = left.iter().flat_map(|range| range.start..range.end);
+        let mut all = Vec::new();
+        for task in left.map(|index| TaskId { batch: id, index }) {
+            let depends = self.backlog.waits(task);
+            let waits = depends || self.graph.blocked.contains_key(&task);
+            if !waits || all.len() >= VISITED_TASKS_MAX {
+                return (Vec::new(), 0);
+            }
+            all.push(task);
+        }
+        (all, 1)
+    }
+
+    /// The tasks that a task waits for, and how many of them must end for it to continue.
+    pub(super) fn waits_of(
+        &self,
+        task: TaskId,
+        has_no_room: &dyn Fn(BatchId) -> bool,
+    ) -> (Vec<TaskId>, usize) {
+        match self.state.fate(task) {
+            Fate::Forwarded(_) => {
+                let end = self.graph.end_of(self.state, Awaited { task, follow: true });
+                (alloc::vec![end], 1)
+            }
+            Fate::Unfinished if task.segment_number().is_some() => {
+                self.waits_of_batch(task.batch, has_no_room(task.batch))
+            }
+            Fate::Unfinished => match self.graph.blocked.get(&task) {
+                Some(Waits { on, stuck }) => {
+                    // An outcome that exists is still on its way to the task.
+                    let there = |of: &Awaited| self.graph.wait_at(self.state, None, *of).is_none();
+                    // A full list may be truncated. The task watches the other outcomes.
+                    let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
+                    let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
+                    if *stuck || on.is_empty() || !is_all || on.iter().any(there) {
+                        return (Vec::new(), 0);
+                    }
+                    (on.iter().map(|of| self.graph.end_of(self.state, *of)).collect(), 1)
+                }
+                None if self.backlog.waits(task) => {
+                    let links = self.state.batches.get(&task.batch).and_then(Batch::links);
+                    let named = links.and_then(|links| links.dependencies.get(&task.index));
+                    let waits = named.into_iter().flatten().filter(|(_, need)| need.waits());
+                    let on: Vec<TaskId> = waits.map(|(on, _)| *on).collect();
+                    let all = on.len();
+                    (on, all)
+                }
+                None => match self.single_flight.awaited_by(task) {
+                    // Another task with the same key computes its result.
+                    Some(by) => (alloc::vec![by], 1),
+                    None if !has_no_room(task.batch) => (Vec::new(), 0),
+                    None => (Vec::new(), usize::from(self.backlog.is_pending(self.state, task))),
+                },
+            },
+            Fate::Unknown | Fate::Value | Fate::Fault(_) | Fate::Stopped(_) => (Vec::new(), 0),
+        }
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
+    pub(super) fn look_for_cycle(&mut self, task: TaskId) {
+        if self.graph.watchers.contains_key(&task) && self.stays_stuck(task) {
+            let message = format!("execution {task} depends on itself, through its arguments");
+            self.fail_dependant(task, Cause::Cycle { message });
+        }
+    }
+
+    /// Answers blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
+    pub(super) fn answer_again(&mut self, worker: WorkerId, awaited: Awaited) {
+        self.graph.answer_worker(self.workers, self.state, worker, awaited);
+        let Some((end, _)) = self.graph.wait_at(self.state, None, awaited) else { return };
+        if !self.stays_stuck(end) {
+            return;
+        }
+        let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.on.contains(&awaited));
+        let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
+        for task in tasks {
+            if self.attempts.holds(self.backlog, worker, task) && self.stays_stuck(task) {
+                self.graph.tell_stuck(self.workers, self.state, worker, task);
+            }
+        }
+    }
+
+    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
+    /// waiters of a shared computation compute the result themselves.
+    pub(in crate::dispatch) fn stays_stuck(&mut self, task: TaskId) -> bool {
+        loop {
+            let left = self.wait_search().unmet_waits(alloc::vec![task], &|_| false);
+            if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
+                return false;
+            }
+            let mut stuck = left.iter().filter(|(_, left)| **left > 0).map(|(one, _)| *one);
+            let Some(shares) = stuck.find(|one| self.single_flight.awaited_by(*one).is_some())
+            else {
+                return true;
+            };
+            self.compute_itself(shares);
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Resource deadlocks: blocked tasks hold memory or custom resources that the tasks they wait for need.
+//!
+//! A blocked task keeps everything but its slots, so the awaited task may never find room. The check runs on a timer, not
+//! per task, and only while such work is queued and some task is blocked.
+//!
+//! All blocked ranges are first assumed to be stuck. A range is removed if its tasks can continue without resources of stuck
+//! ranges. Its own resources then count as free, and the search repeats. The remaining ranges are deadlocked. Memory is then
+//! overcommitted, for one range at a time. Custom resources never are: the awaited tasks fail with an error that names the
+//! holders.
+
+use alloc::collections::VecDeque;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resources::Resources;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::shown;
+
+use crate::dispatch::attempts::Hold;
+use crate::dispatch::handlers::{Placer, TaskHandler, WaitSearch};
+use crate::dispatch::place::ANY;
+use crate::dispatch::place::threads::Assignment;
+use crate::dispatch::workers::classes::{Class, ClassId};
+use crate::dispatch::{Dispatcher, Timer};
+use crate::{Action, State};
+
+/// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at most the time already
+/// waited.
+const PATIENCE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+
+/// Maximum number of rounds of one search. The next check tries again.
+const ROUNDS_MAX: usize = 16;
+
+/// Maximum number of holders that an error names.
+const HOLDERS_NAMED_MAX: usize = 4;
+
+/// The schedule of deadlock checks.
+#[derive(Debug)]
+pub(in crate::dispatch) struct DeadlockCheck {
+    planned: bool,
+    patience: Duration,
+}
+
+impl Default for DeadlockCheck {
+    fn default() -> Self {
+        Self { planned: false, patience: PATIENCE[0] }
+    }
+}
+
+/// Deadlocked ranges: they transitively wait for work that needs their resources.
+struct Stuck {
+    attempts: Vec<AttemptId>,
+    /// The resources that they hold on each worker.
+    kept: SortedMap<WorkerId, Resources>,
+    /// Classes that do not fit beside `kept`, even if all other work ends.
+    full: SortedSet<ClassId>,
+    /// The result of [`WaitSearch::unmet_waits`] for their tasks.
+    lacking: SortedMap<TaskId, usize>,
+}
+
+impl Dispatcher {
+    /// Searches for deadlocks, and breaks one.
+    pub(in crate::dispatch) fn look_for_deadlock(
+        &mut self,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        let looks = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
+        let stuck = if looks { self.wait_search(state).stuck() } else { None };
+        let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
+        let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
+        self.graph.deadlock_check =
+            DeadlockCheck { planned: false, patience: patience.min(PATIENCE[1]) };
+    }
+
+    /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
+    fn open(&mut self, now: Instant, state: &State, stuck: &Stuck, out: &mut Vec<Action>) -> bool {
+        let mut needed =
+            stuck.attempts.iter().map(|id| self.wait_search(state).needed_by(*id, stuck));
+        let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
+        let (mut opened, mut given) = (false, false);
+        for (task, class) in needed {
+            let Some(class_state) = self.workers.class(class) else { continue };
+            let need = Resources { memory_bytes: 0, ..class_state.need.clone() };
+            let workers = class_state.able.iter().map(|(_, worker)| *worker);
+            let lacking = |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.kept);
+            let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
+            let range = match task.segment_number() {
+                Some(_) => ANY,
+                None => TaskRange::new(task.index, task.index + 1),
+            };
+            if able.is_empty() {
+                let lacking = workers.clone().find_map(|id| lacking(&id));
+                let Some((name, count)) = lacking else { continue };
+                let (need, holders) =
+                    (format!("{count} {name}"), self.wait_search(state).holders(name, stuck));
+                let cause = Cause::ResourceDeadlock { need, holders };
+                self.task_handler(state).end_waiting(task.batch, &RangeSet::of(range), &cause, out);
+                opened = true;
+            } else if !given
+                && let Some(assignment) =
+                    self.placer(now, state).overcommit(class, task.batch, &able, &need)
+            {
+                self.attempt_handler(now, state).give(assignment, false, range, out);
+                (opened, given) = (true, true);
+            }
+        }
+        opened
+    }
+}
+
+impl WaitSearch<'_> {
+    /// The deadlocked ranges, if there are any.
+    fn stuck(&self) -> Option<Stuck> {
+        let waits =
+            self.attempts.all().iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
+        let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
+        let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
+        for _ in 0..ROUNDS_MAX {
+            let mut kept: SortedMap<WorkerId, Resources> = SortedMap::new();
+            for attempt in attempts.iter().filter_map(|id| self.attempts.get(id)) {
+                kept.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held());
+            }
+            let is_full = |class: &Class| {
+                let lacks = |id: &WorkerId| self.shortage(&class.need, *id, &kept).is_some();
+                // A class without suitable workers is handled by `unplaceable`.
+                !class.able.is_empty() && class.able.iter().all(|(_, id)| lacks(id))
+            };
+            let scarce = self.workers.classes().filter(|(_, class)| !class.need.is_plain());
+            let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
+            let full: SortedSet<ClassId> = full.collect();
+            let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_in(*id)).collect();
+            let lacking = self.unmet_waits(tasks, &|batch| self.class_in(batch, &full).is_some());
+            let before = attempts.len();
+            let is_stuck = |task: &TaskId| lacking.get(task).is_some_and(|left| *left > 0);
+            attempts.retain(|id| self.attempts.blocked_in(*id).any(|task| is_stuck(&task)));
+            if attempts.is_empty() {
+                return None;
+            }
+            if attempts.len() == before {
+                return Some(Stuck { attempts, kept, full, lacking });
+            }
+        }
+        None
+    }
+
+    /// The class of a batch, if it is among `classes`.
+    fn class_in(&self, id: BatchId, classes: &SortedSet<ClassId>) -> Option<ClassId> {
+        let batch = self.state.batches.get(&id)?;
+        let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
+        let class = self.workers.known_class(&self.state.job_of(batch)?.program, need)?;
+        classes.contains(&class).then_some(class)
+    }
+
+    /// The name and needed amount of a resource that a worker lacks for `need`, counting only `kept` as occupied.
+    fn shortage<'a>(
+        &self,
+        need: &'a Resources,
+        id: WorkerId,
+        kept: &SortedMap<WorkerId, Resources>,
+    ) -> Option<(&'a str, u64)> {
+        let worker = self.workers.get(&id)?;
+        let mut rest = worker.total.clone();
+        kept.get(&id).into_iter().for_each(|kept| rest.subtract(kept));
+        need.missing(&rest).map(|(name, need, _)| (name, need))
+    }
+
+    /// The tasks without room that an attempt transitively waits for, with their classes.
+    fn needed_by(&self, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
+        let full = |batch| self.class_in(batch, &stuck.full);
+        let mut open: VecDeque<TaskId> = self.attempts.blocked_in(id).collect();
+        let (mut seen, mut needed) = (SortedSet::new(), Vec::new());
+        while let Some(task) = open.pop_front() {
+            let is_stuck = stuck.lacking.get(&task).is_some_and(|left| *left > 0);
+            if !is_stuck || !seen.insert(task) {
+                continue;
+            }
+            let class = full(task.batch).filter(|_| self.backlog.is_pending(self.state, task));
+            needed.extend(class.map(|class| (task, class)));
+            open.extend(self.waits_of(task, &|batch| full(batch).is_some()).0);
+        }
+        needed
+    }
+
+    /// Lists the stuck tasks that hold a resource, for an error message.
+    fn holders(&self, name: &str, stuck: &Stuck) -> String {
+        let has = |id: &&AttemptId| {
+            let need = self.attempts.get(id).and_then(|attempt| attempt.need.custom.get(name));
+            need.is_some_and(|count| *count > 0)
+        };
+        let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
+        let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
+        let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
+            let (task, attempt) = (self.attempts.blocked_in(*id).next()?, self.attempts.get(id)?);
+            let spec = &self.state.batches.get(&task.batch)?.spec;
+            let function = match spec.functions.as_slice() {
+                [only] => &only.label,
+                _ => &spec.name,
+            };
+            let worker = self.state.worker_name(attempt.worker);
+            Some(format!("{} (execution {task}, on {worker})", shown(function)))
+        });
+        let mut named: Vec<String> = named.collect();
+        if more > 0 {
+            named.push(format!("{more} more"));
+        }
+        named.join(", ")
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Schedules a deadlock check if one could explain why a class found no room.
+    pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
+        let class = self.workers.class(class);
+        let is_plain = class.is_none_or(|class| class.need.is_plain());
+        if !is_plain && self.graph.has_blocked() && !self.graph.deadlock_check.planned {
+            self.graph.deadlock_check.planned = true;
+            self.timers.set(now + self.graph.deadlock_check.patience, Timer::Deadlock);
+        }
+    }
+}
+
+impl Placer<'_> {
+    /// Assigns a batch to one of the workers `able` that has room for `need`, which leaves memory out.
+    fn overcommit(
+        &self,
+        class: ClassId,
+        id: BatchId,
+        able: &[WorkerId],
+        need: &Resources,
+    ) -> Option<Assignment> {
+        let batch = self.state.batches.get(&id)?;
+        self.backlog.queue_position(self.workers, self.attempts, id, batch, class)?;
+        let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, batch.job, false);
+        let worker = able.iter().find(has_room);
+        self.assignment(class, id, *worker?)
+    }
+}

@@ -1,0 +1,47 @@
+//! The latest executions that failed, so that users can ask why after their program has ended. Lost with the leader.
+
+use alloc::collections::VecDeque;
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::range::TaskRange;
+
+use crate::state::{Fate, FaultKind, State};
+
+/// Maximum number of remembered failures.
+const FAILURES_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Failures(VecDeque<(TaskId, String)>);
+
+impl Failures {
+    /// Remembers the failures among tasks that have ended.
+    pub(in crate::dispatch) fn note(&mut self, state: &State, batch: BatchId, range: TaskRange) {
+        let batch_state = state.batches.get(&batch);
+        if batch_state.is_none_or(|batch_state| {
+            !batch_state.kept || batch_state.links().is_none_or(|links| links.faults.is_empty())
+        }) {
+            return;
+        }
+        for index in range.start..range.end {
+            let task = TaskId { batch, index };
+            let reason = match state.fate(task) {
+                Fate::Fault(FaultKind::ReturnedErr(message)) => format!("its function {message}"),
+                Fate::Fault(FaultKind::Failed { message, .. }) => message.clone(),
+                Fate::Stopped(rest) => rest.cause.to_string(),
+                _ => continue,
+            };
+            if self.0.len() >= FAILURES_MAX {
+                self.0.pop_front();
+            }
+            self.0.push_back((task, reason));
+        }
+    }
+
+    /// Why an execution has no value.
+    pub(in crate::dispatch) fn of(&self, task: TaskId) -> Option<&str> {
+        let found = self.0.iter().rev().find(|(of, _)| *of == task);
+        found.map(|(_, reason)| reason.as_str())
+    }
+}

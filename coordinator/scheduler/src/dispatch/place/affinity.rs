@@ -1,0 +1,43 @@
+//! Keeps calls with the same [affinity](allhands_common::policy::BatchSpec::affinity) on one worker, for as long as that can
+//! run them. A new leader chooses anew.
+
+use allhands_common::id::{BatchId, JobId, WorkerId};
+use allhands_common::sorted::SortedMap;
+
+use super::{Candidate, is_able};
+use crate::State;
+use crate::dispatch::workers::Workers;
+
+/// The worker that each affinity has.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Affinities(SortedMap<(JobId, u64), WorkerId>);
+
+impl Affinities {
+    /// The worker of the batch's affinity, or else `chosen`. `None` if that worker has no room now.
+    pub(super) fn place(
+        &mut self,
+        state: &State,
+        workers: &Workers,
+        candidate: Candidate,
+        chosen: WorkerId,
+    ) -> Option<WorkerId> {
+        let Some(key) = affinity(state, candidate.batch) else { return Some(chosen) };
+        let class = workers.class(candidate.class)?;
+        let own = self.0.entry(key).or_insert_with(|| chosen);
+        if !workers.get(own).is_some_and(|worker| is_able(class, worker)) {
+            *own = chosen;
+        }
+        (*own == chosen || workers.has_room(*own, &class.need, candidate.job, candidate.short))
+            .then_some(*own)
+    }
+
+    pub(in crate::dispatch) fn forget(&mut self, job: JobId) {
+        self.0.retain(|(of, _), _| *of != job);
+    }
+}
+
+/// Calls of tasks inherit the variable, and have no affinity.
+pub(super) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
+    let batch = state.batches.get(&batch).filter(|batch| batch.depth() == 0)?;
+    Some((batch.job, batch.spec.affinity()?))
+}

@@ -1,0 +1,168 @@
+//! Balancing: workers with queued tasks give some back when others are idle.
+
+use alloc::vec::Vec;
+use core::ops::Bound;
+use core::time::Duration;
+
+use allhands_common::id::{AttemptId, WorkerId};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+
+use super::Retractable;
+use super::affinity::affinity;
+use crate::State;
+use crate::dispatch::handlers::Placer;
+use crate::dispatch::timers::Timers;
+use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::{ALL_SLOTS, Workers};
+use crate::dispatch::{Dispatcher, Timer};
+
+/// How long an idle worker waits before others are asked to give back.
+const BALANCE_AFTER: Duration = Duration::from_millis(5);
+
+/// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
+const LOOKED_AT_MAX: usize = 256;
+
+/// The result of a balancing pass.
+struct Moves {
+    /// Attempts to retract from, with the number of tasks.
+    asked: Vec<(AttemptId, u32)>,
+    /// Attempts whose tasks stay for now, because moving their data would take longer than waiting.
+    move_deferred: Vec<AttemptId>,
+    /// Where the pass was cut short, if it was.
+    next: Option<AttemptId>,
+}
+
+/// The state between two balancing passes.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Balancing {
+    /// Whether [`Timer::Balance`] is set.
+    planned: bool,
+    /// The attempt below which the next pass continues, if the last one was cut short.
+    continue_below: Option<AttemptId>,
+}
+
+impl Workers {
+    /// A worker that could start a task of `class` at once.
+    fn idle_worker(&self, class: ClassId) -> Option<WorkerId> {
+        let class = self.class(class)?;
+        class
+            .below(ALL_SLOTS)
+            .find(|id| self.get(id).is_some_and(|worker| worker.is_idle_for(&class.need, None)))
+    }
+}
+
+impl Balancing {
+    pub(super) fn plan(&mut self, timers: &mut Timers, now: Instant) {
+        if !self.planned {
+            self.planned = true;
+            timers.set(now + BALANCE_AFTER, Timer::Balance);
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Asks workers with queued tasks to give some back, newest attempts first.
+    pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
+        self.balancing.planned = false;
+        let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
+        if !self.placer(now, state).somebody_is_idle() {
+            return;
+        }
+        let Moves { asked, move_deferred, next } = self.placer(now, state).moves(below);
+        self.balancing.continue_below = next;
+        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
+        for (id, tasks) in asked {
+            if let Some((batch, since)) = self.attempts.move_deferred(id)
+                && since.is_some()
+            {
+                self.blobs.needs.set_waits_since(batch, since.take());
+            }
+            self.attempts.retract(&mut self.workers, now, id, tasks);
+        }
+        for id in move_deferred {
+            if let Some((_, since)) = self.attempts.move_deferred(id) {
+                since.get_or_insert(now);
+            }
+        }
+        if any {
+            self.balancing.plan(&mut self.timers, now);
+        }
+    }
+}
+
+impl Placer<'_> {
+    pub(super) fn somebody_is_idle(&self) -> bool {
+        let has_idle_slot = || {
+            let mut classes = self.workers.classes();
+            self.workers.idle_slots() > 0
+                && classes.any(|(class, _)| self.workers.idle_worker(*class).is_some())
+        };
+        self.workers.iter().len() > 1
+            && !self.attempts.all().is_empty()
+            && (has_idle_slot() || self.workers.lenders().next().is_some())
+    }
+
+    /// Chooses among the attempts `below` those whose tasks idle workers should get.
+    fn moves(&self, below: Bound<AttemptId>) -> Moves {
+        let idle_workers: SortedMap<ClassId, WorkerId> = self
+            .workers
+            .classes()
+            .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))
+            .collect();
+        let (mut idle_lenders, mut idle_and_warm) = (SortedMap::new(), SortedMap::new());
+        let asked_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
+        let mut asked: Vec<(AttemptId, u32)> = Vec::new();
+        let (mut move_deferred, mut next) = (Vec::new(), None);
+        let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
+        for (number, (id, attempt)) in attempts.enumerate() {
+            if asked.len() >= asked_max {
+                break;
+            }
+            if number == LOOKED_AT_MAX {
+                next = Some(*id);
+                break;
+            }
+            let (class, job) = (attempt.class, attempt.job);
+            if affinity(self.state, attempt.batch).is_some() {
+                continue;
+            }
+            let mut warm = None;
+            if attempt.occupies() && self.workers.starts_cold(*id, attempt) {
+                // Each warm worker takes one range. A task whose data is only at the cold one would be placed there again.
+                let all = || self.workers.idle_and_warm(class, job).peekable();
+                let has_data = |warm: &WorkerId| self.extra_travel(attempt, *warm).is_zero();
+                warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
+            }
+            let idle = warm.or_else(|| idle_workers.get(&class).copied()).or_else(|| {
+                let lender = || self.workers.idle_lender(class, job);
+                *idle_lenders.entry((class, job)).or_insert_with(lender)
+            });
+            let Some(idle) = idle.filter(|id| *id != attempt.worker) else { continue };
+            let Some(worker) = self.workers.get(&attempt.worker) else { continue };
+            let fixed = attempt.chained
+                || self
+                    .state
+                    .batches
+                    .get(&attempt.batch)
+                    .is_none_or(|b| b.spec.policy.batch_size.is_some());
+            // Ask for all tasks if the range waits for a start, or may be queued. Otherwise ask for half.
+            let waits = warm.is_some() || worker.slots_held(Some(job)) > worker.total.cpus;
+            let open = attempt.open.len() - attempt.blocked.len();
+            let tasks = if waits { open } else { open / 2 };
+            if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
+                continue;
+            }
+            if !self.has_memory(idle, attempt.batch, self.memory_need(class, attempt.batch)) {
+                continue;
+            }
+            match self.worth_moving(*id, idle) {
+                Retractable::Any => asked.push((*id, tasks)),
+                Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),
+                Retractable::AtMost(most) => asked.push((*id, tasks.min(most))),
+                Retractable::Not => move_deferred.push(*id),
+            }
+        }
+        Moves { asked, move_deferred, next }
+    }
+}

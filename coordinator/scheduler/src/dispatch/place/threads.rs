@@ -1,0 +1,119 @@
+//! The worker and thread count of a range. A call that prefers threads has one executor per worker. Its `n_jobs` is divided
+//! among the workers and never exceeded.
+
+use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::policy::Prefer;
+use allhands_common::settings::pieces_max;
+
+use crate::dispatch::backlog::cap::CallUsage;
+use crate::dispatch::handlers::Placer;
+use crate::dispatch::workers::Worker;
+use crate::dispatch::workers::classes::{Class, ClassId};
+
+/// Where the next range of a batch goes.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::dispatch) struct Assignment {
+    pub(in crate::dispatch) class: ClassId,
+    pub(in crate::dispatch) batch: BatchId,
+    pub(in crate::dispatch) worker: WorkerId,
+    /// Number of threads that share the range.
+    pub(in crate::dispatch) threads: u16,
+    /// How many of those have no task. 0 for processes.
+    pub(in crate::dispatch) idle_threads: u32,
+}
+
+impl Placer<'_> {
+    /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has no threads left for it,
+    /// chooses a worker that already runs the call. `None` if those have no room.
+    pub(in crate::dispatch) fn assignment(
+        &self,
+        class: ClassId,
+        id: BatchId,
+        worker: WorkerId,
+    ) -> Option<Assignment> {
+        let batch = self.state.batches.get(&id)?;
+        let policy = &batch.spec.policy;
+        let assign = |worker, threads| self.threaded(class, id, worker, threads);
+        let cpus = self.workers.get(&worker)?.total.cpus;
+        if policy.prefer == Prefer::Processes {
+            return Some(Assignment { class, batch: id, worker, threads: 1, idle_threads: 0 });
+        }
+        if policy.n_jobs == -1 {
+            return Some(assign(worker, cpus));
+        }
+        let class = self.workers.class(class)?;
+        let CallUsage { ranges, lanes } = self.backlog.call_usage(self.attempts, batch);
+        let cap = policy.cap(self.workers.slots()).saturating_sub(ranges);
+        let out: u32 = lanes.values().sum();
+        let others = class.able.len().saturating_sub(lanes.len()).max(1);
+        let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
+        // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per slot.
+        let share = if policy.n_jobs < 0 { share.min(cpus) } else { share };
+        if share > 0 && !lanes.contains_key(&worker) {
+            return Some(assign(worker, share));
+        }
+        // A worker that runs the call may take another range with as many threads. It gets fewer if a new leader has
+        // overestimated them, so that the total returns to the cap.
+        let choices = lanes.iter().filter_map(|(worker, threads)| {
+            let threads = (*threads).min(cap.saturating_sub(out - threads));
+            let worker_state =
+                self.workers.get(worker).filter(|worker_state| worker_state.usable())?;
+            // Its threads may belong to another batch of the call that needs less.
+            let able = worker_state.suits(&class.need, &class.program);
+            let room =
+                able && threads > 0 && worker_state.has_room(&class.need, Some(batch.job), false);
+            room.then(|| assign(*worker, threads))
+        });
+        choices.min_by_key(|choice| choice.idle_threads == 0)
+    }
+
+    /// Assigns the next range of a batch to idle threads of its call, even on a worker that holds its share of ranges: tasks that
+    /// arrive one by one make a range each. If `others_wait` for room, only a batch with a thread for each task may do that.
+    pub(in crate::dispatch) fn idle_threads(
+        &self,
+        class: ClassId,
+        id: BatchId,
+        others_wait: bool,
+    ) -> Option<Assignment> {
+        let batch = self.state.batches.get(&id)?;
+        let policy = &batch.spec.policy;
+        if policy.prefer == Prefer::Processes || !policy.resources.custom.is_empty() {
+            return None;
+        }
+        let CallUsage { ranges, mut lanes } = self.backlog.call_usage(self.attempts, batch);
+        if policy.n_jobs == -1 {
+            lanes.extend(self.attempts.lanes(self.backlog.get(&id)?));
+        }
+        let cap = policy.cap(self.workers.slots());
+        if ranges + lanes.values().sum::<u32>() > cap || others_wait && batch.tasks > cap {
+            return None;
+        }
+        let Class { need, program, .. } = self.workers.class(class)?;
+        let is_full = |worker: &Worker, threads: u32| {
+            let most = pieces_max(&batch.spec.env, threads);
+            let may_take = worker.usable()
+                && worker.suits(need, program)
+                && worker.has_room_in(need, None, most as u32);
+            may_take && worker.attempts.len() < most && !worker.has_room(need, None, false)
+        };
+        let full = lanes
+            .iter()
+            .filter(|(id, threads)| self.workers.get(id).is_some_and(|it| is_full(it, **threads)));
+        full.map(|(worker, threads)| self.threaded(class, id, *worker, *threads))
+            .find(|choice| choice.idle_threads > 0)
+    }
+
+    fn threaded(
+        &self,
+        class: ClassId,
+        batch: BatchId,
+        worker: WorkerId,
+        threads: u32,
+    ) -> Assignment {
+        let held = self.workers.get(&worker).into_iter().flat_map(|it| &it.attempts);
+        let attempts = held.filter_map(|id| self.attempts.get(id)).filter(|it| it.occupies());
+        let idle_threads = attempts.map(|it| it.open.len()).fold(threads, u32::saturating_sub);
+        let threads = u16::try_from(threads).unwrap_or(u16::MAX).max(1);
+        Assignment { class, batch, worker, threads, idle_threads }
+    }
+}

@@ -1,0 +1,449 @@
+//! Cached calls. The cache is asked for a task's result before the task is assigned. Of several tasks with the same key,
+//! only one is computed, whichever jobs they belong to. The others wait for its outcome, as in Go's `singleflight`.
+//!
+//! All of this is soft state. Keys are stored with the arguments, which only the shell can read, so the shell returns them
+//! with each look-up.
+
+mod reservations;
+
+use alloc::collections::btree_map::Entry;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
+
+use allhands_common::caching::{CacheKey, CacheSelection};
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::settings::CacheStep;
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+
+use super::Timer;
+use super::attempts::Attempts;
+use super::backlog::Backlog;
+use super::handlers::TaskHandler;
+use super::timers::Timers;
+use crate::state::Batch;
+use crate::{Action, State};
+use reservations::Reservations;
+
+/// Maximum number of tasks looked up per step. The shell reads the arguments of all of them.
+const LOOKED_UP_PER_STEP_MAX: u32 = 1 << 14;
+
+/// Computations in progress, their waiters, and outstanding cache look-ups.
+#[derive(Debug, Default)]
+pub(super) struct SingleFlight {
+    in_progress: BTreeMap<CacheKey, Computation>,
+    /// The key of each computing task.
+    keys: BTreeMap<TaskId, CacheKey>,
+    /// Computing tasks that have ever had a waiter from another batch.
+    with_foreign_waiters: BTreeSet<TaskId>,
+    /// The key of each waiting task.
+    waiters: BTreeMap<TaskId, CacheKey>,
+    /// Waiters of computations that began before the cache was cleared, by computing task. No task may join these.
+    closed: SortedMap<TaskId, Vec<TaskId>>,
+    /// Tasks that still have to be looked up.
+    queued_look_ups: VecDeque<(BatchId, TaskRange)>,
+    /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
+    open_look_ups: SortedMap<TaskId, (u64, u32)>,
+    /// Number of the latest look-up.
+    last_look_up: u64,
+    /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
+    /// Look-ups up to that number may have missed the result.
+    recently_ended: SortedMap<CacheKey, u64>,
+    reservations: Reservations,
+}
+
+/// The cache's answer to a look-up.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Answer<'a> {
+    pub(super) batch: BatchId,
+    pub(super) range: TaskRange,
+    pub(super) keys: &'a [Option<CacheKey>],
+    /// The hits.
+    pub(super) found: &'a RangeSet,
+}
+
+/// The computation in progress for one key.
+#[derive(Debug)]
+struct Computation {
+    by: TaskId,
+    /// Other tasks with the same key, in order of arrival.
+    waiting: Vec<TaskId>,
+}
+
+impl SingleFlight {
+    /// The task that computes what `task` waits for.
+    pub(super) fn awaited_by(&self, task: TaskId) -> Option<TaskId> {
+        Some(self.in_progress.get(self.waiters.get(&task)?)?.by)
+    }
+
+    /// Removes the computation for a key.
+    fn take(&mut self, key: &CacheKey) -> Option<Computation> {
+        let computation = self.in_progress.remove(key)?;
+        self.keys.remove(&computation.by);
+        self.with_foreign_waiters.remove(&computation.by);
+        computation.waiting.iter().for_each(|task| _ = self.waiters.remove(task));
+        Some(computation)
+    }
+
+    /// Whether the indexes by key and by task agree.
+    pub(super) fn is_consistent(&self) -> bool {
+        let waiting =
+            self.in_progress.values().map(|computation| computation.waiting.len()).sum::<usize>();
+        self.keys.len() == self.in_progress.len()
+            && self.waiters.len() == waiting
+            && self.with_foreign_waiters.iter().all(|by| self.keys.contains_key(by))
+            && self
+                .in_progress
+                .iter()
+                .all(|(key, computation)| self.keys.get(&computation.by) == Some(key))
+    }
+
+    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
+    pub(super) fn look_up_held(&mut self, attempts: &Attempts, state: &State) {
+        let cached = |id: &BatchId| {
+            let batch = state.batches.get(id);
+            batch.is_some_and(|batch| batch.spec.policy.caching.is_some())
+        };
+        for attempt in attempts.all().values().filter(|attempt| cached(&attempt.batch)) {
+            for open in attempt.open.iter() {
+                self.queued_look_ups.push_front((attempt.batch, open));
+            }
+        }
+    }
+
+    /// Sends the queued look-ups to the shell.
+    pub(super) fn ask_cache(&mut self, timers: &mut Timers, now: Instant, out: &mut Vec<Action>) {
+        let mut room = LOOKED_UP_PER_STEP_MAX;
+        while let Some((batch, range)) = self.queued_look_ups.pop_front() {
+            if room == 0 {
+                self.queued_look_ups.push_front((batch, range));
+                return timers.set(now, Timer::Send);
+            }
+            let end = range.end.min(range.start.saturating_add(room));
+            if end < range.end {
+                self.queued_look_ups.push_front((batch, TaskRange::new(end, range.end)));
+            }
+            room -= end - range.start;
+            self.last_look_up += 1;
+            let first = TaskId { batch, index: range.start };
+            self.open_look_ups.insert(first, (self.last_look_up, end));
+            out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
+        }
+    }
+
+    /// Shares the outcomes of tasks that have ended with their waiters.
+    pub(super) fn share_outcomes(
+        &mut self,
+        backlog: &Backlog,
+        id: BatchId,
+        range: TaskRange,
+        out: &mut Vec<Action>,
+    ) {
+        for (of, with) in self.take_computations(backlog, id, range) {
+            out.push(Action::Share { of, with });
+        }
+    }
+
+    /// Drops computations that will have no outcome. Their waiters are looked up again, and the first one computes.
+    pub(super) fn abandon_computations(
+        &mut self,
+        backlog: &Backlog,
+        id: BatchId,
+        range: TaskRange,
+    ) {
+        for (_, waiting) in self.take_computations(backlog, id, range) {
+            self.look_up_again(&waiting);
+        }
+    }
+
+    /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
+    pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
+        let in_progress = &self.in_progress;
+        let is_stale = |computation: &Computation| {
+            let progress = state.batches.get(&computation.by.batch).and_then(Batch::progress);
+            progress.is_some_and(|progress| computation.by.index < progress.unpublished)
+        };
+        let stale: Vec<CacheKey> = match which {
+            CacheSelection::Call { key, .. } => Vec::from([*key]),
+            _ => {
+                let stale = in_progress.iter().filter(|(_, computation)| is_stale(computation));
+                stale.map(|(key, _)| *key).collect()
+            }
+        };
+        for key in &stale {
+            let computation = self.take(key).filter(|computation| !computation.waiting.is_empty());
+            self.closed
+                .extend(computation.map(|computation| (computation.by, computation.waiting)));
+        }
+    }
+
+    /// Queues another look-up of `tasks`.
+    fn look_up_again(&mut self, tasks: &[TaskId]) {
+        let one = |index| TaskRange::new(index, index + 1);
+        self.queued_look_ups.extend(tasks.iter().map(|task| (task.batch, one(task.index))));
+    }
+
+    /// Removes the computations of these tasks. Returns those that have waiters, with the waiters.
+    fn take_computations(
+        &mut self,
+        backlog: &Backlog,
+        id: BatchId,
+        range: TaskRange,
+    ) -> Vec<(TaskId, Vec<TaskId>)> {
+        if self.keys.is_empty() && self.closed.is_empty() {
+            return Vec::new();
+        }
+        let at = |index| TaskId { batch: id, index };
+        let ended = self.keys.range(at(range.start)..at(range.end));
+        let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
+        let mut taken = Vec::new();
+        for (by, key) in ended {
+            if !self.open_look_ups.is_empty() {
+                self.recently_ended.insert(key, self.last_look_up);
+            }
+            let computation = self.take(&key);
+            taken.extend(computation.map(|computation| (by, computation.waiting)));
+        }
+        let closed = self.closed.range(at(range.start)..at(range.end));
+        let closed: Vec<TaskId> = closed.map(|(by, _)| *by).collect();
+        for by in closed {
+            taken.extend(self.closed.remove(&by).map(|waiting| (by, waiting)));
+        }
+        // Waiters may have been cancelled in the meantime.
+        for (_, waiting) in &mut taken {
+            waiting.retain(|task| backlog.awaits_cache(*task));
+        }
+        taken.retain(|(_, waiting)| !waiting.is_empty());
+        taken
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
+    pub(super) fn ask_first(&mut self, id: BatchId, range: TaskRange) -> bool {
+        // A batch that was stopped before this leader saw it is not tracked.
+        let caching = |batch: &Batch| {
+            let caching = batch.spec.policy.caching.as_ref();
+            // Of a step, the look-up also tells the key.
+            let asks = caching.is_some_and(|caching| !caching.refresh)
+                || batch.spec.cache_step().is_some();
+            asks && batch.stopped().is_none()
+        };
+        if !self.state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
+            return false;
+        }
+        let Some(active) = self.backlog.activate(self.workers, self.state, id) else {
+            return false;
+        };
+        let waiting: Vec<TaskRange> = active.pending.intersection(range).collect();
+        for part in &waiting {
+            active.pending.remove(*part);
+            active.awaiting_cache.insert(*part);
+        }
+        self.single_flight.queued_look_ups.extend(waiting.into_iter().map(|part| (id, part)));
+        true
+    }
+
+    /// Handles the answer to a look-up. Tasks in `found` end with the cached result. The others are computed, unless their
+    /// key has a computation in progress.
+    pub(super) fn looked_up(&mut self, now: Instant, answer: Answer<'_>, out: &mut Vec<Action>) {
+        let Answer { batch: id, range, .. } = answer;
+        let first = TaskId { batch: id, index: range.start };
+        let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
+        if range.end < end {
+            let rest = TaskId { batch: id, index: range.end };
+            self.single_flight.open_look_ups.insert(rest, (look_up, end));
+        }
+        for (step, key) in self.compute_missing(answer, look_up) {
+            self.take_step(now, step, key, out);
+        }
+        let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
+        match open_look_ups.values().map(|(look_up, _)| look_up).min() {
+            None => recently_ended.clear(),
+            Some(oldest) => recently_ended.retain(|_, last| *last >= *oldest),
+        }
+    }
+
+    /// Lets the misses compute or wait. Returns those that are steps of their callers' computations.
+    fn compute_missing(
+        &mut self,
+        Answer { batch: id, range, keys, found }: Answer<'_>,
+        look_up: u64,
+    ) -> Vec<((TaskId, CacheStep), CacheKey)> {
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        else {
+            return Vec::new();
+        };
+        let Some(active) = self.backlog.get_mut(&id) else { return Vec::new() };
+        let (step, mut steps) = (batch.spec.cache_step(), Vec::new());
+        // A delayed task must not make other tasks wait.
+        let is_shared = batch.spec.policy.delay_ms.is_none();
+        let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
+        for (index, key) in (range.start..range.end).zip(keys) {
+            if found.contains(index) || batch.has_ended(index) {
+                continue;
+            }
+            let by = TaskId { batch: id, index };
+            let is_asked = active.awaiting_cache.contains(index);
+            let key = key.filter(|_| is_shared);
+            let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
+            if is_asked && recently_ended.is_some_and(|last| look_up <= *last) {
+                self.single_flight
+                    .queued_look_ups
+                    .push_back((id, TaskRange::new(index, index + 1)));
+                continue;
+            }
+            if is_asked && let Some((step, key)) = step.zip(key) {
+                steps.push(((by, step), key));
+                continue;
+            }
+            let goes = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
+                None => true,
+                Some((key, Entry::Vacant(vacant))) => {
+                    vacant.insert(Computation { by, waiting: Vec::new() });
+                    self.single_flight.keys.insert(by, key);
+                    true
+                }
+                Some((_, Entry::Occupied(computation))) if computation.get().by == by => true,
+                // A task that an earlier leader assigned just keeps running.
+                Some((_, Entry::Occupied(_))) if !is_asked => false,
+                // Waiting for its own caller would deadlock.
+                Some((_, Entry::Occupied(computation)))
+                    if was_called_by(self.state, by, computation.get().by) =>
+                {
+                    true
+                }
+                Some((key, Entry::Occupied(mut computation))) => {
+                    let computation = computation.get_mut();
+                    // The task may have been looked up twice.
+                    if self.single_flight.waiters.insert(by, key).is_none() {
+                        computation.waiting.push(by);
+                    }
+                    if computation.by.batch != id {
+                        self.single_flight.with_foreign_waiters.insert(computation.by);
+                        foreign_waiters.push((computation.by, by));
+                    }
+                    false
+                }
+            };
+            if goes && is_asked {
+                free.insert(TaskRange::new(index, index + 1));
+            }
+        }
+        for part in free.iter() {
+            self.let_compute(id, part);
+        }
+        self.requeue(id);
+        for (by, foreign_waiter) in foreign_waiters {
+            if self.backlog.is_held_up(self.state, by, foreign_waiter) {
+                self.hand_over(by, foreign_waiter);
+            } else if self.graph.is_blocked(by).is_some() {
+                // The computing task may be blocked on this waiter, directly or not.
+                self.stays_stuck(foreign_waiter);
+            }
+        }
+        steps
+    }
+
+    /// Makes a waiter leave its computation and compute the result itself.
+    pub(super) fn compute_itself(&mut self, task: TaskId) {
+        let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
+        let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
+        let Some(computation) = computation else { return };
+        computation.waiting.retain(|other| *other != task);
+        self.send_to_workers(task);
+    }
+
+    /// Makes a task pending, if it still waits for the cache.
+    fn send_to_workers(&mut self, task: TaskId) {
+        if self.backlog.awaits_cache(task) {
+            self.let_compute(task.batch, TaskRange::new(task.index, task.index + 1));
+            self.requeue(task.batch);
+        }
+    }
+
+    /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
+    fn let_compute(&mut self, id: BatchId, range: TaskRange) {
+        let Some(active) = self.backlog.get_mut(&id) else { return };
+        active.awaiting_cache.remove(range);
+        active.pending.insert(range);
+        self.depend(id, range);
+        self.apply_delay(id, range);
+        let batch = self.state.batches.get(&id);
+        if batch.is_some_and(|batch| batch.spec.policy.queue_timeout_ms.is_some()) {
+            (range.start..range.end).for_each(|index| self.note_ready(id, index));
+        }
+    }
+
+    /// Swaps the roles of the computing task `by` and its waiter `to`.
+    fn hand_over(&mut self, by: TaskId, to: TaskId) {
+        let SingleFlight { in_progress, keys, with_foreign_waiters, waiters, .. } =
+            &mut self.single_flight;
+        let Some(key) = keys.get(&by).copied() else { return };
+        let Some(computation) =
+            in_progress.get_mut(&key).filter(|computation| computation.waiting.contains(&to))
+        else {
+            return;
+        };
+        computation.waiting.retain(|task| *task != to);
+        computation.waiting.push(by);
+        computation.by = to;
+        keys.remove(&by);
+        keys.insert(to, key);
+        with_foreign_waiters.remove(&by);
+        with_foreign_waiters.insert(to);
+        waiters.remove(&to);
+        waiters.insert(by, key);
+        let one = |task: TaskId| TaskRange::new(task.index, task.index + 1);
+        if let Some(active) = self.backlog.get_mut(&by.batch) {
+            active.pending.remove(one(by));
+            active.wait_no_more(one(by));
+            active.awaiting_cache.insert(one(by));
+        }
+        self.let_compute(to.batch, one(to));
+        self.requeue(by.batch);
+        self.requeue(to.batch);
+    }
+
+    /// Hands the unstarted computations of a paused batch over to waiters from other batches.
+    pub(super) fn hand_over_stuck(&mut self, id: BatchId) {
+        let Some(active) = self.backlog.get(&id).filter(|active| !active.pending.is_empty()) else {
+            return;
+        };
+        let at = |index| TaskId { batch: id, index };
+        let theirs = self.single_flight.with_foreign_waiters.range(at(0)..=at(u32::MAX));
+        let theirs = theirs.filter(|by| active.pending.contains(by.index));
+        let stuck = theirs.filter_map(|by| {
+            let computation =
+                self.single_flight.in_progress.get(self.single_flight.keys.get(by)?)?;
+            let foreign_waiter = computation
+                .waiting
+                .iter()
+                .find(|task| task.batch != id && self.backlog.awaits_cache(**task))?;
+            Some((*by, *foreign_waiter))
+        });
+        let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
+        stuck.into_iter().for_each(|(by, foreign_waiter)| self.hand_over(by, foreign_waiter));
+    }
+
+    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
+    /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
+    pub(super) fn not_shared(&mut self, tasks: &[TaskId], its_own: bool) {
+        if its_own {
+            return self.single_flight.look_up_again(tasks);
+        }
+        tasks.iter().for_each(|task| self.send_to_workers(*task));
+    }
+}
+
+/// Whether `task` was called by `ancestor`, or by what that has called.
+fn was_called_by(state: &State, task: TaskId, ancestor: TaskId) -> bool {
+    let callers = core::iter::successors(parent_of(state, task), |task| parent_of(state, *task));
+    callers.into_iter().any(|caller| caller == ancestor)
+}
+
+/// The task that has called `task`.
+fn parent_of(state: &State, task: TaskId) -> Option<TaskId> {
+    Some(state.batches.get(&task.batch)?.links()?.parent?.task)
+}

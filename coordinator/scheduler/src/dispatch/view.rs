@@ -1,0 +1,177 @@
+//! What an operator is shown.
+
+pub(super) mod explain;
+pub(super) mod history;
+pub(super) mod messages;
+pub(super) mod observed;
+pub(super) mod record;
+pub(super) mod recorded;
+pub(super) mod usage;
+
+use alloc::string::ToString as _;
+use alloc::vec::Vec;
+
+use allhands_common::id::{BatchId, JobId};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::{
+    BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
+    shown,
+};
+
+use super::Dispatcher;
+use crate::State;
+use crate::state::{Batch, Job};
+
+impl Dispatcher {
+    /// The cluster at a glance; the shell adds the coordinators.
+    pub fn status(&self, now: Instant, state: &State) -> Status {
+        let held = |worker: &_| -> u64 {
+            let theirs = self
+                .workers
+                .get(worker)
+                .into_iter()
+                .flat_map(|worker_state| &worker_state.attempts);
+            let open = theirs.filter_map(|id| self.attempts.get(id));
+            open.map(|attempt| u64::from(attempt.open.len())).sum()
+        };
+        let workers = state.workers.iter().map(|(id, record)| {
+            let worker_state = self.workers.get(id);
+            WorkerView {
+                worker: *id,
+                name: record.name.clone(),
+                present: worker_state.is_some_and(|worker| worker.present),
+                draining: worker_state.is_some_and(|worker| worker.draining),
+                resources: record.resources.clone(),
+                tasks: held(id),
+                refuses: worker_state
+                    .and_then(|worker| worker.refused.values().next())
+                    .map(|refusal| shown(&refusal.cause.to_string())),
+                lost: None,
+            }
+        });
+        let lost = self.workers.lost().iter().map(|(id, lost)| WorkerView {
+            worker: *id,
+            name: lost.name.clone(),
+            present: false,
+            draining: false,
+            resources: lost.resources.clone(),
+            tasks: 0,
+            refuses: None,
+            lost: Some(lost.view(now)),
+        });
+        let unfinished: u64 = state
+            .batches
+            .values()
+            .filter(|batch| batch.stopped().is_none())
+            .map(|batch| u64::from(batch.tasks - batch.ended()))
+            .sum();
+        let running: u64 = self.attempts.all().values().map(|a| u64::from(a.open.len())).sum();
+        Status {
+            term: self.config.term,
+            leader: self.config.leader,
+            coordinators: Vec::new(),
+            workers: workers
+                .filter(|one| !self.workers.lost().contains_key(&one.worker))
+                .chain(lost)
+                .collect(),
+            jobs: u32::try_from(state.jobs.len()).unwrap_or(u32::MAX),
+            pending: unfinished.saturating_sub(running),
+            running,
+            idle_slots: self.workers.idle_slots(),
+            protocol: state.protocol,
+        }
+    }
+
+    /// All jobs at a glance, or those of `owner`. Looks at each batch once.
+    pub fn jobs(&self, state: &State, owner: Option<&str>) -> Jobs {
+        let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
+        let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
+        let shown = all.skip(more).map(|(id, job)| (*id, summary(*id, job)));
+        let mut shown: SortedMap<JobId, JobSummary> = shown.collect();
+        for (id, batch) in &state.batches {
+            if let Some(summary) = shown.get_mut(&batch.job) {
+                self.count(*id, batch, summary);
+            }
+        }
+        for job in state.shrunk_calls() {
+            shown.get_mut(&job).into_iter().for_each(count_shrunk);
+        }
+        Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), more: more as u64 }
+    }
+
+    /// One job with its batches. Looks at each batch once.
+    pub fn job(&self, state: &State, id: JobId) -> Option<JobView> {
+        let mut summary = summary(id, state.jobs.get(&id)?);
+        let mut batches: Vec<(bool, u32, BatchId)> = Vec::new();
+        for (id, batch) in state.batches_of(id) {
+            self.count(*id, batch, &mut summary);
+            batches.push((batch.over(), batch.sequence, *id));
+        }
+        let shrunk = state.shrunk_calls().filter(|job| *job == id);
+        let shrunk = shrunk.map(|_| count_shrunk(&mut summary)).count();
+        let more = batches.len().saturating_sub(BATCHES_SHOWN_MAX);
+        if more > 0 {
+            batches.select_nth_unstable(BATCHES_SHOWN_MAX);
+            batches.truncate(BATCHES_SHOWN_MAX);
+        }
+        batches.sort_unstable();
+        let batches = batches.iter().filter_map(|(_, _, id)| self.batch(state, *id)).collect();
+        Some(JobView { summary, batches, more: (more + shrunk) as u64 })
+    }
+
+    fn count(&self, id: BatchId, batch: &Batch, summary: &mut JobSummary) {
+        summary.batches += 1;
+        summary.tasks += u64::from(batch.tasks);
+        summary.ended += u64::from(batch.ended());
+        summary.failed += u64::from(batch.progress().map_or(0, |progress| progress.failed));
+        summary.running += u64::from(self.running(id));
+        if batch.kept && !batch.over() {
+            summary.open += u64::from(batch.tasks - batch.ended());
+        }
+    }
+
+    /// Tasks of a batch that are with a worker.
+    fn running(&self, id: BatchId) -> u32 {
+        let theirs = self.backlog.get(&id).into_iter().flat_map(|active| &active.attempts);
+        let held = theirs.filter_map(|attempt| self.attempts.get(attempt));
+        held.map(|attempt| attempt.open.len()).sum()
+    }
+
+    fn batch(&self, state: &State, id: BatchId) -> Option<BatchView> {
+        let batch = state.batches.get(&id)?;
+        Some(BatchView {
+            batch: id,
+            name: shown(&batch.spec.name),
+            group: batch.spec.policy.group.as_deref().map(shown),
+            tasks: batch.tasks,
+            sealed: batch.sealed,
+            ended: batch.ended(),
+            failed: batch.progress().map_or(0, |progress| progress.failed),
+            running: self.running(id),
+            stopped: batch.stopped().is_some(),
+        })
+    }
+}
+
+/// Counts a shrunk call: one that ended with a value, and of which nothing else is stored.
+const fn count_shrunk(summary: &mut JobSummary) {
+    summary.batches += 1;
+    summary.tasks += 1;
+    summary.ended += 1;
+}
+
+/// A job whose batches are not counted yet.
+fn summary(id: JobId, job: &Job) -> JobSummary {
+    JobSummary {
+        job: id,
+        name: shown(&job.name),
+        owner: shown(&job.owner),
+        batches: 0,
+        tasks: 0,
+        ended: 0,
+        failed: 0,
+        running: 0,
+        open: 0,
+    }
+}

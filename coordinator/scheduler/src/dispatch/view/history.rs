@@ -1,0 +1,211 @@
+//! Events that the leader collects for the history, and the methods through which the shell takes them.
+
+use alloc::string::ToString as _;
+use alloc::vec::Vec;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
+use allhands_common::policy::Policy;
+use allhands_common::range::TaskRange;
+use allhands_common::resources::Resources;
+use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment};
+use allhands_common::sorted::SortedSet;
+use allhands_common::time::Instant;
+use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
+
+use super::observed::{Observed, SpanPlacement};
+use super::record::Records;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::attempts::Attempts;
+use crate::state::{Batch, error};
+use crate::{Action, Command, State};
+
+/// Maximum number of batches that are checked for unread results.
+const SAMPLED_MAX: usize = 256;
+
+/// Maximum number of a job's batches that are searched for waiting tasks. More than an answer holds.
+const LIVE_BATCHES_MAX: usize = 2048;
+
+/// Number of consecutive failures that are decoded one by one. The rest count as copies of the next one.
+const READ_MAX: usize = 256;
+
+impl Dispatcher {
+    /// Starts collecting for [`Self::take_details`].
+    pub fn observe(&mut self) {
+        self.records.observed.get_or_insert_default();
+    }
+
+    /// Whether [`Self::take_details`] has something.
+    pub fn has_details(&self) -> bool {
+        self.records.observed.as_ref().is_some_and(|observed| !observed.is_empty())
+    }
+
+    /// Takes everything that was observed since the last call.
+    pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
+        let unread = self.backlog.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
+            let batch = state.batches.get(id)?;
+            let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
+            (is_unread || active.unfetched.is_full()).then_some(batch.job)
+        });
+        for job in unread.collect::<SortedSet<_>>() {
+            self.records.event(job, || Event::Unread);
+        }
+        let observed = self.records.observed.as_mut().map(core::mem::take).unwrap_or_default();
+        observed.into_details().map(|details| self.completed(state, details, clock_ms)).collect()
+    }
+
+    /// A job's open attempts and waiting tasks, as many as one [`Details`] holds.
+    pub fn live(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<Live> {
+        let summary = state.summary(job)?;
+        let mut open = Observed::default();
+        self.records.open_spans(job, &mut open);
+        let (waiting, more_waiting) = self.waiting(state, job, LIVE_BATCHES_MAX);
+        for stretch in waiting {
+            let Some(batch) = state.batches.get(&stretch.batch) else { continue };
+            let policy = &batch.spec.policy;
+            let totals = || self.workers.values().map(|worker| &worker.total);
+            let total = totals().find(|total| policy.resources.fits(total));
+            let queued_for = (total.or_else(|| totals().next()))
+                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.workers.slots()));
+            let placement = SpanPlacement { queued_for, slots: 0 };
+            open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
+        }
+        let mut all = open.into_details();
+        let mut details = all.next().unwrap_or_default();
+        details.is_cut = all.next().is_some() || more_waiting > 0;
+        let now = self.timers.moment(now);
+        Some(Live { summary, now, details: self.completed(state, details, clock_ms) })
+    }
+
+    fn completed(&self, state: &State, details: Details, clock_ms: u64) -> Details {
+        let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
+        let workers = named.collect::<SortedSet<WorkerId>>().into_iter().filter_map(|id| {
+            let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
+            let lost =
+                || self.workers.lost().get(&id).map(|lost| (kept(&lost.name), &lost.resources));
+            there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
+        });
+        let (term, slots) = (self.config.term, self.workers.slots());
+        Details { term, clock_ms, slots, workers: workers.collect(), ..details }
+    }
+}
+
+impl Records {
+    /// Records a worker's observation of one of its own attempts. Ignores other attempts.
+    pub(in crate::dispatch) fn note_observation(
+        &mut self,
+        attempts: &Attempts,
+        worker: WorkerId,
+        attempt: AttemptId,
+        mut what: Observation,
+    ) {
+        let Some(attempt_state) =
+            attempts.get(&attempt).filter(|attempt_state| attempt_state.worker == worker)
+        else {
+            return;
+        };
+        if let Observation::Call { text, .. } = &mut what {
+            *text = kept(text);
+            self.runs(attempt);
+        }
+        self.event(attempt_state.job, || Event::Observed { attempt, what });
+    }
+
+    /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
+    pub(in crate::dispatch) fn note_outcomes(
+        &mut self,
+        batch: &Batch,
+        first: TaskId,
+        outcomes: &Segment,
+    ) {
+        let (now, job) = (self.now, batch.job);
+        let Some(observed) = &mut self.observed else { return };
+        let task = |row| TaskId { index: first.index + row, ..first };
+        let error = |row| {
+            let mut error = error(task(row), batch.spec.label(), outcomes, row);
+            let description =
+                outcomes.description(row).and_then(|description| description.split_once('\n'));
+            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), description) {
+                error.cause = kept(&alloc::format!("{}\n{stack}", error.cause));
+            }
+            error
+        };
+        for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
+            let mut each = rows.start..rows.end;
+            match tag {
+                FAILED | ERROR => {
+                    // Returned errors without a text cannot be told apart.
+                    let is_bare = tag == FAILED && outcomes.description(rows.start).is_none();
+                    let read = each.by_ref().take(if is_bare { 0 } else { READ_MAX });
+                    read.for_each(|row| observed.error(job, now, error(row), 1));
+                    if !each.is_empty() {
+                        observed.error(job, now, error(each.start), each.len() as u64);
+                    }
+                }
+                FORWARDED => each.for_each(|row| {
+                    let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
+                    if let Some(execution) = bytes.first_chunk().copied().map(TaskId::from_bytes) {
+                        observed.event(job, now, Event::Returned { task: task(row), execution });
+                    }
+                }),
+                _ => {}
+            }
+        }
+    }
+
+    /// Records the failures that the leader has proposed in this step.
+    pub(in crate::dispatch) fn note_proposals(&mut self, state: &State, actions: &[Action]) {
+        for action in actions {
+            // Executor deaths and timeouts are already recorded at each try.
+            if let Action::Propose(Command::Fail { batch, range, failed }) = action
+                && !matches!(failed.cause, Cause::ExecutorDied { .. } | Cause::TimedOut { .. })
+            {
+                self.note_failure(state, *batch, *range, &failed.cause);
+            }
+        }
+    }
+
+    pub(in crate::dispatch) fn note_failure(
+        &mut self,
+        state: &State,
+        batch: BatchId,
+        range: TaskRange,
+        cause: &Cause,
+    ) {
+        let Some(observed) = &mut self.observed else { return };
+        let Some(batch_state) = state.batches.get(&batch) else { return };
+        let (task, call) = (TaskId { batch, index: range.start }, batch_state.spec.label().into());
+        let error = Error { task, call, cause: kept(&cause.to_string()) };
+        observed.error(batch_state.job, self.now, error, range.len().into());
+    }
+
+    /// Records the loss of a worker for each job that had attempts on it.
+    pub(in crate::dispatch) fn note_worker_lost(
+        &mut self,
+        attempts: &Attempts,
+        worker: WorkerId,
+        held: &[AttemptId],
+    ) {
+        let jobs = held.iter().filter_map(|attempt| Some(attempts.get(attempt)?.job));
+        for job in jobs.collect::<SortedSet<_>>() {
+            self.event(job, || Event::WorkerLost { worker });
+        }
+    }
+}
+
+/// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with `slots`.
+pub(in crate::dispatch) fn queued_for(policy: &Policy, total: &Resources, slots: u32) -> QueuedFor {
+    let need = &policy.resources;
+    let by_slots = u64::from(total.cpus / need.cpus.max(1));
+    let is_scarce = |need: u64, has: u64| need.saturating_mul(by_slots) > has;
+    let has = |name| total.custom.get(name).copied().unwrap_or(0).into();
+    if policy.cap(slots) < slots {
+        QueuedFor::Cap
+    } else if is_scarce(need.memory_bytes, total.memory_bytes) {
+        QueuedFor::Memory
+    } else if need.custom.iter().any(|(name, need)| is_scarce((*need).into(), has(name))) {
+        QueuedFor::Resource
+    } else {
+        QueuedFor::Slot
+    }
+}

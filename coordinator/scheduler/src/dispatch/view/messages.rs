@@ -1,0 +1,190 @@
+//! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and forwarding to its client.
+//!
+//! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
+//! A new leader starts empty.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::history::Event;
+use allhands_common::wire::note::{Note, TaskMessage};
+use allhands_common::wire::record::Moment;
+
+use crate::dispatch::Dispatcher;
+use crate::{Action, State};
+
+/// Maximum number of lines kept per job.
+const LINES_MAX: usize = 1024;
+
+/// Maximum bytes of lines kept per job: a quarter of a reply's limit.
+const LINES_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum number of tasks per job whose progress is kept.
+const PROGRESS_MAX: usize = 4096;
+
+/// Maximum number of jobs. Beyond it the oldest is forgotten.
+const JOBS_MAX: usize = 64;
+
+/// Rate limit per client. Excess messages are dropped. This bounds what a client that does not read can cost until its lease
+/// ends.
+const HEARD_BYTES_PER_SECOND_MAX: usize = 256 << 10;
+
+/// Size of a note without its line.
+const NOTE_BYTES: usize = 48;
+
+/// The messages of tasks, by job.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct TaskMessages {
+    jobs: SortedMap<JobId, OfJob>,
+}
+
+#[derive(Debug, Default)]
+struct OfJob {
+    lines: VecDeque<(Moment, Note)>,
+    bytes: usize,
+    forgotten: u64,
+    progress: SortedMap<TaskId, (u64, u64)>,
+}
+
+/// The rate limiter for task messages to one client.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct MessageBudget {
+    /// Start of the current second.
+    since: Instant,
+    /// Bytes counted in the current second.
+    bytes: usize,
+    /// A `Dropped` note with the number of unsent lines, and the task of the last one.
+    dropped: Option<Note>,
+}
+
+impl MessageBudget {
+    /// Counts `bytes`, and returns whether they are within the limit.
+    fn admit(&mut self, now: Instant, bytes: usize) -> bool {
+        if now.since(self.since).as_secs() >= 1 {
+            (self.since, self.bytes) = (now, 0);
+        }
+        self.bytes += bytes;
+        self.bytes <= HEARD_BYTES_PER_SECOND_MAX
+    }
+}
+
+impl TaskMessages {
+    fn note(&mut self, now: Moment, job: JobId, note: &Note) {
+        if !self.jobs.contains_key(&job) && self.jobs.len() >= JOBS_MAX {
+            self.jobs.pop_first();
+        }
+        let messages = self.jobs.entry(job).or_default();
+        match &note.said {
+            TaskMessage::Progress { done, total } => {
+                if messages.progress.len() < PROGRESS_MAX
+                    || messages.progress.contains_key(&note.task)
+                {
+                    messages.progress.insert(note.task, (*done, *total));
+                }
+            }
+            TaskMessage::Dropped(lines) => messages.forgotten += u64::from(*lines),
+            TaskMessage::Line(_) => {
+                messages.bytes += bytes_of(note);
+                messages.lines.push_back((now, note.clone()));
+            }
+        }
+        while messages.lines.len() > LINES_MAX || messages.bytes > LINES_BYTES_MAX {
+            let Some((_, gone)) = messages.lines.pop_front() else { return };
+            messages.bytes -= bytes_of(&gone);
+            messages.forgotten += 1;
+        }
+    }
+
+    /// Forgets the progress of tasks that have left their attempt.
+    pub(in crate::dispatch) fn ended(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
+        let messages = self.jobs.get_mut(&job).filter(|messages| !messages.progress.is_empty());
+        let Some(messages) = messages else { return };
+        let at = |index| TaskId { batch, index };
+        let gone = messages.progress.range(at(range.start)..at(range.end));
+        let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
+        gone.iter().for_each(|task| _ = messages.progress.remove(task));
+    }
+}
+
+impl Dispatcher {
+    /// Stores and forwards messages from a worker's tasks. Ignores tasks that are not open on that worker.
+    pub(in crate::dispatch) fn handle_notes(
+        &mut self,
+        now: Instant,
+        state: &State,
+        worker: WorkerId,
+        notes: Vec<Note>,
+        out: &mut Vec<Action>,
+    ) {
+        let mut told: SortedMap<SessionId, Vec<Note>> = SortedMap::new();
+        for note in notes {
+            let attempt = self.attempts.get(&note.attempt).filter(|attempt| {
+                let theirs = attempt.worker == worker && attempt.batch == note.task.batch;
+                theirs && attempt.open.contains(note.task.index)
+            });
+            let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
+            self.messages.note(self.records.now, job, &note);
+            if let TaskMessage::Line(line) = &note.said {
+                let Note { task, attempt, .. } = note;
+                self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
+            }
+            let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
+            let Some(message_budget) = self.clients.message_budget(session) else { continue };
+            // A `Dropped` note is short, and is never dropped itself.
+            let counts = matches!(note.said, TaskMessage::Dropped(_));
+            if !message_budget.admit(now, bytes_of(&note)) && !counts {
+                let before = message_budget.dropped.as_ref().map_or(0, lines_of);
+                let lines = before.saturating_add(lines_of(&note));
+                message_budget.dropped =
+                    (lines > 0).then_some(Note { said: TaskMessage::Dropped(lines), ..note });
+                continue;
+            }
+            let notes = told.entry(session).or_default();
+            notes.extend(message_budget.dropped.take());
+            notes.push(note);
+        }
+        for (session, notes) in told {
+            self.clients.tell(session, ToClient::Notes(notes), out);
+        }
+    }
+
+    /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
+    pub fn notes(&self, now: Instant, state: &State, job: JobId) -> Option<NotesView> {
+        let now = self.timers.moment(now);
+        let Some(messages) = self.messages.jobs.get(&job) else {
+            let there = state.jobs.contains_key(&job);
+            return there.then(|| NotesView { now, ..NotesView::default() });
+        };
+        let progress = messages.progress.iter().take(PROGRESS_SHOWN_MAX);
+        Some(NotesView {
+            now,
+            lines: messages.lines.iter().cloned().collect(),
+            forgotten: messages.forgotten,
+            progress: progress.map(|(task, (done, total))| (*task, *done, *total)).collect(),
+        })
+    }
+}
+
+/// How many lines are lost with a note.
+const fn lines_of(note: &Note) -> u32 {
+    match note.said {
+        TaskMessage::Progress { .. } => 0,
+        TaskMessage::Line(_) => 1,
+        TaskMessage::Dropped(lines) => lines,
+    }
+}
+
+/// Approximate size of a note.
+fn bytes_of(note: &Note) -> usize {
+    let line = match &note.said {
+        TaskMessage::Line(line) => line.bytes(),
+        TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => 0,
+    };
+    NOTE_BYTES + line
+}

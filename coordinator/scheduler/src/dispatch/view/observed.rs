@@ -1,0 +1,128 @@
+//! A bounded buffer of observations that the history has not taken yet. Excess items are dropped.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::id::{JobId, TaskId};
+use allhands_common::wire::history::{Details, Error, Event, Observation, QueuedFor, Span};
+use allhands_common::wire::record::{Moment, Stretch};
+
+use allhands_common::sorted::SortedMap;
+
+/// Approximate size limit of one [`Details`]. A message holds four.
+const DETAILS_BYTES_MAX: usize = 256 << 10;
+
+/// Approximate size limit of the buffer, for all jobs.
+const BYTES_MAX: usize = 16 << 20;
+
+/// Number of errors per job that are buffered singly. Further ones are counted with the last of their kind.
+const ERRORS_MAX: usize = 256;
+
+/// Maximum size of a span or event without its lists and texts.
+const ITEM_BYTES: usize = 192;
+
+/// Size of a task id in a span.
+const TASK_BYTES: usize = 32;
+
+/// What a span's tasks queued for, and how many slots they got.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::dispatch) struct SpanPlacement {
+    pub(in crate::dispatch) queued_for: QueuedFor,
+    pub(in crate::dispatch) slots: u32,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Observed {
+    jobs: SortedMap<JobId, OfJob>,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct OfJob {
+    full: Vec<Details>,
+    open: Details,
+    open_bytes: usize,
+    errors: Vec<(Moment, Error, u64)>,
+    /// Index in `errors` of the last error of each kind.
+    kinds: SortedMap<String, usize>,
+}
+
+impl Observed {
+    pub(in crate::dispatch) fn is_empty(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    pub(in crate::dispatch) fn span(
+        &mut self,
+        job: JobId,
+        stretch: Stretch,
+        function: &str,
+        parent: Option<TaskId>,
+        SpanPlacement { queued_for, slots }: SpanPlacement,
+    ) {
+        let on: usize = stretch.pauses.iter().map(|pause| pause.on.len() + 1).sum();
+        let Some(details) = self.room(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };
+        let other = details.functions.iter().rposition(|other| other == function);
+        let function = other.unwrap_or_else(|| {
+            details.functions.push(function.into());
+            details.functions.len() - 1
+        }) as u32;
+        details.spans.push(Span { stretch, function, parent, queued_for, slots });
+    }
+
+    pub(in crate::dispatch) fn event(&mut self, job: JobId, at: Moment, event: Event) {
+        let bytes = match &event {
+            Event::Failed { error, .. } => error.call.len() + error.cause.len(),
+            Event::Logged { line, .. } => line.bytes(),
+            Event::Observed { what: Observation::Call { text, .. }, .. } => text.len(),
+            Event::Observed { .. }
+            | Event::Returned { .. }
+            | Event::WorkerLost { .. }
+            | Event::Unread => 0,
+        };
+        if let Some(details) = self.room(job, bytes) {
+            details.events.push((at, event));
+        }
+    }
+
+    /// Adds `count` tries that failed with this error.
+    pub(in crate::dispatch) fn error(&mut self, job: JobId, at: Moment, error: Error, count: u64) {
+        let (observed, kind) = (self.jobs.entry(job).or_default(), error.kind());
+        match observed.kinds.get(&kind) {
+            Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
+            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.open.is_cut = true,
+            Some(_) | None => {
+                observed.kinds.insert(kind, observed.errors.len());
+                observed.errors.push((at, error, count));
+            }
+        }
+    }
+
+    pub(in crate::dispatch) fn into_details(mut self) -> impl Iterator<Item = Details> {
+        let errors = self.jobs.iter_mut().map(|(job, of)| (*job, core::mem::take(&mut of.errors)));
+        for (job, errors) in errors.collect::<Vec<_>>() {
+            for (at, error, count) in errors {
+                self.event(job, at, Event::Failed { error, count });
+            }
+        }
+        self.jobs.into_iter().flat_map(|(job, of)| {
+            of.full.into_iter().chain([of.open]).map(move |details| Details { job, ..details })
+        })
+    }
+
+    /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is full.
+    fn room(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
+        let observed = self.jobs.entry(job).or_default();
+        if self.bytes > BYTES_MAX {
+            observed.open.is_cut = true;
+            return None;
+        }
+        if observed.open_bytes > DETAILS_BYTES_MAX {
+            observed.full.push(core::mem::take(&mut observed.open));
+            observed.open_bytes = 0;
+        }
+        observed.open_bytes += ITEM_BYTES + bytes;
+        self.bytes += ITEM_BYTES + bytes;
+        Some(&mut observed.open)
+    }
+}

@@ -1,0 +1,593 @@
+//! The record: what happened to tasks, and when. It is only for display and never affects scheduling.
+//!
+//! The newest [`STRETCHES_MAX`] stretches of each job are kept. A *stretch* starts as the range of an attempt, and is split
+//! where its tasks fare differently. Outcomes that arrive in order are merged, so a large range stays one stretch. Tasks of
+//! kept batches are not merged, because users tell them apart. The cost is therefore per range or report, never per task.
+//!
+//! A record outlives its job, because users often look after the program has ended. The history, if there is one, gets an
+//! attempt's stretches when the attempt is over.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use allhands_common::execution::{Awaited, Dependency};
+use allhands_common::hashed::HashMap;
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
+use allhands_common::policy::BatchSpec;
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedMap;
+use allhands_common::wire::history::{Event, QueuedFor};
+use allhands_common::wire::record::{
+    End, Moment, PAUSE_ON_MAX, PAUSES_MAX, Pause, STRETCH_EDGES_MAX, Stretch,
+};
+use smallvec::SmallVec;
+
+use super::observed::{Observed, SpanPlacement};
+use crate::dispatch::attempts::report::Origin;
+use crate::state::Batch;
+
+/// Maximum stretches per job. At about 250 bytes each, that is a megabyte.
+const STRETCHES_MAX: usize = 4096;
+
+/// Maximum dependencies per job, at 28 bytes each.
+const EDGES_MAX: usize = 16_384;
+
+/// Maximum stretches of all jobs. Beyond it the oldest jobs are forgotten.
+const STRETCHES_IN_ALL_MAX: usize = 16 * STRETCHES_MAX;
+
+/// Maximum number of recorded jobs.
+const JOBS_MAX: usize = 256;
+
+/// Maximum number of unassigned ranges whose ready time is remembered.
+const READY_MAX: usize = 16_384;
+
+/// The invariant check recounts only records with at most this many stretches.
+const CHECKED_MAX: usize = 200;
+
+/// What is recorded of all jobs.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Records {
+    /// The time of the current step.
+    pub(in crate::dispatch) now: Moment,
+    /// The buffer for the history, if there is one.
+    pub(in crate::dispatch) observed: Option<Observed>,
+    jobs: BTreeMap<JobId, Record>,
+    /// The stretches of open attempts.
+    live: BTreeMap<AttemptId, OpenAttempt>,
+    /// Ranges that became ready after submission, by first task: the range's end, and the time.
+    ready: SortedMap<(BatchId, u32), (u32, Moment)>,
+    /// Number of stretches of all jobs.
+    stretches: usize,
+}
+
+/// What is recorded of a job.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Record {
+    /// Number of the first retained stretch.
+    first: u64,
+    /// In order of assignment. An empty stretch was merged into another.
+    stretches: VecDeque<Stretch>,
+    /// Evicted stretches of open attempts, by number. The history still needs them.
+    overdue: SortedMap<u64, Stretch>,
+    /// Batches of these stretches.
+    batches: HashMap<BatchId, RecordedBatch>,
+    edges: usize,
+}
+
+/// A batch that has recorded stretches.
+#[derive(Debug)]
+pub(in crate::dispatch) struct RecordedBatch {
+    pub(in crate::dispatch) spec: Arc<BatchSpec>,
+    pub(in crate::dispatch) parent: Option<TaskId>,
+    /// Number of its stretches.
+    stretches: usize,
+}
+
+#[derive(Debug)]
+struct OpenAttempt {
+    job: JobId,
+    /// Whether outcomes that arrive in order are merged into one stretch.
+    joins: bool,
+    placement: SpanPlacement,
+    numbers: SmallVec<[u64; 2]>,
+}
+
+impl Records {
+    /// Records that tasks were assigned to a worker `since_us` microseconds ago.
+    pub(in crate::dispatch) fn assigned(
+        &mut self,
+        origin: Origin,
+        batch: &Batch,
+        range: TaskRange,
+        placement: SpanPlacement,
+        since_us: u64,
+    ) {
+        let Origin { batch: id, attempt, worker } = origin;
+        let ready = self.take_ready(id, range);
+        if !batch.spec.policy.record {
+            return;
+        }
+        let at = self.now.before(since_us);
+        let mut stretch = new_stretch(id, batch, range);
+        stretch.attempt = Some((attempt, worker));
+        stretch.submitted = stretch.submitted.min(at);
+        stretch.ready = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
+        stretch.assigned = Some(at);
+        let number = self.push(batch, stretch);
+        let joins = !batch.kept || batch.is_read_in_segments();
+        let live = OpenAttempt { job: batch.job, joins, placement, numbers: SmallVec::new() };
+        self.live.entry(attempt).or_insert(live).numbers.push(number);
+        self.make_room(batch.job);
+    }
+
+    /// Records tasks that ended without an attempt.
+    pub(in crate::dispatch) fn not_run(
+        &mut self,
+        id: BatchId,
+        batch: &Batch,
+        range: TaskRange,
+        end: End,
+        queued_for: QueuedFor,
+    ) {
+        let ready = self.take_ready(id, range);
+        if !batch.spec.policy.record {
+            return;
+        }
+        let stretch = new_stretch(id, batch, range);
+        let finished = Some(self.now);
+        let stretch = Stretch { ready, finished, end: Some(end), ..stretch };
+        if let Some(observed) = &mut self.observed {
+            let (function, placement) =
+                (batch.spec.label(), SpanPlacement { queued_for, slots: 0 });
+            observed.span(batch.job, stretch.clone(), function, batch.parent(), placement);
+        }
+        self.push(batch, stretch);
+        self.make_room(batch.job);
+    }
+
+    /// Records when waiting tasks became ready.
+    pub(in crate::dispatch) fn became_ready(
+        &mut self,
+        batch: BatchId,
+        range: TaskRange,
+        at: Moment,
+    ) {
+        if self.ready.len() < READY_MAX || self.ready.contains_key(&(batch, range.start)) {
+            self.ready.insert((batch, range.start), (range.end, at));
+        }
+    }
+
+    /// When an unassigned task became ready, if that was recorded.
+    pub(in crate::dispatch) fn ready_at(&self, batch: BatchId, index: u32) -> Option<Moment> {
+        let before = self.ready.range((batch, 0)..=(batch, index)).next_back();
+        before.filter(|(_, (end, _))| index < *end).map(|(_, (_, at))| *at)
+    }
+
+    /// Records that an attempt has started by now.
+    pub(in crate::dispatch) fn runs(&mut self, attempt: AttemptId) {
+        let now = self.now;
+        let Some(live) = self.live.get(&attempt) else { return };
+        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        for number in &live.numbers {
+            if let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) {
+                stretch.started.get_or_insert(now);
+            }
+        }
+    }
+
+    /// Records that a task blocked `since_us` microseconds ago, after running for `run_us`.
+    pub(in crate::dispatch) fn blocked(
+        &mut self,
+        attempt: AttemptId,
+        index: u32,
+        on: &[Awaited],
+        since_us: u64,
+        run_us: Option<u64>,
+    ) {
+        let since = self.now.before(since_us);
+        self.each(attempt, TaskRange::new(index, index + 1), |stretch| {
+            if stretch.pauses.is_empty() {
+                let started = run_us.map(|run_us| Some(since.before(run_us)).max(stretch.assigned));
+                stretch.started = started.unwrap_or(stretch.started);
+            }
+            let waits = stretch.pauses.last().is_some_and(|pause| pause.until.is_none());
+            if !waits && stretch.pauses.len() < PAUSES_MAX {
+                let more = u32::try_from(on.len().saturating_sub(PAUSE_ON_MAX));
+                let on = on.iter().take(PAUSE_ON_MAX).map(|awaited| awaited.task).collect();
+                let more = more.unwrap_or(u32::MAX);
+                stretch.pauses.push(Pause { on, more, since, until: None });
+            } else if let Some(last) = stretch.pauses.last_mut() {
+                last.until = None;
+            }
+        });
+    }
+
+    /// Records that a blocked task has resumed.
+    pub(in crate::dispatch) fn resumed(&mut self, attempt: AttemptId, index: u32) {
+        let now = self.now;
+        self.each(attempt, TaskRange::new(index, index + 1), |stretch| {
+            if let Some(last) = stretch.pauses.last_mut() {
+                last.until = Some(now);
+            }
+        });
+    }
+
+    /// Records the end of tasks that ran for `run_us` in total, on `lanes` threads.
+    pub(in crate::dispatch) fn ended(
+        &mut self,
+        attempt: AttemptId,
+        range: TaskRange,
+        end: End,
+        run_us: u64,
+        lanes: u64,
+    ) {
+        let now = self.now;
+        let mut frees_lane = false;
+        self.each(attempt, range, |stretch| {
+            let (part, whole) = (stretch.range.len().into(), u64::from(range.len()).max(1));
+            stretch.run_us = run_us.saturating_mul(part) / whole;
+            match end {
+                End::Ran if stretch.pauses.is_empty() => {
+                    let began = now.before(stretch.run_us / lanes.max(1));
+                    stretch.started = Some(began).max(stretch.assigned);
+                    frees_lane = true;
+                }
+                End::Returned | End::Refused => stretch.started = None,
+                End::Ran
+                | End::Cancelled
+                | End::Killed
+                | End::Bystander
+                | End::GivenUp
+                | End::Hopeless
+                | End::NotRun => {}
+            }
+            if let Some(last) = stretch.pauses.last_mut() {
+                last.until.get_or_insert(now);
+            }
+            (stretch.finished, stretch.end) = (Some(now), Some(end));
+        });
+        // The usual attempt ends whole, and has nothing to follow or to join.
+        if end != End::Ran || self.live.get(&attempt).is_none_or(|live| live.numbers.len() == 1) {
+            return;
+        }
+        if frees_lane && lanes <= 1 {
+            // The rest of the range has inherited the start time of its first task.
+            self.each(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
+                if rest.range.start == range.end && rest.pauses.is_empty() {
+                    rest.started = rest.started.and(Some(now));
+                }
+            });
+        }
+        self.join(attempt, range);
+    }
+
+    /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have ended otherwise.
+    pub(in crate::dispatch) fn given_up(&mut self, attempt: AttemptId, range: TaskRange) {
+        self.ended(attempt, range, End::GivenUp, 0, 1);
+    }
+
+    /// Records how many of the tasks that just ended have failed, and how many need another round.
+    pub(in crate::dispatch) fn without_value(
+        &mut self,
+        attempt: AttemptId,
+        range: TaskRange,
+        mut failed: u32,
+        mut rounds: u32,
+    ) {
+        self.ran(attempt, range, |stretch| {
+            stretch.failed += core::mem::take(&mut failed);
+            stretch.rounds += core::mem::take(&mut rounds);
+        });
+    }
+
+    /// Records that outcomes of an attempt are committed.
+    pub(in crate::dispatch) fn committed(&mut self, attempt: AttemptId, range: TaskRange) {
+        let now = self.now;
+        self.ran(attempt, range, |stretch| stretch.committed = Some(now));
+    }
+
+    /// Closes an attempt. Its unfinished tasks count as given up.
+    pub(in crate::dispatch) fn close(&mut self, attempt: AttemptId) {
+        self.given_up(attempt, TaskRange::new(0, u32::MAX));
+        let Some((live, observed)) = self.live.remove(&attempt).zip(self.observed.as_mut()) else {
+            return;
+        };
+        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        record.spans(&live, observed);
+        live.numbers.iter().for_each(|number| record.drop_overdue(*number));
+    }
+
+    /// Copies the stretches of a job's open attempts.
+    pub(super) fn open_spans(&self, job: JobId, into: &mut Observed) {
+        let Some(record) = self.jobs.get(&job) else { return };
+        self.live.values().filter(|live| live.job == job).for_each(|live| record.spans(live, into));
+    }
+
+    /// Passes an event of a job to the history, if there is one.
+    pub(in crate::dispatch) fn event(&mut self, job: JobId, event: impl FnOnce() -> Event) {
+        if let Some(observed) = &mut self.observed {
+            observed.event(job, self.now, event());
+        }
+    }
+
+    /// The open attempts that have stretches.
+    pub(in crate::dispatch) fn live(&self) -> impl Iterator<Item = &AttemptId> {
+        self.live.keys()
+    }
+
+    /// Whether the counters match the contents.
+    pub(in crate::dispatch) fn is_counted_right(&self) -> bool {
+        let all: usize = self.jobs.values().map(|record| record.stretches.len()).sum();
+        all == self.stretches && self.jobs.values().all(Record::is_counted_right)
+    }
+
+    /// What is recorded of a job.
+    pub(in crate::dispatch) fn of(&self, job: JobId) -> Option<&Record> {
+        self.jobs.get(&job)
+    }
+
+    /// Applies `change` to an attempt's unfinished stretches within `range`, splitting them at its ends.
+    fn each(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
+        let Some(live) = self.live.get_mut(&attempt) else { return };
+        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        let (mut rest, mut moved) = (Vec::new(), 0);
+        for number in &live.numbers {
+            let is_counted = *number >= record.first;
+            let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) else {
+                continue;
+            };
+            let (whole, part) = (stretch.range, stretch.range.intersection(range));
+            if part.is_empty() {
+                continue;
+            }
+            let around =
+                [TaskRange::new(whole.start, part.start), TaskRange::new(part.end, whole.end)];
+            rest.extend(around.into_iter().filter(|one| !one.is_empty()).map(|one| {
+                let edges = stretch.edges.iter().filter(|edge| one.contains(edge.index));
+                let edges = edges.copied().collect();
+                Stretch { range: one, edges, more_edges: 0, ..stretch.clone() }
+            }));
+            stretch.range = part;
+            let edges = stretch.edges.len();
+            stretch.edges.retain(|edge| part.contains(edge.index));
+            moved += if is_counted { edges - stretch.edges.len() } else { 0 };
+            change(stretch);
+        }
+        record.edges -= moved;
+        if !rest.is_empty() {
+            self.stretches += rest.len();
+            live.numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
+            let job = live.job;
+            self.make_room(job);
+        }
+    }
+
+    /// Applies `change` to an attempt's stretches that ran and overlap `range`.
+    fn ran(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
+        let Some(live) = self.live.get(&attempt) else { return };
+        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        for number in &live.numbers {
+            let stretch = record.get_mut(*number).filter(|one| one.end == Some(End::Ran));
+            if let Some(stretch) = stretch.filter(|one| !one.range.intersection(range).is_empty()) {
+                change(stretch);
+            }
+        }
+    }
+
+    /// Merges the stretch of `range`, which has just ended, into the one before it.
+    fn join(&mut self, attempt: AttemptId, range: TaskRange) {
+        let Some(live) = self.live.get_mut(&attempt).filter(|live| live.joins) else { return };
+        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        let (mut this, mut before) = (None, None);
+        for number in &live.numbers {
+            let plain = |one: &&mut Stretch| {
+                one.end == Some(End::Ran) && one.pauses.is_empty() && one.edges.is_empty()
+            };
+            let Some(one) = record.get_mut(*number).filter(plain) else { continue };
+            if one.range == range {
+                this = Some((*number, one.clone()));
+            } else if one.range.end == range.start {
+                before = Some(*number);
+            }
+        }
+        let (Some((number, this)), Some(before)) = (this, before) else { return };
+        if let Some(before) = record.get_mut(before) {
+            before.range.end = range.end;
+            before.started = before.started.min(this.started);
+            before.finished = this.finished;
+            before.run_us += this.run_us;
+        }
+        live.numbers.retain(|other| *other != number);
+        let length = record.stretches.len();
+        record.drop_joined(number);
+        self.stretches -= length - record.stretches.len();
+    }
+
+    /// Removes the ready times of `range`, and returns the latest.
+    fn take_ready(&mut self, batch: BatchId, range: TaskRange) -> Option<Moment> {
+        if self.ready.is_empty() {
+            return None;
+        }
+        // An entry that begins earlier may overlap the range.
+        let before = self.ready.range((batch, 0)..(batch, range.start)).next_back();
+        let reaches = before.filter(|(_, (end, _))| *end > range.start).map(|((_, at), _)| *at);
+        let first = reaches.unwrap_or(range.start);
+        let noted = self.ready.range((batch, first)..(batch, range.end));
+        let noted: SmallVec<[(u32, u32, Moment); 2]> =
+            noted.map(|((_, start), (end, at))| (*start, *end, *at)).collect();
+        for (start, end, at) in &noted {
+            self.ready.remove(&(batch, *start));
+            if *start < range.start {
+                self.ready.insert((batch, *start), (range.start, *at));
+            }
+            if *end > range.end {
+                self.ready.insert((batch, range.end), (*end, *at));
+            }
+        }
+        noted.iter().map(|(_, _, at)| *at).max()
+    }
+
+    /// Drops the ready times of a forgotten batch.
+    pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
+        if !self.ready.is_empty() {
+            self.take_ready(batch, TaskRange::new(0, u32::MAX));
+        }
+    }
+
+    fn push(&mut self, batch: &Batch, stretch: Stretch) -> u64 {
+        let record = self.jobs.entry(batch.job).or_default();
+        record.batches.entry(stretch.batch).or_insert_with(|| RecordedBatch {
+            spec: Arc::clone(&batch.spec),
+            parent: batch.parent(),
+            stretches: 0,
+        });
+        let number = record.push(stretch);
+        self.stretches += 1;
+        number
+    }
+
+    /// Enforces the limits by dropping the job's oldest stretches, and then the oldest jobs.
+    fn make_room(&mut self, job: JobId) {
+        let is_wanted = |attempt| self.observed.is_some() && self.live.contains_key(&attempt);
+        if let Some(record) = self.jobs.get_mut(&job) {
+            let before = record.stretches.len();
+            while record.stretches.len() > STRETCHES_MAX || record.edges > EDGES_MAX {
+                record.drop_first(is_wanted);
+            }
+            self.stretches -= before - record.stretches.len();
+        }
+        let (mut from, mut stay) = (JobId(0), 0);
+        while self.stretches > STRETCHES_IN_ALL_MAX || self.jobs.len() > JOBS_MAX + stay {
+            let Some((&id, oldest)) = self.jobs.range_mut(from..).next() else { return };
+            self.stretches -= oldest.stretches.len();
+            while !oldest.stretches.is_empty() {
+                oldest.drop_first(is_wanted);
+            }
+            match oldest.overdue.is_empty() {
+                true => _ = self.jobs.remove(&id),
+                false => (from, stay) = (JobId(id.0 + 1), stay + 1),
+            }
+        }
+    }
+}
+
+impl Record {
+    /// Number of stretches that were dropped from the front.
+    pub(in crate::dispatch) const fn forgotten(&self) -> u64 {
+        self.first
+    }
+
+    /// The stretches from number `from` on, each with its number.
+    pub(in crate::dispatch) fn from(&self, from: u64) -> impl Iterator<Item = (u64, &Stretch)> {
+        let skipped = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let numbered = (self.first..).zip(&self.stretches).skip(skipped);
+        numbered.filter(|(_, stretch)| !stretch.range.is_empty())
+    }
+
+    /// A batch of these stretches.
+    pub(in crate::dispatch) fn batch(&self, id: BatchId) -> Option<&RecordedBatch> {
+        self.batches.get(&id)
+    }
+
+    fn is_counted_right(&self) -> bool {
+        // This runs after each step, so long records are skipped. They were checked while short.
+        if self.stretches.len() > CHECKED_MAX {
+            return true;
+        }
+        let edges: usize = self.stretches.iter().map(|stretch| stretch.edges.len()).sum();
+        let counted: usize = self.batches.values().map(|entry| entry.stretches).sum();
+        edges == self.edges && counted == self.stretches.len() + self.overdue.len()
+    }
+
+    fn get_mut(&mut self, number: u64) -> Option<&mut Stretch> {
+        match number.checked_sub(self.first) {
+            Some(place) => self.stretches.get_mut(usize::try_from(place).ok()?),
+            None => self.overdue.get_mut(&number),
+        }
+    }
+
+    /// Copies the stretches of an attempt.
+    fn spans(&self, live: &OpenAttempt, into: &mut Observed) {
+        let stretches =
+            live.numbers.iter().filter_map(|number| match number.checked_sub(self.first) {
+                Some(place) => self.stretches.get(usize::try_from(place).ok()?),
+                None => self.overdue.get(number),
+            });
+        for stretch in stretches {
+            if let Some(RecordedBatch { spec, parent, .. }) = self.batches.get(&stretch.batch) {
+                into.span(live.job, stretch.clone(), spec.label(), *parent, live.placement);
+            }
+        }
+    }
+
+    /// Adds a stretch of a batch that is known.
+    fn push(&mut self, stretch: Stretch) -> u64 {
+        if let Some(entry) = self.batches.get_mut(&stretch.batch) {
+            entry.stretches += 1;
+        }
+        self.edges += stretch.edges.len();
+        self.stretches.push_back(stretch);
+        self.first + self.stretches.len() as u64 - 1
+    }
+
+    fn drop_first(&mut self, is_wanted: impl Fn(AttemptId) -> bool) {
+        let Some(oldest) = self.stretches.pop_front() else { return };
+        self.edges -= oldest.edges.len();
+        match !oldest.range.is_empty() && oldest.attempt.is_some_and(|(id, _)| is_wanted(id)) {
+            true => _ = self.overdue.insert(self.first, oldest),
+            false => self.gone(&oldest),
+        }
+        self.first += 1;
+    }
+
+    fn drop_overdue(&mut self, number: u64) {
+        if let Some(gone) = self.overdue.remove(&number) {
+            self.gone(&gone);
+        }
+    }
+
+    /// Drops a stretch that was merged into another. It had no edges.
+    fn drop_joined(&mut self, number: u64) {
+        self.drop_overdue(number);
+        if let Some(stretch) = self.get_mut(number) {
+            stretch.range = TaskRange::default();
+        }
+        while let Some(gone) = self.stretches.pop_back_if(|last| last.range.is_empty()) {
+            self.gone(&gone);
+        }
+    }
+
+    fn gone(&mut self, stretch: &Stretch) {
+        if let Some(entry) = self.batches.get_mut(&stretch.batch) {
+            entry.stretches -= 1;
+            if entry.stretches == 0 {
+                self.batches.remove(&stretch.batch);
+            }
+        }
+    }
+}
+
+/// A stretch with only its submission time and dependencies.
+pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRange) -> Stretch {
+    let links = batch.links().into_iter();
+    let named = links.flat_map(|links| links.dependencies.range(range.start..range.end));
+    let mut all = named.flat_map(|(index, named)| {
+        named.iter().map(|(on, need)| Dependency { index: *index, on: *on, need: *need })
+    });
+    let edges: Vec<Dependency> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
+    let more_edges = all.count();
+    let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
+    let submitted = Moment(batch.opened.after(argument.into()).0.saturating_mul(1000));
+    let more_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
+    Stretch { edges, more_edges, ..Stretch::new(id, range, submitted) }
+}
+
+/// When a stretch's tasks become ready, if their policy delays them.
+fn delayed_until(batch: &Batch, stretch: &Stretch) -> Option<Moment> {
+    let delay_ms = batch.spec.policy.delay_ms?;
+    Some(Moment(stretch.submitted.0.saturating_add(delay_ms.saturating_mul(1000))))
+}
+
+#[cfg(test)]
+mod tests;

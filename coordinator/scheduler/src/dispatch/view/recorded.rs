@@ -1,0 +1,104 @@
+//! Pages of the record, for operators.
+
+use alloc::vec::Vec;
+
+use allhands_common::id::{BatchId, JobId, TaskId};
+use allhands_common::policy::BatchSpec;
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::shown;
+use allhands_common::wire::record::{PAGE_BYTES_MAX, Page, Recorded, Stretch, WAITING_SHOWN_MAX};
+
+use crate::State;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::view::record::{Record, new_stretch};
+use crate::state::Batch;
+
+/// Approximate size of a stretch and its batch in a page, without dependencies and waits.
+const STRETCH_BYTES: usize = 400;
+
+/// Size of a dependency or awaited task in a page.
+const EDGE_BYTES: usize = 32;
+
+impl Dispatcher {
+    /// One page of a job's record, from stretch `from` on. `None` if the job neither exists nor has a record.
+    pub fn record(&self, now: Instant, state: &State, job: JobId, from: u64) -> Option<Page> {
+        let record = self.records.of(job);
+        if record.is_none() && !state.jobs.contains_key(&job) {
+            return None;
+        }
+        let forgotten = record.map_or(0, Record::forgotten);
+        let mut page = Page { job, now: self.timers.moment(now), forgotten, ..Page::default() };
+        let mut bytes = 0;
+        for (number, stretch) in record.into_iter().flat_map(|record| record.from(from)) {
+            bytes += bytes_of(stretch);
+            if bytes > PAGE_BYTES_MAX && !page.stretches.is_empty() {
+                page.next = Some(number);
+                break;
+            }
+            page.stretches.push(stretch.clone());
+        }
+        if page.next.is_none() {
+            (page.waiting, page.more_waiting) = self.waiting(state, job, usize::MAX);
+        }
+        let all = || page.stretches.iter().chain(&page.waiting);
+        let batches: SortedSet<BatchId> = all().map(|stretch| stretch.batch).collect();
+        let workers: SortedSet<_> = all().filter_map(|one| Some(one.attempt?.1)).collect();
+        page.batches = batches
+            .into_iter()
+            .filter_map(|id| {
+                let entry = record.and_then(|record| record.batch(id));
+                entry.map(|entry| recorded(id, &entry.spec, entry.parent)).or_else(|| {
+                    let batch = state.batches.get(&id)?;
+                    Some(recorded(id, &batch.spec, batch.parent()))
+                })
+            })
+            .collect();
+        page.workers = workers.into_iter().map(|id| (id, shown(&state.worker_name(id)))).collect();
+        Some(page)
+    }
+
+    /// A job's unassigned tasks, from at most `batches_max` batches, and the number of stretches that are left out.
+    pub(super) fn waiting(
+        &self,
+        state: &State,
+        job: JobId,
+        batches_max: usize,
+    ) -> (Vec<Stretch>, u64) {
+        let open =
+            state.batches_of(job).filter(|(_, batch)| !batch.over() && batch.spec.policy.record);
+        let batches: SortedMap<(u32, BatchId), &Batch> =
+            open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
+        let (mut waiting, mut more, mut bytes) = (Vec::new(), 0, 0);
+        for ((_, id), batch) in batches {
+            let whole = TaskRange::new(0, batch.tasks);
+            let idle: Vec<TaskRange> = match self.backlog.get(&id) {
+                Some(active) => active.idle(whole).collect(),
+                None => batch.unfinished(whole).iter().collect(),
+            };
+            for range in idle.into_iter().filter(|range| !range.is_empty()) {
+                if waiting.len() >= WAITING_SHOWN_MAX || bytes > PAGE_BYTES_MAX {
+                    more += 1;
+                    continue;
+                }
+                let stretch = new_stretch(id, batch, range);
+                bytes += bytes_of(&stretch);
+                let waits = self.backlog.get(&id).is_some_and(|active| active.waits(range.start));
+                let ready = (!waits).then(|| self.records.ready_at(id, range.start));
+                let ready = ready.map(|at| at.unwrap_or(stretch.submitted));
+                waiting.push(Stretch { ready, ..stretch });
+            }
+        }
+        (waiting, more)
+    }
+}
+
+fn recorded(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> Recorded {
+    Recorded { batch, function: spec.label().into(), parent }
+}
+
+fn bytes_of(stretch: &Stretch) -> usize {
+    let on: usize = stretch.pauses.iter().map(|pause| pause.on.len() + 1).sum();
+    STRETCH_BYTES + EDGE_BYTES * (stretch.edges.len() + on)
+}

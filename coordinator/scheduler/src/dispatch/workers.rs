@@ -1,0 +1,420 @@
+//! The capacity and load of workers. `roster` handles their registration and silence, `losses` their loss.
+
+mod batches;
+mod check;
+pub(super) mod classes;
+mod leaving;
+pub(super) mod losses;
+mod messages;
+mod orders;
+mod pools;
+mod roster;
+mod starts;
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::execution::Awaited;
+use allhands_common::failure::Cause;
+use allhands_common::hashed::HashMap;
+use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
+use allhands_common::program::{Platform, Program, ProgramId};
+use allhands_common::resources::Resources;
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{Order, Registration};
+use smallvec::SmallVec;
+
+use crate::State;
+use classes::Classes;
+use losses::LostWorker;
+
+/// Load of a worker of which every slot is taken.
+pub(super) const ALL_SLOTS: u32 = 1000;
+
+/// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
+pub(super) const PREFILL: u32 = 2;
+
+/// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
+const SHORT_PREFILL: u32 = 32;
+
+/// How long a worker is not given a program that it has refused. Its disk may have room afterwards.
+const REFUSED: Duration = Duration::from_secs(10);
+
+/// Number of earlier boot ids that are remembered per worker.
+const EARLIER_MAX: usize = 8;
+
+/// Why, and until when, a worker is not given a program.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    pub(super) cause: Cause,
+    until: Instant,
+}
+
+/// The workers that have registered. Only this module changes one, so the slot counts and the classes follow each change.
+#[derive(Debug, Default)]
+pub(super) struct Workers {
+    /// Boxed, so that a look-up by id touches only ids.
+    by_id: BTreeMap<WorkerId, Box<Worker>>,
+    classes: Classes,
+    /// Slots of all usable workers.
+    slots: u32,
+    idle_slots: u32,
+    /// Workers on which ranges wait for a start.
+    lenders: SortedSet<WorkerId>,
+    /// Per job, the workers that have run one of its tasks.
+    warm: SortedMap<JobId, BTreeSet<WorkerId>>,
+    /// Whether a worker became usable or unusable in this step.
+    slots_changed: bool,
+    /// Workers that may have orders to be sent at the end of this step.
+    to_flush: Vec<WorkerId>,
+    /// Per batch, the workers that hold something of it.
+    batch_holders: HashMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
+    awaited: Option<SortedSet<WorkerId>>,
+    /// Workers that were lost and have not come back. Only for display.
+    lost: SortedMap<WorkerId, LostWorker>,
+    /// Idle workers whose blobs go to others, so that they can leave.
+    leaving: BTreeSet<WorkerId>,
+    /// What the workers of each pool have, and until when the pool counts.
+    pools: SortedMap<Resources, Instant>,
+}
+
+/// A worker that has registered.
+#[derive(Debug)]
+pub(super) struct Worker {
+    boot: BootId,
+    /// The latest earlier boot ids of its daemon.
+    earlier: Vec<BootId>,
+    pub(super) name: String,
+    pub(super) platform: Platform,
+    /// Its capacity.
+    pub(super) total: Resources,
+    /// The resources that its attempts occupy.
+    pub(super) held: Resources,
+    /// For each job, the slots among `held` whose ranges wait for a start, as of the last heartbeat.
+    lent: SortedMap<JobId, u32>,
+    /// The attempts of those ranges.
+    starting: SortedSet<AttemptId>,
+    /// Number of its attempts that occupy slots and are not short.
+    long: u32,
+    /// Whether it is connected and not given up.
+    pub(super) present: bool,
+    /// Whether it was silent too long. Its attempts were given up, but it is still connected.
+    given_up: bool,
+    /// Whether it takes nothing new.
+    pub(super) draining: bool,
+    last_heard: Instant,
+    /// Number of the last message to it in this registration.
+    sent: u64,
+    /// Number of its last heartbeat.
+    heartbeat: u64,
+    /// The value of `sent` at its last heartbeat.
+    sent_before: u64,
+    /// Batches of which it holds something, and whether it has their shared part.
+    batches: HashMap<BatchId, bool>,
+    pub(super) attempts: BTreeSet<AttemptId>,
+    /// Programs that it has refused.
+    pub(super) refused: SortedMap<ProgramId, Refusal>,
+    /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
+    given: SortedMap<Awaited, u64>,
+    /// Orders that are not sent yet.
+    orders: Vec<Order>,
+    /// Indices in `orders` at which a new message begins because the previous one is full.
+    cuts: Vec<usize>,
+    /// Weighted size of the last of these messages, see [`Workers::order_sized`].
+    bundle_bytes: usize,
+    /// Whether it is listed in `Workers::to_flush`.
+    to_flush: bool,
+    /// When non-urgent orders are sent at the latest.
+    orders_due: Option<Instant>,
+}
+
+impl Worker {
+    /// Whether it may be assigned work.
+    pub(super) const fn usable(&self) -> bool {
+        self.present && !self.draining
+    }
+
+    /// Whether it can ever hold a task of this kind.
+    pub(super) fn suits(&self, need: &Resources, program: &Program) -> bool {
+        need.fits(&self.total)
+            && !self.refused.contains_key(&program.id)
+            && program.platform.obstacle(&self.platform).is_none()
+    }
+
+    /// Slots occupied, in thousandths of those there are.
+    fn load(&self) -> u32 {
+        let (held, total) = (u64::from(self.held.cpus), u64::from(self.total.cpus.max(1)));
+        u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
+    }
+
+    /// The load at which a worker takes no more short, or no more long ranges.
+    pub(super) const fn full_load(short: bool) -> u32 {
+        ALL_SLOTS * if short { SHORT_PREFILL } else { PREFILL }
+    }
+
+    /// Slots in which it could start a task at once.
+    const fn idle_slots(&self) -> u32 {
+        if self.usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
+    }
+
+    /// Whether it can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has
+    /// a long one. With a `job`, the slots that others lend to it count as free.
+    pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
+        let queues = short && self.long < self.total.cpus;
+        self.has_room_in(need, job, if queues { SHORT_PREFILL } else { PREFILL })
+    }
+
+    /// Whether `need` fits, with the slots multiplied by `times`. Other resources are not multiplied, because a blocked task
+    /// keeps them.
+    pub(super) fn has_room_in(&self, need: &Resources, job: Option<JobId>, times: u32) -> bool {
+        let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
+        let slots = u64::from(times) * u64::from(self.total.cpus);
+        fits(self.slots_held(job).into(), need.cpus.into(), slots)
+            && fits(self.held.memory_bytes, need.memory_bytes, self.total.memory_bytes)
+            && self.has_custom(need)
+    }
+
+    /// Whether there is enough of each custom resource beside what it holds.
+    pub(super) fn has_custom(&self, need: &Resources) -> bool {
+        need.custom.iter().all(|(name, need)| {
+            let of = |all: &Resources| u64::from(all.custom.get(name).copied().unwrap_or(0));
+            *need == 0 || of(&self.held) + u64::from(*need) <= of(&self.total)
+        })
+    }
+
+    /// Whether a task of `need` could start here at once.
+    pub(super) fn is_idle_for(&self, need: &Resources, job: Option<JobId>) -> bool {
+        self.has_room_in(need, job, 1)
+    }
+}
+
+impl Workers {
+    /// The workers of a new leader: none yet, and it waits for those of the roster.
+    pub(super) fn awaiting(state: &State) -> Self {
+        Self { awaited: Some(state.workers.keys().copied().collect()), ..Self::default() }
+    }
+
+    pub(super) fn get(&self, id: &WorkerId) -> Option<&Worker> {
+        self.by_id.get(id).map(Box::as_ref)
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&WorkerId, &Worker)> {
+        self.by_id.iter().map(|(id, worker)| (id, &**worker))
+    }
+
+    pub(super) fn values(&self) -> impl ExactSizeIterator<Item = &Worker> {
+        self.by_id.values().map(Box::as_ref)
+    }
+
+    pub(super) fn is_present(&self, id: WorkerId) -> bool {
+        self.get(&id).is_some_and(|worker| worker.present)
+    }
+
+    /// See [`Worker::has_room`].
+    pub(super) fn has_room(&self, id: WorkerId, need: &Resources, job: JobId, short: bool) -> bool {
+        self.get(&id).is_some_and(|worker| worker.has_room(need, Some(job), short))
+    }
+
+    /// Whether some usable worker can hold a task of this kind.
+    pub(super) fn any_suits(&self, need: &Resources, program: &Program) -> bool {
+        self.values().any(|worker| worker.usable() && worker.suits(need, program))
+    }
+
+    /// Slots of all usable workers.
+    pub(super) const fn slots(&self) -> u32 {
+        self.slots
+    }
+
+    pub(super) const fn idle_slots(&self) -> u32 {
+        self.idle_slots
+    }
+
+    /// Whether a worker became usable or unusable since the last call.
+    pub(super) fn take_slots_changed(&mut self) -> bool {
+        core::mem::take(&mut self.slots_changed)
+    }
+
+    /// Whether a new leader still waits for workers to say what they hold.
+    pub(super) const fn is_resuming(&self) -> bool {
+        self.awaited.is_some()
+    }
+
+    /// For how many workers it waits, if it does.
+    pub(super) fn awaited(&self) -> Option<usize> {
+        self.awaited.as_ref().map(SortedSet::len)
+    }
+
+    pub(super) fn add_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.attempts.insert(attempt);
+        }
+    }
+
+    pub(super) fn remove_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.attempts.remove(&attempt);
+        }
+    }
+
+    /// Adds a new attempt that occupies `need`.
+    pub(super) fn assign(
+        &mut self,
+        id: WorkerId,
+        attempt: AttemptId,
+        need: &Resources,
+        short: bool,
+    ) {
+        self.change(id, |worker| {
+            worker.held.add(need);
+            worker.long += u32::from(!short);
+            worker.attempts.insert(attempt);
+        });
+    }
+
+    /// Changes what an attempt holds from `before` to `after`, and the number of long attempts by `long`.
+    pub(super) fn rehold(
+        &mut self,
+        id: WorkerId,
+        before: &Resources,
+        after: &Resources,
+        long: i32,
+    ) {
+        self.change(id, |worker| {
+            worker.held.subtract(before);
+            worker.held.add(after);
+            worker.long = worker.long.strict_add_signed(long);
+        });
+    }
+
+    /// The boot ids of a worker's daemon before `boot`, and whether `boot` is another than the last.
+    fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
+        let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
+        let (mut earlier, has_restarted) = (worker.earlier.clone(), worker.boot != boot);
+        if has_restarted {
+            if earlier.len() == EARLIER_MAX {
+                earlier.remove(0);
+            }
+            earlier.push(worker.boot);
+        }
+        (earlier, has_restarted)
+    }
+
+    pub(super) fn is_usable(&self, worker: WorkerId) -> bool {
+        self.get(&worker).is_some_and(|worker_state| worker_state.usable())
+    }
+
+    pub(super) fn is_draining(&self, worker: WorkerId) -> bool {
+        self.get(&worker).is_some_and(|worker_state| worker_state.present && worker_state.draining)
+    }
+
+    /// Replaces what is known of a worker, but for its attempts.
+    fn register(&mut self, now: Instant, new: &Registration, earlier: Vec<BootId>) {
+        let id = new.worker;
+        // A worker that has lost its directory comes back with a new id and the same name.
+        self.lost.retain(|worker, lost| *worker != id && lost.name != new.name);
+        let (held, long, attempts) = match self.get(&id) {
+            Some(worker) => (worker.held.clone(), worker.long, worker.attempts.clone()),
+            None => (Resources::cpus(0), 0, BTreeSet::new()),
+        };
+        self.change(id, |worker| worker.present = false);
+        self.delist_holder(id);
+        self.forget_starting(id);
+        self.leaving.remove(&id);
+        self.by_id.insert(
+            id,
+            Box::new(Worker {
+                boot: new.boot,
+                earlier,
+                name: new.name.clone(),
+                platform: new.platform.clone(),
+                total: new.resources.clone(),
+                held,
+                lent: SortedMap::new(),
+                starting: SortedSet::new(),
+                long,
+                present: false,
+                given_up: false,
+                draining: new.draining,
+                last_heard: now,
+                sent: 0,
+                heartbeat: 0,
+                sent_before: 0,
+                batches: HashMap::default(),
+                attempts,
+                refused: SortedMap::new(),
+                given: SortedMap::new(),
+                orders: Vec::new(),
+                cuts: Vec::new(),
+                bundle_bytes: 0,
+                to_flush: self.to_flush.contains(&id),
+                orders_due: None,
+            }),
+        );
+        self.change(id, |worker| worker.present = true);
+    }
+
+    /// Changes a worker, and updates the slot counts and its entries in the classes.
+    fn change(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+        let Some(worker) = self.by_id.get_mut(&id) else { return };
+        let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
+        self.idle_slots -= worker.idle_slots();
+        change(worker);
+        self.idle_slots += worker.idle_slots();
+        self.slots_changed |= was != worker.usable();
+        match (was, worker.usable()) {
+            (true, true) => self.classes.reload(id, old, worker.load()),
+            (true, false) => {
+                self.slots -= slots;
+                self.classes.delist(id, old);
+            }
+            (false, true) => {
+                self.slots += worker.total.cpus;
+                self.classes.enlist(id, worker);
+            }
+            (false, false) => {}
+        }
+    }
+
+    /// Changes which tasks a worker can run, and recomputes its classes.
+    fn change_ability(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+        let Some(worker) = self.get(&id) else { return };
+        let present = worker.present;
+        self.change(id, |worker| worker.present = false);
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            change(worker);
+        }
+        self.change(id, |worker| worker.present = present);
+    }
+
+    /// Stops giving a program to a worker for a while.
+    pub(super) fn note_refusal(
+        &mut self,
+        now: Instant,
+        id: WorkerId,
+        program: ProgramId,
+        cause: Cause,
+    ) {
+        let refusal = Refusal { cause, until: now + REFUSED };
+        self.change_ability(id, |worker| _ = worker.refused.insert(program, refusal));
+    }
+
+    /// Lets a new job try a refused program. All Python programs of one interpreter are the same to the cluster.
+    pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
+        let refusing = self.iter().filter(|(_, worker)| worker.refused.contains_key(&program));
+        for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.change_ability(id, |worker| _ = worker.refused.remove(&program));
+        }
+    }
+
+    fn forget_refusals(&mut self, now: Instant, id: WorkerId) {
+        let over = |refusal: &Refusal| refusal.until <= now;
+        if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
+            self.change_ability(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
+        }
+    }
+}

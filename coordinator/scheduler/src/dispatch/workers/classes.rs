@@ -1,0 +1,133 @@
+//! Classes: workers indexed by what they can run, and by load. A *class* is a program with the resources that its tasks need.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+use allhands_common::id::WorkerId;
+use allhands_common::policy::Policy;
+use allhands_common::program::{Program, ProgramId};
+use allhands_common::resources::Resources;
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+
+use super::{Worker, Workers};
+use crate::state::Job;
+
+/// What a batch needs of a worker, interned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::dispatch) struct ClassId(u32);
+
+/// What the tasks of a class need, and which workers can ever hold one.
+#[derive(Debug)]
+pub(in crate::dispatch) struct Class {
+    pub(in crate::dispatch) need: Resources,
+    pub(in crate::dispatch) program: Program,
+    /// Suitable workers with their loads, least loaded first.
+    pub(in crate::dispatch) able: BTreeSet<(u32, WorkerId)>,
+    unable_since: Option<Instant>,
+}
+
+impl Class {
+    /// Workers that can hold a task and have less than this load, least loaded first.
+    pub(in crate::dispatch) fn below(&self, load: u32) -> impl Iterator<Item = WorkerId> + '_ {
+        self.able.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
+    }
+}
+
+/// All classes of the programs that jobs run.
+#[derive(Debug, Default)]
+pub(super) struct Classes {
+    pub(super) by_id: SortedMap<ClassId, Class>,
+    by_need: SortedMap<(ProgramId, Resources), ClassId>,
+    next: u32,
+}
+
+impl Classes {
+    /// Adds a worker to the classes that it suits.
+    pub(super) fn enlist(&mut self, id: WorkerId, worker: &Worker) {
+        for class in self.by_id.values_mut() {
+            if worker.suits(&class.need, &class.program) {
+                class.able.insert((worker.load(), id));
+            }
+        }
+    }
+
+    /// Removes a worker from all classes.
+    pub(super) fn delist(&mut self, worker: WorkerId, load: u32) {
+        for class in self.by_id.values_mut() {
+            class.able.remove(&(load, worker));
+        }
+    }
+
+    /// Updates a worker's load in all classes.
+    pub(super) fn reload(&mut self, worker: WorkerId, old: u32, new: u32) {
+        if old == new {
+            return;
+        }
+        for class in self.by_id.values_mut() {
+            if class.able.remove(&(old, worker)) {
+                class.able.insert((new, worker));
+            }
+        }
+    }
+}
+
+impl Workers {
+    /// The class of a batch's tasks. A new one gets every suitable worker.
+    pub(in crate::dispatch) fn class_of(&mut self, job: &Job, policy: &Policy) -> ClassId {
+        let (program, need) = (&job.program, &policy.resources);
+        if let Some(id) = self.known_class(program, need) {
+            return id;
+        }
+        let mut class = Class {
+            need: need.clone(),
+            program: program.clone(),
+            able: BTreeSet::new(),
+            unable_since: None,
+        };
+        let able =
+            self.by_id.iter().filter(|(_, worker)| worker.usable() && worker.suits(need, program));
+        class.able.extend(able.map(|(id, worker)| (worker.load(), *id)));
+        let id = ClassId(self.classes.next);
+        self.classes.next += 1;
+        self.classes.by_need.insert((program.id, need.clone()), id);
+        self.classes.by_id.insert(id, class);
+        id
+    }
+
+    pub(in crate::dispatch) fn class(&self, id: ClassId) -> Option<&Class> {
+        self.classes.by_id.get(&id)
+    }
+
+    pub(in crate::dispatch) fn classes(&self) -> impl Iterator<Item = (&ClassId, &Class)> {
+        self.classes.by_id.iter()
+    }
+
+    /// Since when tasks of a class have been queued that no present worker can run.
+    pub(in crate::dispatch) fn unable_since(
+        &mut self,
+        id: ClassId,
+    ) -> Option<&mut Option<Instant>> {
+        Some(&mut self.classes.by_id.get_mut(&id)?.unable_since)
+    }
+
+    /// The class of `need` and `program`, if it exists.
+    pub(in crate::dispatch) fn known_class(
+        &self,
+        program: &Program,
+        need: &Resources,
+    ) -> Option<ClassId> {
+        self.classes.by_need.get(&(program.id, need.clone())).copied()
+    }
+
+    /// Forgets the classes of programs that no job runs any more.
+    pub(in crate::dispatch) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
+        let gone: Vec<(ProgramId, Resources)> =
+            self.classes.by_need.keys().filter(|(program, _)| !used(program)).cloned().collect();
+        for key in gone {
+            if let Some(id) = self.classes.by_need.remove(&key) {
+                self.classes.by_id.remove(&id);
+            }
+        }
+    }
+}

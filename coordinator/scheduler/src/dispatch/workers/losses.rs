@@ -1,0 +1,203 @@
+//! Workers that are lost, and what becomes of the work that they held.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, WorkerId};
+use allhands_common::limit::SYSTEM_RETRIES;
+use allhands_common::range::TaskRange;
+use allhands_common::resources::Resources;
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::Loss;
+use allhands_common::wire::worker::Held;
+
+use super::Workers;
+use crate::dispatch::attempts::UNSENT;
+use crate::dispatch::attempts::report::Origin;
+use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::{Dispatcher, Timer};
+use crate::{Action, Charge, Command, State};
+
+/// Number of lost workers that are remembered for display.
+const LOST_MAX: usize = 256;
+
+/// A worker that was lost and has not come back, for display.
+#[derive(Debug)]
+pub(in crate::dispatch) struct LostWorker {
+    pub(in crate::dispatch) name: String,
+    pub(in crate::dispatch) resources: Resources,
+    pub(in crate::dispatch) at: Instant,
+    /// Whether it was still connected.
+    pub(in crate::dispatch) silent: bool,
+}
+
+impl LostWorker {
+    pub(in crate::dispatch) fn view(&self, now: Instant) -> Loss {
+        let ago_ms = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
+        Loss { ago_ms, silent: self.silent }
+    }
+}
+
+impl Workers {
+    pub(super) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
+        self.lost.insert(id, lost);
+        if self.lost.len() > LOST_MAX {
+            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
+            oldest.and_then(|id| self.lost.remove(&id));
+        }
+    }
+
+    /// Workers that were lost and have not come back.
+    pub(in crate::dispatch) const fn lost(&self) -> &SortedMap<WorkerId, LostWorker> {
+        &self.lost
+    }
+}
+
+impl Dispatcher {
+    /// How a worker was lost, if it was and has not come back.
+    pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
+        Some(self.workers.lost().get(&id)?.view(now))
+    }
+
+    /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
+    pub(super) fn lose_worker(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        out: &mut Vec<Action>,
+    ) {
+        self.blobs.note_peer_lost(now);
+        let connected = self.workers.is_present(id);
+        // A draining worker was told to leave, so it is not shown as lost.
+        if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
+            let (name, resources) = (worker.name.clone(), worker.total.clone());
+            self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
+        }
+        self.workers.change(id, |worker| worker.present = false);
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
+        worker.given_up = true;
+        worker.drop_orders();
+        worker.given.clear();
+        worker.batches.values_mut().for_each(|is_sent| *is_sent = false);
+        out.push(Action::Propose(Command::LeaveWorker { worker: id }));
+        let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
+        self.records.note_worker_lost(&self.attempts, id, &attempts);
+        for attempt in attempts {
+            self.attempt_handler(now, state).lose_attempt(attempt, out);
+        }
+        self.graph.forget_watches(id);
+        self.workers.forget_starting(id);
+        self.blob_handler().keepers_changed(id);
+        if !connected {
+            self.forget_worker(id);
+        }
+        self.clients.announce_slots(self.workers.slots(), out);
+    }
+
+    fn forget_worker(&mut self, id: WorkerId) {
+        self.workers.forget_starting(id);
+        self.workers.delist_holder(id);
+        self.workers.by_id.remove(&id);
+        self.blobs.forget_worker(id);
+    }
+
+    /// Handles a worker's disconnection.
+    pub(in crate::dispatch) fn worker_gone(&mut self, id: WorkerId) {
+        self.blobs.forget_wants(id);
+        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
+            self.forget_worker(id);
+        }
+        self.workers.change(id, |worker| worker.present = false);
+        self.blob_handler().keeper_is_away(id);
+    }
+
+    /// Restores a worker that was given up and has reappeared on its old connection.
+    pub(super) fn take_back(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        held: &[Held],
+        out: &mut Vec<Action>,
+    ) {
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
+        self.workers.lost.remove(&id);
+        worker.given_up = false;
+        out.push(Action::Propose(Command::JoinWorker {
+            worker: id,
+            boot: worker.boot,
+            name: worker.name.clone(),
+            resources: worker.total.clone(),
+        }));
+        self.workers.change(id, |worker| worker.present = true);
+        self.workers.orders_due(id);
+        self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
+        // It has already reported the outcomes that it owes, and will not repeat them.
+        let open: Vec<Held> =
+            held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
+        self.attempt_handler(now, state).adopt(id, &open);
+        self.blob_handler().store_is_back(id, out);
+        self.clients.announce_slots(self.workers.slots(), out);
+    }
+}
+
+impl AttemptHandler<'_> {
+    /// Gives up an attempt. Outcomes that it has already reported are still committed.
+    fn lose_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
+        let Some(attempt) = self.attempts.get(&id) else { return };
+        let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
+        let unsent = attempt.sent == UNSENT;
+        let blocked = attempt.blocked.clone();
+        let mut open: Vec<TaskRange> = blocked.iter().collect();
+        for range in attempt.open.iter() {
+            open.extend(blocked.gaps(range));
+        }
+        let owed: Vec<TaskRange> = attempt.owed.iter().collect();
+        for range in open.iter().chain(&owed) {
+            self.withdraw(id, *range, false);
+        }
+        self.workers.remove_attempt(origin.worker, id);
+        let Some(batch) = self.state.batches.get(&origin.batch).filter(|b| b.stopped().is_none())
+        else {
+            return;
+        };
+        if unsent {
+            open.iter().for_each(|range| self.put_back_unstarted(origin, *range, out));
+            return;
+        }
+        if !batch.spec.policy.idempotent {
+            for range in open.iter().chain(&owed) {
+                self.fail(origin, *range, Cause::Abandoned, out);
+            }
+            return;
+        }
+        if crate::planted("lost_worker_not_requeued") {
+            return;
+        }
+        // Blocked tasks were not running, so they are not charged.
+        let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
+            open.iter().partition(|range| blocked.covers(**range));
+        blocked.iter().for_each(|range| self.task_handler().put_back(origin.batch, *range));
+        let mut rest = open.iter();
+        // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
+        if let Some(first) = rest.next() {
+            self.charge_loss(origin, first.start, out);
+            self.task_handler().put_back(origin.batch, TaskRange::new(first.start + 1, first.end));
+        }
+        rest.chain(&owed).for_each(|range| self.task_handler().put_back(origin.batch, *range));
+    }
+
+    fn charge_loss(&mut self, origin: Origin, index: u32, out: &mut Vec<Action>) {
+        let batch_state = self.state.batches.get(&origin.batch);
+        let losses = batch_state.map_or(0, |batch| batch.exception(index).losses);
+        if losses + 1 > SYSTEM_RETRIES {
+            let range = TaskRange::new(index, index + 1);
+            self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);
+        } else {
+            self.charge(origin, index, Charge::Loss, 0, out);
+        }
+    }
+}

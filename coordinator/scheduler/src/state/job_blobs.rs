@@ -1,0 +1,196 @@
+//! Blobs that a detached job needs: the inputs of its calls, its long results, and arrays that results hold handles on.
+//!
+//! No program keeps these blobs, so workers do. The list is in the replicated state because a new leader must know it. Inputs
+//! are needed as long as calls can still run, and results as long as their batch exists.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::{BatchId, BlobId, JobId, SessionId};
+use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
+use allhands_common::names::blobs_of;
+use allhands_common::range::RangeSet;
+use allhands_common::segment::{ARITY_MAX, Segment};
+use allhands_common::sorted::SortedMap;
+use allhands_common::wire::client::PersistRequest;
+use serde::{Deserialize, Serialize};
+
+use super::{Job, State};
+use crate::Effect;
+
+/// The blobs that workers keep for a job.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct JobBlobs {
+    blobs: BTreeMap<BlobId, JobBlob>,
+    /// The blobs that each batch's outcomes refer to, sorted.
+    outcomes: BTreeMap<BatchId, Vec<BlobId>>,
+}
+
+/// A blob that a job needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct JobBlob {
+    /// Its length.
+    pub bytes: u64,
+    /// The replicas that the client asked for when it persisted the blob. 0 if it did not.
+    given: u8,
+    /// The number of batches with an outcome that refers to it.
+    batches: u32,
+}
+
+impl JobBlob {
+    /// How many workers are to keep it.
+    pub fn replicas(&self) -> u8 {
+        self.given.max(if self.batches > 0 { JOB_REPLICAS } else { 0 })
+    }
+
+    const fn is_unneeded(&self) -> bool {
+        self.given == 0 && self.batches == 0
+    }
+}
+
+impl JobBlobs {
+    pub fn iter(&self) -> impl Iterator<Item = (&BlobId, &JobBlob)> {
+        self.blobs.iter()
+    }
+
+    pub fn get(&self, blob: &BlobId) -> Option<&JobBlob> {
+        self.blobs.get(blob)
+    }
+
+    /// Finds or creates a blob's entry. Returns `None` if the job has too many blobs.
+    fn enter(&mut self, blob: BlobRef) -> Option<&mut JobBlob> {
+        let has_room = self.blobs.len() < JOB_BLOBS_MAX || self.blobs.contains_key(&blob.id);
+        let new = JobBlob { bytes: blob.bytes, ..JobBlob::default() };
+        has_room.then(|| self.blobs.entry(blob.id).or_insert(new))
+    }
+
+    /// Records that an outcome of `batch` refers to a blob. Returns whether the reference is new and there was room for it.
+    fn name(&mut self, batch: BatchId, blob: BlobRef) -> bool {
+        let named = self.outcomes.entry(batch).or_default();
+        let Err(place) = named.binary_search(&blob.id) else { return false };
+        let has_room = self.enter(blob).map(|needed| needed.batches += 1).is_some();
+        if has_room {
+            self.outcomes.entry(batch).or_default().insert(place, blob.id);
+        } else if self.outcomes.get(&batch).is_some_and(Vec::is_empty) {
+            self.outcomes.remove(&batch);
+        }
+        has_room
+    }
+
+    /// Drops the references of a batch's outcomes. Returns the affected blobs.
+    fn forget(&mut self, batch: &BatchId) -> Vec<BlobId> {
+        let named = self.outcomes.remove(batch).unwrap_or_default();
+        for blob in &named {
+            let Some(needed) = self.blobs.get_mut(blob) else { continue };
+            needed.batches -= 1;
+            if needed.is_unneeded() {
+                self.blobs.remove(blob);
+            }
+        }
+        named
+    }
+
+    /// Drops the inputs of calls, once no more calls can come. Returns the affected blobs.
+    fn release_inputs(&mut self) -> Vec<BlobId> {
+        let mut given = Vec::new();
+        self.blobs.retain(|blob, needed| {
+            if core::mem::take(&mut needed.given) > 0 {
+                given.push(*blob);
+            }
+            !needed.is_unneeded()
+        });
+        given
+    }
+
+    /// Whether each blob's batch count is right, and every entry is needed.
+    pub(super) fn is_sound(&self) -> bool {
+        let mut counts: SortedMap<BlobId, u32> = SortedMap::new();
+        self.outcomes.values().flatten().for_each(|blob| *counts.entry(*blob).or_default() += 1);
+        let mut all = self.blobs.iter();
+        let sound = all.all(|(blob, needed)| {
+            needed.batches == counts.remove(blob).unwrap_or(0) && !needed.is_unneeded()
+        });
+        sound && counts.is_empty() && self.blobs.len() <= JOB_BLOBS_MAX
+    }
+}
+
+impl State {
+    /// Records inputs that a detached job's client asks workers to keep.
+    pub(super) fn persist(
+        &mut self,
+        session: SessionId,
+        job: JobId,
+        blobs: Vec<PersistRequest>,
+        out: &mut Vec<Effect>,
+    ) {
+        let job_state = self.jobs.get_mut(&job).filter(|job_state| job_state.session == session);
+        let detached = job_state.and_then(|job_state| job_state.detached.as_mut());
+        let Some(detached) = detached.filter(|detached| !detached.was_attached) else { return };
+        for PersistRequest { blob, replicas } in &blobs {
+            if let Some(needed) = detached.blobs.enter(*blob) {
+                needed.given = needed.given.max(*replicas).max(1);
+            }
+        }
+        let blobs = blobs.into_iter().map(|persisted| persisted.blob.id).collect();
+        out.push(Effect::Persisted { session, job, blobs });
+    }
+
+    /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep them.
+    pub(super) fn need_outcomes(
+        &mut self,
+        batch: BatchId,
+        first: u32,
+        accepted: &RangeSet,
+        outcomes: &Segment,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(job) = self.batches.get(&batch).map(|batch_state| batch_state.job) else { return };
+        let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
+        let Some(detached) = detached else { return };
+        let mut blobs = Vec::new();
+        let rows = outcomes.naming().flat_map(|rows| rows.start..rows.end);
+        for row in rows.filter(|row| accepted.contains(first + row)) {
+            let mut strings = [&[][..]; ARITY_MAX];
+            let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
+            for blob in blobs_of(tag, &strings[..arity]).unwrap_or_default() {
+                if detached.blobs.name(batch, blob) {
+                    blobs.push(blob.id);
+                }
+            }
+        }
+        blobs_changed(job, blobs, out);
+    }
+
+    /// Releases the blobs of a forgotten batch's outcomes.
+    pub(super) fn release_outcomes(&mut self, job: JobId, batch: &BatchId, out: &mut Vec<Effect>) {
+        let detached_state =
+            self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
+        let blobs = detached_state.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
+        blobs_changed(job, blobs, out);
+    }
+
+    /// Releases a detached job's inputs, if no batch is open and no client can submit more.
+    pub(super) fn release_inputs_if_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
+        let Some(job_state) = self.jobs.get(&job) else { return };
+        let can_grow = self.is_attached(job_state) && !job_state.was_attached();
+        let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
+        let Some(detached) = detached.filter(|detached| detached.open == 0 && !can_grow) else {
+            return;
+        };
+        blobs_changed(job, detached.blobs.release_inputs(), out);
+    }
+}
+
+/// Releases all blobs of a job that was removed.
+pub(super) fn release_all_blobs(id: JobId, job: &Job, out: &mut Vec<Effect>) {
+    let detached = job.detached.iter();
+    let blobs = detached.flat_map(|detached| detached.blobs.blobs.keys().copied()).collect();
+    blobs_changed(id, blobs, out);
+}
+
+fn blobs_changed(job: JobId, blobs: Vec<BlobId>, out: &mut Vec<Effect>) {
+    if !blobs.is_empty() {
+        out.push(Effect::JobBlobs { job, blobs });
+    }
+}

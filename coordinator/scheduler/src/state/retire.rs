@@ -1,0 +1,154 @@
+//! Removes consumed and abandoned batches, jobs and sessions from the state.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use allhands_common::id::{BatchId, JobId, SessionId, TaskId};
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedSet;
+use allhands_common::wire::client::DONE_WITH_BATCH;
+
+use super::links::Callees;
+use super::{Batch, Job, State};
+use crate::Effect;
+
+/// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until their job ends.
+const CIRCLE_BATCHES_MAX: usize = 64;
+
+impl State {
+    pub(super) fn acknowledge(&mut self, batch: BatchId, segments: u32, out: &mut Vec<Effect>) {
+        let Some(batch_state) = self.batches.get_mut(&batch) else { return };
+        if let Some(progress) = batch_state.progress.as_deref_mut() {
+            let from = progress.acknowledged - progress.dropped;
+            let count = segments.saturating_sub(progress.acknowledged) as usize;
+            let count = count.min(progress.outcomes.len() - from as usize);
+            let read = progress.outcomes.iter().skip(from as usize).take(count);
+            let bytes: u64 = read.map(|outcome| u64::from(outcome.bytes)).sum();
+            progress.unread_bytes -= bytes.min(progress.unread_bytes);
+            progress.acknowledged += count as u32;
+            if !batch_state.kept {
+                for outcome in progress.outcomes.drain(..count).filter(|outcome| outcome.last) {
+                    out.push(Effect::Drop { segment: outcome.segment });
+                }
+                progress.dropped = progress.acknowledged;
+            }
+            out.push(Effect::Acknowledged { batch });
+        }
+        if segments == DONE_WITH_BATCH && batch_state.over() {
+            let job = self.jobs.get(&batch_state.job);
+            // A detached job keeps all outcomes until it expires.
+            if job.is_none_or(|job| job.detached.is_none()) {
+                batch_state.progress_mut().done = true;
+                self.forget_if_done(batch, out);
+            }
+        }
+    }
+
+    /// Forgets a batch that is over, has no reader, and is pinned by nothing but a cycle.
+    pub(super) fn forget_if_done(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
+        if !self.batches.get(&batch).is_some_and(Batch::is_done) {
+            return;
+        }
+        let pins = if crate::planted("pinned_batch_goes") { 0 } else { self.pins_of(batch) };
+        match pins {
+            0 => self.forget(batch, out),
+            _ => self.circle_of(batch).into_iter().for_each(|batch| self.forget(batch, out)),
+        }
+    }
+
+    fn pins_of(&self, batch: BatchId) -> u32 {
+        self.batches.get(&batch).and_then(Batch::links).map_or(0, |links| links.pins)
+    }
+
+    /// The finished, unread batches that only pin each other, if `batch` is among them. For example, a task returns its call,
+    /// and that call returns the task.
+    fn circle_of(&self, batch: BatchId) -> Vec<BatchId> {
+        let holds = |id: &BatchId| {
+            let links = self.batches.get(id).and_then(Batch::links).into_iter();
+            let held = links.flat_map(|links| links.holds.iter().copied());
+            held.filter(|held| self.batches.get(held).is_some_and(Batch::is_done))
+        };
+        // For each batch, the number of pins that come from within the set.
+        let (mut pins, mut open) = (BTreeMap::from([(batch, 0u32)]), alloc::vec![batch]);
+        while let Some(next) = open.pop() {
+            for held in holds(&next) {
+                *pins.entry(held).or_insert_with(|| {
+                    open.push(held);
+                    0
+                }) += 1;
+            }
+            if pins.len() > CIRCLE_BATCHES_MAX {
+                return Vec::new();
+            }
+        }
+        while let Some(named) =
+            pins.iter().find(|(id, pins)| self.pins_of(**id) > **pins).map(|(id, _)| *id)
+        {
+            pins.remove(&named);
+            for held in holds(&named) {
+                pins.entry(held).and_modify(|pins| *pins -= 1);
+            }
+        }
+        if pins.contains_key(&batch) { pins.into_keys().collect() } else { Vec::new() }
+    }
+
+    /// Takes a batch out of the state.
+    pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
+        let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
+        self.unlink(batch, TaskRange::new(0, tasks), Callees::None);
+        self.release_arrays(batch, out);
+        let Some(gone) = self.batches.remove(&batch) else { return };
+        for (index, key) in gone.links().into_iter().flat_map(|links| links.keys.iter()) {
+            if let Some(job) = self.jobs.get_mut(&gone.job)
+                && job.equals.get(key) == Some(&TaskId { batch, index: *index })
+            {
+                job.equals.remove(key);
+            }
+        }
+        // Pins may remain: from another client, or from this client's other batches, which are being removed too.
+        let pins = gone.links().map_or(0, |links| links.pins);
+        if pins > 0 {
+            self.early_pins.insert(batch, pins);
+        }
+        for held in gone.links().into_iter().flat_map(|links| links.holds.iter()) {
+            self.unpin(*held);
+        }
+        for argument in &gone.arguments {
+            out.push(Effect::Drop { segment: argument.segment });
+        }
+        if let Some(progress) = gone.progress() {
+            let outcomes = progress.outcomes.iter().filter(|outcome| outcome.last);
+            for segment in outcomes.map(|outcome| outcome.segment).chain(progress.context) {
+                out.push(Effect::Drop { segment });
+            }
+        }
+        let Batch { job, sequence, call, kept, .. } = gone;
+        if kept {
+            self.release_outcomes(job, &batch, out);
+        }
+        out.push(Effect::BatchForgotten { batch, job, sequence, call });
+    }
+
+    /// Closes a session, and removes its jobs except the detached ones.
+    pub(super) fn close_session(&mut self, session: SessionId, out: &mut Vec<Effect>) {
+        if self.sessions.remove(&session).is_none() {
+            return;
+        }
+        self.leases.remove(&session);
+        self.leave_detached_jobs(session, out);
+        let goes_on =
+            |job: &Job| job.detached.is_some() && !crate::planted("detached_ends_with_its_client");
+        let mine = |job: &JobId| {
+            let job = self.jobs.get(job);
+            job.is_some_and(|job| job.session == session && !goes_on(job))
+        };
+        let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
+        let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
+        let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
+        gone.iter().for_each(|job| self.close_summary(*job, out));
+        batches.into_iter().for_each(|batch| self.forget(batch, out));
+        self.forget_shrunk_of(|job| gone.contains(job), out);
+        self.jobs.retain(|_, job| job.session != session || goes_on(job));
+        out.push(Effect::SessionClosed { session });
+    }
+}

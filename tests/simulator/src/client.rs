@@ -1,0 +1,671 @@
+//! A simulated program. Its half of the protocol is real; its links and its callers are simulated.
+//!
+//! The oracle checks both the leader's messages ([`World::hear`]) and what reaches the callers ([`World::carry_out`]).
+
+mod absence;
+mod attachment;
+mod detached;
+mod keeping;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use allhands_common::end;
+use allhands_common::execution::Awaited;
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{BatchId, ClusterId, JobId, SessionId, TaskId, Term};
+use allhands_common::program::Program;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resources::Resources;
+use allhands_common::segment::Segment;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_protocol::{self as half, Action, Config, Event, Purpose};
+use bytes::Bytes;
+
+use super::Violation;
+use super::climate::{Climate, MS};
+use super::connection::{ConnectionId, End, Message, Peer};
+use super::graph::dependencies;
+use super::oracle::broken;
+use super::rng::Rng;
+use super::workload::{Plan, arguments, needs, program};
+use super::world::{Happening, World};
+use attachment::Attachment;
+use detached::Opens;
+use keeping::{forwards, make_graphs};
+
+/// How long a client waits for a leader: longer than any simulation.
+const PATIENCE: Duration = Duration::from_secs(3600);
+
+/// A client process.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) session: SessionId,
+    pub(crate) owner: String,
+    /// Its half of the protocol. `None` while it waits for the time to attach to a job.
+    half: Option<half::Client>,
+    connection: Option<ConnectionId>,
+    told: Term,
+    /// Its last `Attach` message.
+    greeting: Option<FromClient>,
+    job: Option<JobId>,
+    batches: Vec<Batch>,
+    /// Outcomes that it awaits outside its batches, and whether each task is sure to exist.
+    awaiting: BTreeMap<Awaited, bool>,
+    /// Whether its tasks may name any task, also later ones and those of other clients.
+    pub(crate) wild: bool,
+    /// Set if it opens a detached job.
+    opens: Option<Opens>,
+    /// Set if it attaches to another client's job.
+    attachment: Option<Attachment>,
+    /// When it leaves, after it has all outcomes. It may first check that the state has dropped them.
+    leaves_at: Option<u64>,
+    /// When a leader last heard from it.
+    pub(crate) last_heard: Option<u64>,
+    pub(crate) longest_silence: u64,
+    /// Until this time it neither sends nor receives. Events queue in `waiting`.
+    silent_until: u64,
+    waiting: VecDeque<Event>,
+    /// Whether it has finished or died.
+    pub(crate) left: bool,
+}
+
+/// A client's batch: what the leader has sent, and what the caller has seen.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) id: BatchId,
+    pub(crate) sequence: u32,
+    /// Number of the first batch of its call.
+    call: u32,
+    plan: Rc<Plan>,
+    opened: bool,
+    /// Appends submitted so far. `committed` says whether any task is known to be committed.
+    given: usize,
+    committed: bool,
+    sealed: bool,
+    /// Whether the caller has cancelled the batch.
+    cancelled: bool,
+    unwanted: bool,
+    /// Outcome segments that the leader has sent.
+    pub(crate) received: u32,
+    /// Those of them that are not delivered yet, with their real bytes in place of stubs.
+    heard: VecDeque<Bytes>,
+    done: RangeSet,
+    counted: u32,
+    /// Whether the leader has announced the end.
+    over: bool,
+    /// Outcome segments delivered to the caller.
+    delivered: u32,
+    consumed: u32,
+    /// Whether the caller was told of the end.
+    told: bool,
+    /// Whether a kept batch is released as soon as no further task will name it.
+    drops_early: bool,
+    dropped: bool,
+}
+
+impl Batch {
+    fn of(rng: &mut Rng, climate: &Climate, biggest: &Resources, of: (SessionId, u32)) -> Self {
+        let (session, sequence) = of;
+        Self {
+            id: BatchId::of_session(ClusterId([0; 16]), session, sequence.into()),
+            sequence,
+            call: sequence,
+            plan: Rc::new(Plan::of(rng, climate, biggest)),
+            opened: false,
+            given: 0,
+            committed: false,
+            sealed: false,
+            cancelled: false,
+            unwanted: false,
+            received: 0,
+            heard: VecDeque::new(),
+            done: RangeSet::new(),
+            counted: 0,
+            over: false,
+            delivered: 0,
+            consumed: 0,
+            told: false,
+            drops_early: rng.chance(400),
+            dropped: false,
+        }
+    }
+
+    fn is_kept(&self) -> bool {
+        !self.plan.nodes.is_empty()
+    }
+
+    /// Whether the caller has stopped waiting for the batch.
+    const fn is_finished(&self) -> bool {
+        self.told || self.cancelled
+    }
+
+    /// Its tasks, if others may name them.
+    fn tasks(&self) -> impl Iterator<Item = TaskId> + '_ {
+        let tasks = if self.is_kept() { self.plan.tasks() } else { 0 };
+        (0..tasks).map(|index| TaskId { batch: self.id, index })
+    }
+}
+
+impl Client {
+    pub(crate) fn new(
+        number: usize,
+        rng: &mut Rng,
+        climate: &Climate,
+        biggest: &Resources,
+        others: &[Self],
+        opens: Option<Opens>,
+    ) -> Self {
+        let session = session(rng);
+        let program = program(rng.within(1..3) as u8);
+        let mut batches: Vec<Batch> = (0..rng.within(1..6) as u32)
+            .map(|sequence| Batch::of(rng, climate, biggest, (session, sequence)))
+            .collect();
+        let wild = rng.chance(200) && opens.is_none();
+        if rng.chance(600) {
+            make_graphs(rng, (climate, biggest), &mut batches, others, wild);
+        }
+        // Some batches belong to one call, and share its `n_jobs`.
+        for sequence in 1..batches.len() {
+            let part = rng.chance(250);
+            if part && !batches[sequence].is_kept() && !batches[sequence - 1].is_kept() {
+                let before = &batches[sequence - 1];
+                let (call, n_jobs) = (before.call, before.plan.n_jobs());
+                let batch = &mut batches[sequence];
+                batch.call = call;
+                Rc::make_mut(&mut batch.plan).set_n_jobs(n_jobs);
+            }
+        }
+        let purpose = opens
+            .map_or(Purpose::Own, |opens| Purpose::Detached { retention_ms: opens.retention_ms });
+        let half = Some(half_of(session, program, purpose));
+        Self { half, batches, wild, opens, ..Self::idle(session, number) }
+    }
+
+    /// A client that will attach to another client's job.
+    fn attached(owner: usize, rng: &mut Rng, attachment: Attachment) -> Self {
+        Self { attachment: Some(attachment), ..Self::idle(session(rng), owner) }
+    }
+
+    fn idle(session: SessionId, number: usize) -> Self {
+        Self {
+            session,
+            owner: format!("owner{}", number % 2),
+            half: None,
+            connection: None,
+            told: Term(0),
+            greeting: None,
+            job: None,
+            batches: Vec::new(),
+            awaiting: BTreeMap::new(),
+            wild: false,
+            opens: None,
+            attachment: None,
+            leaves_at: None,
+            last_heard: None,
+            longest_silence: 0,
+            silent_until: 0,
+            waiting: VecDeque::new(),
+            left: false,
+        }
+    }
+
+    fn batch(&mut self, id: BatchId) -> Option<&mut Batch> {
+        self.batches.iter_mut().find(|batch| batch.id == id)
+    }
+
+    /// The batches that callers still wait for.
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = &Batch> {
+        self.batches.iter().filter(|batch| !batch.is_finished())
+    }
+}
+
+fn session(rng: &mut Rng) -> SessionId {
+    let mut session = [0; 16];
+    session[..8].copy_from_slice(&rng.next().to_le_bytes());
+    SessionId(session)
+}
+
+fn half_of(session: SessionId, program: Program, purpose: Purpose) -> half::Client {
+    let config = Config {
+        cluster: ClusterId([0; 16]),
+        session,
+        program,
+        name: "job".into(),
+        purpose,
+        patience: PATIENCE,
+        lease: None,
+        batches_max: half::BATCHES_MAX,
+    };
+    half::Client::new(config, Instant(0))
+}
+
+impl World {
+    fn say(&mut self, number: usize, id: ConnectionId, message: FromClient) {
+        self.trace.say(self.now, format_args!("client {number} says {message:?}"));
+        match &message {
+            // The simulator does not transfer programs.
+            FromClient::Program(_) => return,
+            FromClient::Attach { .. } => self.clients[number].greeting = Some(message.clone()),
+            FromClient::AttachJob { .. } => self.note_asked(number),
+            _ => {}
+        }
+        self.send(id, End::Leader, Message::FromClient(message));
+    }
+
+    /// Feeds events to a client's half of the protocol, and carries out its actions until none are left.
+    fn drive(&mut self, number: usize, mut events: Vec<Event>) -> Result<(), Violation> {
+        while !events.is_empty() {
+            let Some(half) = &mut self.clients[number].half else { return Ok(()) };
+            let mut actions = Vec::new();
+            half.handle(Instant(self.now), events.drain(..), &mut actions);
+            for action in actions {
+                self.carry_out(number, action, &mut events)?;
+                if self.clients[number].left {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Carries out one action of a client. The callers' reactions are added to `events`.
+    fn carry_out(
+        &mut self,
+        number: usize,
+        action: Action,
+        events: &mut Vec<Event>,
+    ) -> Result<(), Violation> {
+        let attaches = self.clients[number].attachment.is_some();
+        match action {
+            Action::Send { peer, message } => self.say(number, ConnectionId(peer.0), message),
+            Action::Deliver { batch, range, segment } if attaches => {
+                self.attached_takes(number, batch, (range, segment), events)?;
+            }
+            Action::Deliver { batch, range, segment } => {
+                self.caller_gets(number, batch, (range, segment), events)?;
+            }
+            Action::End { batch, end } if attaches => self.has_read(number, batch, end, events)?,
+            Action::End { batch, end } => self.call_ends(number, batch, end)?,
+            Action::Dial { job, worker } => self.dial(number, job, &worker),
+            Action::Answer { link, message } => self.answer_worker(link, message),
+            Action::Serve { manifest, bytes, .. } => self.links.serve(&manifest, bytes),
+            Action::StopServing { batch, first } => self.check_unneeded(number, batch, first)?,
+            Action::Given(given) => self.client_is_given(number, given)?,
+            Action::Renamed(session) => self.expired(number, session)?,
+            Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
+            Action::JobOpen(_) => events.push(self.persist()),
+            Action::JobRefused(reason) => self.attach_refused(number, reason),
+            Action::JobSeen(summary) => self.job_seen(number, &summary)?,
+            Action::Committed { batch, tasks } => {
+                if let Some(batch) = self.clients[number].batch(batch) {
+                    batch.committed |= tasks > 0;
+                }
+            }
+            Action::Slots(_)
+            | Action::Workers(_)
+            | Action::Notes(_)
+            | Action::Wanted { .. }
+            | Action::DialRelay { .. }
+            | Action::Holders { .. }
+            | Action::Recalled { .. }
+            | Action::CacheSays { .. }
+            | Action::Lost(_)
+            | Action::ProgramHeld(_)
+            | Action::Placed(_)
+            | Action::Hold { .. }
+            | Action::AskedAnew
+            | Action::NoWorkers
+            | Action::SendProgram { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Lets a client take its next step, and schedules the one after it.
+    pub(crate) fn client_acts(&mut self, number: usize) -> Result<(), Violation> {
+        if self.clients[number].left || self.leaves_job(number)? {
+            return Ok(());
+        }
+        let silent_until = self.clients[number].silent_until;
+        if silent_until > self.now {
+            self.plan(silent_until, Happening::ClientActs(number));
+            return Ok(());
+        }
+        while let Some(event) = self.clients[number].waiting.pop_front() {
+            self.client_takes(number, event)?;
+        }
+        if self.clients[number].left {
+            return Ok(());
+        }
+        match self.clients[number].attachment.is_some() {
+            true => self.attach_on(number)?,
+            false => self.make_calls(number)?,
+        }
+        if !self.clients[number].left && self.clients[number].connection.is_none() {
+            self.seek(number)?;
+        }
+        let at = self.now + self.rng.skewed(MS..250 * MS);
+        self.plan(self.attach_looks_at(number, at), Happening::ClientActs(number));
+        Ok(())
+    }
+
+    /// Connects a client to the leader that it knows of, or else to the newest, if that is alive.
+    fn seek(&mut self, number: usize) -> Result<(), Violation> {
+        let newest = self.leaders.last().map_or(Term(0), |leader| leader.term);
+        let there = |term: Term| term.0 > 0 && self.leaders[term.0 as usize - 1].alive;
+        let client = &mut self.clients[number];
+        if !there(client.told) {
+            client.told = client.told.max(newest);
+        }
+        let term = client.told;
+        if !there(term) || client.half.is_none() {
+            return Ok(());
+        }
+        let id = self.connect(Peer::Client(number), term);
+        self.clients[number].connection = Some(id);
+        self.client_takes(number, Event::LinkUp { peer: half::Peer(id.0), coordinator: None })
+    }
+
+    /// Lets a client's callers submit, consume outcomes and cancel.
+    fn make_calls(&mut self, number: usize) -> Result<(), Violation> {
+        let mut events = vec![Event::Tick];
+        for at in 0..self.clients[number].batches.len() {
+            self.work_on_batch(number, at, &mut events);
+        }
+        self.drop_kept(number, &mut events);
+        self.drive(number, events)?;
+        self.leave_if_done(number)
+    }
+
+    fn work_on_batch(&mut self, number: usize, at: usize, events: &mut Vec<Event>) {
+        let (steps, takes) = (self.rng.within(0..4), self.rng.chance(500));
+        let client = &mut self.clients[number];
+        let mut before = client.batches[..at].iter().filter(|batch| batch.is_kept());
+        let waits = before.any(|batch| batch.given == 0 && !batch.cancelled);
+        let batch = &mut client.batches[at];
+        let id = batch.id;
+        if batch.delivered > batch.consumed && (takes || batch.told) {
+            batch.consumed = batch.delivered;
+            events.push(Event::Consumed { batch: id, segments: batch.consumed });
+        }
+        if batch.is_finished() || batch.plan.at > self.now || batch.is_kept() && waits {
+            return;
+        }
+        let plan = batch.plan.clone();
+        if !std::mem::replace(&mut batch.opened, true) {
+            let owner = client.owner.as_bytes().last().copied().unwrap_or_default();
+            self.oracle.submit(self.now, id, &plan, (client.session, batch.call), owner);
+            events.push(Event::Open {
+                batch: id,
+                sequence: batch.sequence,
+                call: batch.call,
+                spec: plan.spec.clone().into(),
+                context: plan.context.clone(),
+                kept: batch.is_kept(),
+            });
+        }
+        for _ in 0..steps {
+            if let Some(tasks) = plan.appends.get(batch.given).copied() {
+                let first = plan.appends[..batch.given].iter().sum();
+                batch.given += 1;
+                events.push(Event::Append {
+                    batch: id,
+                    tasks,
+                    segment: arguments(id, &plan, first, tasks),
+                    dependencies: dependencies(&plan.nodes, TaskRange::new(first, first + tasks)),
+                    needs: needs(id, first, tasks).map(Box::new),
+                });
+            } else if !std::mem::replace(&mut batch.sealed, true) {
+                events.push(Event::Seal { batch: id });
+            }
+        }
+        if let Some(range) = plan.unwanted
+            && batch.sealed
+            && batch.done.len() >= plan.unwanted_after
+            && !std::mem::replace(&mut batch.unwanted, true)
+        {
+            self.oracle.unwanted(id, range);
+            events.push(Event::CancelTasks { batch: id, range });
+        }
+        // Other tasks name those of a kept batch, so it is cancelled only after a commit.
+        let is_there = !batch.is_kept() || batch.committed;
+        if is_there && plan.cancel_after.is_some_and(|after| batch.done.len() >= after) {
+            batch.cancelled = true;
+            self.oracle.cancels(id);
+            events.push(Event::Cancel { batch: id, reason: "enough".into() });
+        }
+    }
+
+    /// Delivers a message to a client, or queues it while the client is silent.
+    pub(crate) fn client_hears(
+        &mut self,
+        number: usize,
+        id: ConnectionId,
+        message: ToClient,
+    ) -> Result<(), Violation> {
+        self.client_gets(number, Event::Received { peer: half::Peer(id.0), message })
+    }
+
+    pub(crate) fn client_gets(&mut self, number: usize, event: Event) -> Result<(), Violation> {
+        let client = &mut self.clients[number];
+        if client.silent_until > self.now || !client.waiting.is_empty() {
+            client.waiting.push_back(event);
+            return Ok(());
+        }
+        self.client_takes(number, event)
+    }
+
+    fn client_takes(&mut self, number: usize, event: Event) -> Result<(), Violation> {
+        if self.clients[number].left {
+            return Ok(());
+        }
+        if let Event::Received { message, .. } = &event {
+            self.hear(number, message)?;
+        }
+        if !self.clients[number].left {
+            self.drive(number, vec![event])?;
+        }
+        self.attach_answered(number)
+    }
+
+    /// Checks that no task needs the argument segment that begins at `first`.
+    fn check_unneeded(&mut self, number: usize, id: BatchId, first: u32) -> Result<(), Violation> {
+        let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
+        let mut ends = batch.plan.appends.iter().scan(0, |end, tasks| {
+            *end += tasks;
+            Some(*end)
+        });
+        let range = TaskRange::new(first, ends.find(|end| *end > first).unwrap_or(first));
+        match batch.over || batch.is_finished() || batch.done.covers(range) {
+            true => Ok(()),
+            false => {
+                Err(broken("arguments stay until their tasks end", format!("{range} of {id}")))
+            }
+        }
+    }
+
+    /// Checks a leader's message to a client.
+    fn hear(&mut self, number: usize, message: &ToClient) -> Result<(), Violation> {
+        let attaches = self.clients[number].attachment.is_some();
+        match message {
+            ToClient::Attached { batches, .. } => self.check_task_counts(number, batches),
+            ToClient::JobOpened { request, job } => {
+                let previous = self.clients[number].job.replace(*job);
+                match previous.is_none_or(|previous| previous == *job) {
+                    true => Ok(()),
+                    false => {
+                        let what = format!("request {request}: {previous:?}, then {job}");
+                        Err(broken("a request is answered alike", what))
+                    }
+                }
+            }
+            ToClient::Outcomes { batch, sequence, range, segment, .. } if attaches => {
+                self.check_read(number, *batch, *sequence, (*range, &segment.bytes))
+            }
+            ToClient::Outcomes { batch, sequence, range, segment, last } => {
+                let real = self.links.resolve(*range, &segment.bytes)?;
+                self.receive(number, *batch, *sequence, *range, real)?;
+                match last {
+                    true => self.batch_ended(number, *batch, sequence + 1, None),
+                    false => Ok(()),
+                }
+            }
+            ToClient::Ended { batch, segments, rest } if !attaches => {
+                self.batch_ended(number, *batch, *segments, rest.as_ref())
+            }
+            ToClient::JobAttached { job, batches, .. } => {
+                self.check_attachment(number, *job, batches)
+            }
+            ToClient::Refused { request: Some(_), .. } if attaches => Ok(()),
+            ToClient::Refused { reason, .. } => {
+                Err(broken("nothing proper is refused", reason.clone()))
+            }
+            ToClient::SegmentUnreadable { reason, .. } => {
+                Err(broken("everything can be read", reason.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the task counts that a leader reports for a session's batches: appends are taken whole.
+    fn check_task_counts(
+        &mut self,
+        number: usize,
+        counts: &[(BatchId, u32)],
+    ) -> Result<(), Violation> {
+        for (id, tasks) in counts {
+            let Some(batch) = self.clients[number].batch(*id) else { continue };
+            let mut sum = 0;
+            let mut sums = batch.plan.appends.iter().map(|tasks| {
+                sum += tasks;
+                sum
+            });
+            if *tasks != 0 && !sums.any(|sum| sum == *tasks) {
+                let what = format!("batch {} has {tasks} tasks", batch.sequence);
+                return Err(broken("appends are taken whole", what));
+            }
+        }
+        Ok(())
+    }
+
+    fn receive(
+        &mut self,
+        number: usize,
+        id: BatchId,
+        sequence: u32,
+        range: TaskRange,
+        bytes: Bytes,
+    ) -> Result<(), Violation> {
+        let calm = self.climate.is_calm();
+        let wrong = |rule, what: String| Err(broken(rule, format!("batch {id}: {what}")));
+        let Some(batch) = self.clients[number].batch(id) else {
+            return wrong("a client hears of its own batches", String::new());
+        };
+        if batch.over {
+            return wrong("nothing comes after the end", format!("outcomes {sequence}"));
+        }
+        if sequence != batch.received {
+            let what = format!("{sequence} after {} received", batch.received);
+            return wrong("outcomes come once, in order of commit", what);
+        }
+        batch.received += 1;
+        batch.heard.push_back(bytes.clone());
+        let parsed = Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len());
+        let Some(segment) = parsed else {
+            return wrong("outcomes are a segment of their tasks", format!("{range}"));
+        };
+        if batch.done.intersection(range).next().is_some() {
+            return wrong("a task has one outcome", format!("{range} of {:?}", batch.done));
+        }
+        batch.done.insert(range);
+        batch.counted += self.oracle.judge(self.now, id, range, &segment, calm)?;
+        Ok(())
+    }
+
+    fn batch_ended(
+        &mut self,
+        number: usize,
+        id: BatchId,
+        segments: u32,
+        rest: Option<&Failed>,
+    ) -> Result<(), Violation> {
+        let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
+        let wrong = |rule, what: String| Err(broken(rule, format!("batch {id}: {what}")));
+        if batch.over {
+            return wrong("nothing comes after the end", "another end".into());
+        }
+        if batch.received != segments {
+            let what = format!("{} of {segments} segments came", batch.received);
+            return wrong("the end comes after all outcomes", what);
+        }
+        batch.over = true;
+        match rest {
+            None if batch.done.covers(TaskRange::new(0, batch.plan.tasks())) => {}
+            None => return wrong("every task has an outcome", format!("{:?}", batch.done)),
+            Some(rest) => {
+                self.oracle.judge_rest(self.now, id, rest, batch.counted)?;
+                self.stats.count("batches stopped");
+            }
+        }
+        self.stats.count("batches ended");
+        Ok(())
+    }
+
+    /// Delivers outcomes to the caller, which then awaits the tasks that they forward to.
+    fn caller_gets(
+        &mut self,
+        number: usize,
+        id: BatchId,
+        (range, bytes): (TaskRange, Bytes),
+        events: &mut Vec<Event>,
+    ) -> Result<(), Violation> {
+        let client = &mut self.clients[number];
+        let Some(batch) = client.batches.iter_mut().find(|batch| batch.id == id) else {
+            return Err(broken("a caller gets its own outcomes", id.to_string()));
+        };
+        batch.delivered += 1;
+        if batch.is_finished() || batch.delivered > batch.received {
+            let what = format!("{range} of batch {id}");
+            return Err(broken("a caller gets what came, once, and before the end", what));
+        }
+        if batch.heard.pop_front().is_none_or(|heard| heard != bytes) {
+            let what = format!("{range} of batch {id}");
+            return Err(broken("a caller gets the outcomes that were committed", what));
+        }
+        self.stats.add("tasks delivered", range.len().into());
+        if let Ok(segment) = Segment::parse(bytes) {
+            let leads: Vec<_> = forwards(&batch.plan.nodes, range, &segment).collect();
+            if !leads.is_empty() {
+                events.push(Event::Await(leads.iter().map(|(of, _)| *of).collect()));
+                client.awaiting.extend(leads);
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells a caller that its batch has ended.
+    fn call_ends(&mut self, number: usize, id: BatchId, end: end::End) -> Result<(), Violation> {
+        let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
+        let rest = match end {
+            end::End::Complete { rest } => rest,
+            end::End::Expired => return Ok(()),
+            _ => return Err(broken("nothing proper is refused", format!("batch {id}: {end:?}"))),
+        };
+        let is_late = matches!(rest, Some(Failed { cause: Cause::DeadlinePassed { .. }, .. }));
+        if !batch.over && is_late {
+            // The deadline passed without a leader. The client cancels the batch at the next one.
+            batch.cancelled = true;
+            self.oracle.cancels(id);
+            self.stats.count("deadlines that passed without a leader");
+        } else if !batch.over || batch.told || batch.delivered != batch.received {
+            let what = format!("{} of {} segments of {id}", batch.delivered, batch.received);
+            return Err(broken("a caller is told of the end once, after all outcomes", what));
+        }
+        if let Some(batch) = self.clients[number].batch(id) {
+            batch.told = true;
+        }
+        Ok(())
+    }
+}

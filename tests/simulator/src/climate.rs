@@ -1,0 +1,97 @@
+//! Fault rates, drawn from the seed. Chances are per mille.
+
+use super::rng::Rng;
+
+/// A millisecond, in the simulator's unit of time: microseconds.
+pub(crate) const MS: u64 = 1_000;
+pub(crate) const SECOND: u64 = 1_000_000;
+
+/// The faults and delays of one seed.
+#[derive(Debug, Clone)]
+pub(crate) struct Climate {
+    /// When faults end and the liveness phase begins.
+    pub(crate) faults_end: u64,
+    /// Longest delay of a message.
+    pub(crate) delay_max: u64,
+    /// Longest time from proposal to commit.
+    pub(crate) commit_max: u64,
+    /// Chance that a numbered message on a worker's connection is lost. Likewise `repeat` and `overtake`.
+    pub(crate) lose: u32,
+    pub(crate) repeat: u32,
+    pub(crate) overtake: u32,
+    /// Mean time between two faults of each kind; 0 = there are none.
+    pub(crate) every: [u64; FAULTS.len()],
+    /// Chance that an executor dies before it is ready.
+    pub(crate) false_start: u32,
+    /// Chance that tasks of a batch misbehave at all.
+    pub(crate) bad_tasks: u32,
+}
+
+/// What can go wrong besides messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// A worker's process is killed and comes back later with a new boot id.
+    WorkerCrash,
+    /// A worker's process is paused for a while; its executors go on.
+    WorkerPause,
+    /// A worker's connection breaks; each side notices after its own delay.
+    WorkerCut,
+    /// A worker is told to stop; another comes in its place.
+    WorkerDrain,
+    /// Another coordinator becomes leader, with proposals in flight.
+    LeaderChange,
+    /// A client's connection breaks.
+    ClientCut,
+    /// A client is silent for a while, often beyond its lease, or for ever.
+    ClientLeave,
+    /// A follower installs a snapshot of the newest replica.
+    Snapshot,
+}
+
+pub(crate) const FAULTS: [Fault; 8] = [
+    Fault::WorkerCrash,
+    Fault::WorkerPause,
+    Fault::WorkerCut,
+    Fault::WorkerDrain,
+    Fault::LeaderChange,
+    Fault::ClientCut,
+    Fault::ClientLeave,
+    Fault::Snapshot,
+];
+
+impl Climate {
+    pub(crate) fn of(rng: &mut Rng) -> Self {
+        // A quarter of the seeds are calm. They check the rules that hold only without faults.
+        let calm = rng.chance(250);
+        let noisy = !calm && rng.chance(500);
+        let mut every = [0; FAULTS.len()];
+        for (fault, every) in FAULTS.iter().zip(&mut every) {
+            let harmless = matches!(fault, Fault::Snapshot | Fault::ClientCut);
+            if (harmless || !calm) && rng.chance(400) {
+                *every = rng.skewed(300 * MS..8 * SECOND);
+            }
+        }
+        Self {
+            faults_end: rng.within(3 * SECOND..12 * SECOND),
+            delay_max: rng.pick(&[MS, 5 * MS, 50 * MS, 200 * MS]),
+            commit_max: rng.pick(&[MS, 5 * MS, 30 * MS, 150 * MS]),
+            lose: if noisy { rng.within(0..100) as u32 } else { 0 },
+            repeat: if noisy { rng.within(0..100) as u32 } else { 0 },
+            overtake: if noisy { rng.within(0..100) as u32 } else { 0 },
+            every,
+            false_start: if calm { 0 } else { rng.pick(&[0, 0, 20, 100]) },
+            bad_tasks: rng.pick(&[0, 300, 700]),
+        }
+    }
+
+    pub(crate) fn has(&self, fault: Fault) -> bool {
+        FAULTS.iter().zip(self.every).any(|(kind, every)| *kind == fault && every > 0)
+    }
+
+    /// Whether no fault hits workers, their links or the leader.
+    pub(crate) fn is_calm(&self) -> bool {
+        use Fault::{LeaderChange, WorkerCrash, WorkerCut, WorkerDrain, WorkerPause};
+        let worse = [WorkerCrash, WorkerPause, WorkerCut, WorkerDrain, LeaderChange];
+        !worse.iter().any(|fault| self.has(*fault)) && self.lose + self.repeat + self.overtake == 0
+    }
+}

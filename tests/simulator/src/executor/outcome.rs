@@ -1,0 +1,76 @@
+//! What a simulated task returns, as bytes.
+
+use allhands_common::codec;
+use allhands_common::execution::{Awaited, Dependency, Given, Need};
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{TaskId, WorkerId};
+use allhands_common::segment::{AGAIN, DONE, ERROR, FAILED, FORWARDED, SegmentBuilder};
+use bytes::Bytes;
+
+use super::{Made, Running};
+use crate::direct::padding;
+use crate::workload::Fate;
+
+impl Running {
+    /// The task's outcome segment, and the tasks that it names.
+    pub(crate) fn outcome(&self, worker: WorkerId) -> (Bytes, Vec<Dependency>) {
+        let mut builder = SegmentBuilder::new(1);
+        self.write(&mut builder, worker);
+        (builder.finish(), self.dependency().into_iter().collect())
+    }
+
+    /// The outcome for the next task of a chain. `None` unless it is a plain value.
+    pub(super) fn handed_on(&self, worker: WorkerId) -> Option<Given> {
+        let plain = matches!((self.fate, self.made), (Fate::Value, Made::Value(_, None)));
+        let task = TaskId { batch: self.batch, index: self.index };
+        let of = Awaited { task, follow: true };
+        plain.then(|| Given { of, first: self.index, outcome: self.outcome(worker).0.into() })
+    }
+
+    pub(super) fn dependency(&self) -> Option<Dependency> {
+        let (index, need) = (self.index, Need::Handle);
+        match (self.fate, self.made) {
+            (Fate::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
+                Some(Dependency { index, on, need })
+            }
+            _ => None,
+        }
+    }
+
+    /// Writes the task's outcome. Every kind of outcome contains the execution's number. A task of a graph adds its value.
+    pub(super) fn write(&self, builder: &mut SegmentBuilder, worker: WorkerId) {
+        let number = self.execution.0.to_le_bytes();
+        let value = match self.made {
+            Made::Nothing => padding(self.batch).to_vec(),
+            Made::Value(value, _) => value.to_le_bytes().to_vec(),
+            Made::Forward(_) => vec![0; 8],
+        };
+        let whole = [&number[..], &value].concat();
+        match (self.fate, self.made) {
+            (Fate::Value, Made::Forward(to)) => {
+                let bytes = [&to.to_bytes()[..], &number].concat();
+                builder.push(FORWARDED, [&bytes[..]].into_iter());
+            }
+            (Fate::Value | Fate::Death | Fate::Hang, _) => {
+                builder.push(DONE, [&whole[..]].into_iter());
+            }
+            (Fate::Again, _) => builder.push(AGAIN, [&number[..]].into_iter()),
+            (Fate::Err, _) => builder.push(FAILED, [&whole[..]].into_iter()),
+            (Fate::Panic, _) => {
+                let failed = Failed {
+                    cause: Cause::Panicked {
+                        message: self.execution.0.to_string(),
+                        location: String::new(),
+                        backtrace: String::new(),
+                    },
+                    worker: Some(worker),
+                    attempt: Some(self.attempt),
+                    tries: 1,
+                };
+                builder.push_with(ERROR, |bytes| {
+                    let _ = codec::encode(&failed, bytes);
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Graphs: tasks that name, call and wait for other tasks.
+//!
+//! A task's steps are a function of the seed. Its value is a function of the seed and of the outcomes that it has seen, so the
+//! oracle can compute it too.
+
+use std::rc::Rc;
+
+use allhands_common::execution::{Awaited, Dependency, Need};
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::range::TaskRange;
+
+use super::rng::{Rng, mix};
+
+/// How deep calls nest, except in a chain of calls.
+const DEPTH_MAX: u32 = 3;
+
+/// The bound on the length of a chain of calls.
+const CHAIN_MAX: u32 = 24;
+
+/// A task that another names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Named {
+    pub(crate) on: TaskId,
+    pub(crate) need: Need,
+    /// Whether the task is sure to exist for as long as it is named.
+    pub(crate) sure: bool,
+}
+
+/// The task that another waits for or forwards to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Whom {
+    /// An index into `Node::names`.
+    Named(usize),
+    /// The number of a call.
+    Child(u32),
+}
+
+/// One step of a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// It calls a task.
+    Call(u32),
+    /// It calls a task, in its first try only.
+    CallOnce(u32),
+    /// It waits for all of them, or for any.
+    Wait { whom: Vec<Whom>, follow: bool, all: bool },
+}
+
+/// An outcome as other tasks see it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Seen {
+    Value(u64),
+    Err(u64),
+    Failed,
+    Forwarded(TaskId),
+}
+
+/// The script of one task of a graph.
+#[derive(Debug, Clone)]
+pub(crate) struct Node {
+    pub(crate) names: Vec<Named>,
+    pub(crate) steps: Vec<Step>,
+    pub(crate) forward: Option<Whom>,
+    seed: u64,
+    depth: u32,
+    /// The remaining length of a chain of nested calls.
+    chain: u32,
+}
+
+impl Node {
+    /// Draws a top-level task that names `names`.
+    pub(crate) fn of(rng: &mut Rng, names: Vec<Named>) -> Self {
+        let chain = if rng.chance(30) { rng.within(5..u64::from(CHAIN_MAX)) as u32 } else { 0 };
+        Self::at(rng, names, 0, chain)
+    }
+
+    fn at(rng: &mut Rng, names: Vec<Named>, depth: u32, chain: u32) -> Self {
+        let calls = match (chain, depth) {
+            (1.., _) => 1,
+            (0, 0) => rng.pick(&[0, 0, 0, 0, 1, 1, 2, 3]),
+            (0, DEPTH_MAX..) => 0,
+            (0, _) => rng.pick(&[0, 0, 0, 1, 2]),
+        };
+        let (mut steps, mut others) = (Vec::new(), Vec::new());
+        others.extend((0..names.len()).map(Whom::Named));
+        for number in 0..calls {
+            if chain == 0 && rng.chance(150) {
+                steps.push(Step::CallOnce(number));
+                continue;
+            }
+            steps.push(Step::Call(number));
+            others.push(Whom::Child(number));
+            if chain > 0 || rng.chance(400) {
+                let whom = vec![Whom::Child(number)];
+                steps.push(Step::Wait { whom, follow: !rng.chance(100), all: true });
+            }
+        }
+        if rng.chance(300) {
+            let whom: Vec<Whom> = others.iter().copied().filter(|_| rng.chance(500)).collect();
+            let (follow, all) = (!rng.chance(100), !rng.chance(200));
+            steps.extend((!whom.is_empty()).then_some(Step::Wait { whom, follow, all }));
+        }
+        let forwards = !others.is_empty() && rng.chance(150);
+        let forward = forwards.then(|| rng.pick(&others));
+        Self { names, steps, forward, seed: rng.next(), depth, chain }
+    }
+
+    /// A task that takes the value of the one before it in its batch, and does nothing else.
+    fn link(&self, batch: BatchId, index: u32) -> Rc<Self> {
+        let before = index.checked_sub(1).map(|index| TaskId { batch, index });
+        let names = before.map(|on| Named { on, need: Need::Value, sure: true });
+        let (steps, forward) = (Vec::new(), None);
+        Rc::new(Self { names: names.into_iter().collect(), steps, forward, chain: 0, ..*self })
+    }
+
+    /// The other tasks of the batch in which this one is called. They do nothing; the caller reads their outcomes in segments.
+    pub(crate) fn company(&self) -> Vec<Self> {
+        let others = match mix(self.seed) % 6 {
+            0 if self.depth > 0 && self.chain == 0 => 1 + self.seed % 5,
+            _ => 0,
+        };
+        let (names, steps, forward) = (Vec::new(), Vec::new(), None);
+        let idle = Self { names, steps, forward, ..*self };
+        (1..=others).map(|number| Self { seed: mix(self.seed ^ number), ..idle.clone() }).collect()
+    }
+
+    /// The first segments to await: of each child in `whom` that has company, and of some that have none.
+    pub(crate) fn first_segments(&self, task: TaskId, whom: &[Whom]) -> Vec<Awaited> {
+        let called = whom.iter().filter_map(|whom| match whom {
+            Whom::Child(number) => Some(*number),
+            Whom::Named(_) => None,
+        });
+        // A `Parallel` of a single call asks for a segment as well.
+        let in_company = called.filter(|number| {
+            let child = self.child(*number, task);
+            !child.company().is_empty() || child.seed.is_multiple_of(4)
+        });
+        in_company.map(|number| Awaited::segment(child_of(task, number).batch, 0)).collect()
+    }
+
+    /// The `number`-th task that it calls.
+    pub(crate) fn child(&self, number: u32, task: TaskId) -> Self {
+        let mut rng = Rng::new(mix(self.seed ^ u64::from(number)));
+        let mut names: Vec<Named> =
+            self.names.iter().copied().filter(|_| rng.chance(400)).collect();
+        for other in 0..number {
+            if self.steps.contains(&Step::Call(other)) && rng.chance(400) {
+                let on = child_of(task, other);
+                names.push(Named { on, need: Need::Value, sure: true });
+            }
+        }
+        for named in &mut names {
+            named.need = need(&mut rng);
+        }
+        Self::at(&mut rng, names, self.depth + 1, self.chain.saturating_sub(1))
+    }
+
+    /// The task that `whom` stands for.
+    pub(crate) fn task_of(&self, task: TaskId, whom: Whom) -> TaskId {
+        match whom {
+            Whom::Named(number) => self.names[number].on,
+            Whom::Child(number) => child_of(task, number),
+        }
+    }
+
+    /// Whether `on` is sure to exist for as long as this task runs.
+    pub(crate) fn is_sure(&self, on: TaskId) -> bool {
+        self.names.iter().all(|named| named.on != on || named.sure)
+    }
+
+    /// The outcomes that a `Wait` step awaits.
+    pub(crate) fn awaited(&self, task: TaskId, whom: &[Whom], follow: bool) -> Vec<Awaited> {
+        let of = |whom: &Whom| Awaited { task: self.task_of(task, *whom), follow };
+        let mut all: Vec<Awaited> = whom.iter().map(of).collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    /// The task's value, or `None` if `seen` lacks an outcome that it depends on.
+    pub(crate) fn value(
+        &self,
+        task: TaskId,
+        seen: &mut dyn FnMut(Awaited) -> Option<Seen>,
+    ) -> Option<u64> {
+        let mut value = self.seed;
+        let mut take = |of: Awaited| {
+            value = match seen(of)? {
+                Seen::Value(other) => mix(value ^ other),
+                Seen::Err(other) => mix(value ^ other ^ 1),
+                Seen::Failed => mix(value ^ 2),
+                Seen::Forwarded(to) => mix(value ^ u64::from(to.index) ^ 3),
+            };
+            Some(())
+        };
+        for named in self.names.iter().filter(|named| named.need.takes()) {
+            take(Awaited { task: named.on, follow: true })?;
+        }
+        for step in &self.steps {
+            if let Step::Wait { whom, follow, all: true } = step {
+                for of in self.awaited(task, whom, *follow) {
+                    take(of)?;
+                }
+            }
+        }
+        Some(value)
+    }
+
+    pub(crate) const fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    pub(crate) fn dependencies(&self, index: u32) -> impl Iterator<Item = Dependency> + '_ {
+        self.names.iter().map(move |named| Dependency { index, on: named.on, need: named.need })
+    }
+}
+
+/// The first task of the batch that is a task's `number`-th call.
+pub(crate) fn child_of(task: TaskId, number: u32) -> TaskId {
+    TaskId { batch: BatchId::of_task(task, &[0; 32], number), index: 0 }
+}
+
+fn need(rng: &mut Rng) -> Need {
+    rng.pick(&[Need::Value, Need::Value, Need::Value, Need::Returned, Need::End, Need::Handle])
+}
+
+/// Tasks that those of a batch may name.
+#[derive(Debug)]
+pub(crate) struct Nameable {
+    /// Tasks of earlier batches of the same client.
+    pub(crate) earlier: Vec<TaskId>,
+    /// Tasks of later batches and of other clients. Naming one may lead to a vain wait, or to a cycle.
+    pub(crate) others: Vec<TaskId>,
+    /// Per mille of dependencies that are on `others`, or on any task of the same batch.
+    pub(crate) wild: u32,
+}
+
+/// Draws the scripts of a batch's tasks.
+pub(crate) fn nodes(rng: &mut Rng, batch: BatchId, tasks: u32, from: &Nameable) -> Vec<Rc<Node>> {
+    let node = |index: u32| {
+        let mut names = Vec::new();
+        for _ in 0..rng.skewed(0..5) {
+            let sure = !rng.chance(from.wild);
+            let mine = rng.chance(600) || from.earlier.is_empty();
+            let on = match sure {
+                true if mine && index == 0 => continue,
+                true if mine => TaskId { batch, index: rng.within(0..index.into()) as u32 },
+                true => rng.pick(&from.earlier),
+                false if mine || from.others.is_empty() => {
+                    TaskId { batch, index: rng.within(0..u64::from(tasks) + 1) as u32 }
+                }
+                false => rng.pick(&from.others),
+            };
+            names.push(Named { on, need: need(rng), sure });
+        }
+        Rc::new(Node::of(rng, names))
+    };
+    (0..tasks).map(node).collect()
+}
+
+/// For some batches, turns the tasks into a chain. Uses separate random numbers, so that other batches are not affected.
+pub(crate) fn chain(batch: BatchId, nodes: &[Rc<Node>]) -> Option<Vec<Rc<Node>>> {
+    let mut apart = Rng::new(batch.0.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte))));
+    let links = (0..).zip(nodes).map(|(index, node)| node.link(batch, index));
+    apart.chance(300).then(|| links.collect())
+}
+
+/// The dependencies of the tasks of a range.
+pub(crate) fn dependencies(nodes: &[Rc<Node>], range: TaskRange) -> Vec<Dependency> {
+    let theirs = (range.start..range.end).zip(nodes.iter().skip(range.start as usize));
+    theirs.flat_map(|(index, node)| node.dependencies(index).collect::<Vec<_>>()).collect()
+}

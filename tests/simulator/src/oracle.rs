@@ -1,0 +1,591 @@
+//! The oracle records what really ran, and checks outcomes against that.
+//!
+//! In the simulator, an *execution* is one run of a task. Each has a number, which the task returns, so an outcome identifies
+//! the run that made it.
+
+mod detached;
+mod graphs;
+mod room;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use allhands_common::caching::CacheKey;
+use allhands_common::codec;
+use allhands_common::execution::TASK_ID_BYTES;
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{AttemptId, BatchId, SessionId, TaskId};
+use allhands_common::limit::{EXECUTOR_DEATHS_MAX, SYSTEM_RETRIES};
+use allhands_common::policy::Prefer;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resources::Resources;
+use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, Segment};
+use allhands_common::wire::worker::{Run, Shared};
+use allhands_scheduler::{Effect, State};
+
+use super::Violation;
+use super::cache;
+use super::climate::{Climate, MS};
+use super::executor::Running;
+use super::truth::{self, Truths};
+use super::workload::{Fate, Plan};
+
+/// One run of a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ExecutionId(pub(super) u64);
+
+#[derive(Debug)]
+struct Execution {
+    batch: BatchId,
+    index: u32,
+    attempt: AttemptId,
+    fate: Fate,
+}
+
+/// What the oracle knows of a task.
+#[derive(Debug, Clone, Copy, Default)]
+struct Task {
+    starts: u32,
+    /// Executions that ended in a failure of the function, or would have.
+    failures: u32,
+    timeouts: u32,
+    deaths: u32,
+    /// Executions that ended without a result, or would have.
+    rounds: u32,
+    /// Executions that had ended or were waiting when their executor died, and whose outcome was lost.
+    lost: u32,
+}
+
+/// What the oracle knows of a batch.
+#[derive(Debug)]
+struct BatchModel {
+    plan: Rc<Plan>,
+    /// The last byte of its owner's name.
+    owner: u8,
+    /// The call that it belongs to.
+    call: (SessionId, u32),
+    tasks: Vec<Task>,
+    /// Tasks whose arguments are committed.
+    committed: u32,
+    /// When the last of those tasks were committed.
+    committed_at: u64,
+    /// Tasks that are running, anywhere.
+    running: u32,
+    /// Tasks that its client has cancelled. `cancelled` has the time at which each was delivered as cancelled.
+    unwanted: RangeSet,
+    cancelled: BTreeMap<u32, u64>,
+    /// Whether its client was told that it was stopped. Its running tasks are being ended.
+    stopped: bool,
+    /// Whether an executor has died with a task of it.
+    bereaved: bool,
+    opened_at: u64,
+    /// The task that has called it.
+    parent: Option<TaskId>,
+    /// Whether the log has stopped it.
+    cut: bool,
+    /// Whether it is in the log.
+    opened: bool,
+    sealed: bool,
+    over: bool,
+    /// Tasks that have ended.
+    ended: RangeSet,
+    /// Whether its client has cancelled it.
+    cancel_asked: bool,
+}
+
+/// The record of what really happened.
+#[derive(Debug, Default)]
+pub(crate) struct Oracle {
+    /// Log entries that at least one replica has applied.
+    pub(crate) applied: usize,
+    /// Crashes, pauses, cuts and drains of workers so far.
+    pub(crate) worker_faults: u32,
+    /// The resources of each worker.
+    pub(crate) machines: Vec<Resources>,
+    executions: Vec<Execution>,
+    batches: BTreeMap<BatchId, BatchModel>,
+    /// Attempts whose start is committed, for tasks that must not run twice.
+    starts: BTreeSet<AttemptId>,
+    forgotten: BTreeSet<BatchId>,
+    pub(crate) truths: Truths,
+    /// Which attempt has called which batch.
+    pub(crate) claims: BTreeSet<(AttemptId, BatchId)>,
+    jobs: detached::Jobs,
+    /// When faults end.
+    pub(crate) faults_end: u64,
+    /// The tasks that are computing each key now, by the last byte of the owner's name.
+    computed: BTreeMap<(u8, CacheKey), Vec<TaskId>>,
+}
+
+pub(crate) fn broken(rule: &'static str, what: String) -> Violation {
+    Violation { rule, what }
+}
+
+impl Oracle {
+    /// A client is about to submit a batch.
+    pub(crate) fn submit(
+        &mut self,
+        now: u64,
+        batch: BatchId,
+        plan: &Rc<Plan>,
+        call: (SessionId, u32),
+        owner: u8,
+    ) {
+        let tasks = vec![Task::default(); plan.tasks() as usize];
+        self.batches.entry(batch).or_insert_with(|| BatchModel {
+            plan: plan.clone(),
+            owner,
+            call,
+            tasks,
+            committed: 0,
+            committed_at: 0,
+            running: 0,
+            unwanted: RangeSet::new(),
+            cancelled: BTreeMap::new(),
+            stopped: false,
+            bereaved: false,
+            opened_at: now,
+            parent: None,
+            cut: false,
+            opened: false,
+            sealed: false,
+            over: false,
+            ended: RangeSet::new(),
+            cancel_asked: false,
+        });
+    }
+
+    /// A client cancels tasks of a batch.
+    pub(crate) fn unwanted(&mut self, batch: BatchId, range: TaskRange) {
+        if let Some(model) = self.batches.get_mut(&batch) {
+            model.unwanted.insert(range);
+        }
+    }
+
+    /// Records that a client cancels a batch.
+    pub(crate) fn cancels(&mut self, batch: BatchId) {
+        if let Some(model) = self.batches.get_mut(&batch) {
+            model.cancel_asked = true;
+        }
+    }
+
+    /// Whether a task or one of its ancestors was cancelled. The children of a cancelled task end with it.
+    fn may_be_cancelled(&self, task: TaskId) -> bool {
+        let mut next = Some(task);
+        while let Some(one) = next
+            && let Some(model) = self.batches.get(&one.batch)
+        {
+            let is_unwanted = |parent| self.check_unwanted(one.batch, parent).is_ok();
+            if model.unwanted.contains(one.index)
+                || one != task && model.cancel_asked
+                || model.parent.is_some_and(is_unwanted)
+            {
+                return true;
+            }
+            next = model.parent;
+        }
+        false
+    }
+
+    /// Records and checks the effects of an entry, when the first replica applies it.
+    pub(crate) fn learn(
+        &mut self,
+        now: u64,
+        effects: &[Effect],
+        state: &State,
+        calm: bool,
+    ) -> Result<(), Violation> {
+        let mut kept = None;
+        for effect in effects {
+            let outcomes = kept.take();
+            self.learn_of_jobs(now, effect, state)?;
+            match effect {
+                Effect::Keep { bytes, .. } => kept = Some(bytes),
+                Effect::Ended { batch, range } => {
+                    if let Some(model) = self.batches.get_mut(batch) {
+                        model.ended.insert(*range);
+                    }
+                    if let Some(outcomes) = outcomes {
+                        self.note(now, *batch, *range, outcomes, calm)?;
+                    }
+                }
+                Effect::Called { batch, new: true, .. } => {
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    if model.committed > 0 {
+                        let what = format!("{batch}");
+                        return Err(broken("what a task calls is opened once", what));
+                    }
+                    (model.committed, model.committed_at) = (model.plan.tasks(), now);
+                    (model.opened, model.sealed) = (true, true);
+                }
+                Effect::BatchOver { batch } => {
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    model.over = true;
+                    let mut tasks =
+                        (0..model.committed).map(|index| TaskId { batch: *batch, index });
+                    let has_rest = !tasks.all(|task| self.truths.has(task));
+                    match model.parent {
+                        Some(parent) if has_rest => {
+                            model.cut = true;
+                            self.check_unwanted(*batch, parent)?;
+                        }
+                        Some(_) => {}
+                        None => {
+                            // The state has already dropped the batch if its client left at once.
+                            let state = state.batches.get(batch);
+                            model.cut = state
+                                .map_or(has_rest, |batch_state| batch_state.stopped().is_some());
+                        }
+                    }
+                }
+                Effect::BatchOpened { batch, tasks } => {
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    if model.committed > 0 {
+                        let what = format!("{batch}, which has {} tasks", model.committed);
+                        return Err(broken("a batch is opened once", what));
+                    }
+                    (model.committed, model.committed_at) = (*tasks, now);
+                    model.opened = true;
+                }
+                Effect::Sealed { batch } => {
+                    if let Some(model) = self.batches.get_mut(batch) {
+                        model.sealed = true;
+                    }
+                }
+                Effect::Appended { batch, range } => {
+                    let Some(model) = self.batches.get_mut(batch) else { continue };
+                    if range.start != model.committed {
+                        let what = format!("{range} of {batch} after {}", model.committed);
+                        return Err(broken("a batch grows at its end", what));
+                    }
+                    (model.committed, model.committed_at) = (range.end, now);
+                }
+                Effect::Started { attempt, .. } => {
+                    self.starts.insert(*attempt);
+                }
+                Effect::BatchForgotten { batch, .. } => {
+                    self.forgotten.insert(*batch);
+                    if state.batches.contains_key(batch) {
+                        let what = format!("{batch}");
+                        return Err(broken("what is forgotten is gone", what));
+                    }
+                }
+                _ => {}
+            }
+        }
+        self.settle_jobs(now, state)
+    }
+
+    /// Checks a range that reaches a worker.
+    pub(crate) fn given(&self, run: &Run, calm: bool) -> Result<(), Violation> {
+        let Some(model) = self.batches.get(&run.batch) else { return Ok(()) };
+        if run.range.end > model.committed {
+            let what = format!("{} of {}, committed {}", run.range, run.batch, model.committed);
+            return Err(broken("nothing runs before it is committed", what));
+        }
+        let policy = &model.plan.spec.policy;
+        if !policy.idempotent && !self.starts.contains(&run.attempt) {
+            let what = format!("{} of {} as {}", run.range, run.batch, run.attempt);
+            return Err(broken("what must not run twice is written down first", what));
+        }
+        let Some(size) = policy.batch_size.filter(|_| policy.prefer == Prefer::Processes) else {
+            return Ok(());
+        };
+        let block = run.range.start / size;
+        // A batch whose client has left is sealed with fewer tasks than planned.
+        let tasks = if model.sealed { model.committed } else { model.plan.tasks() };
+        let whole = TaskRange::new(block * size, ((block + 1) * size).min(tasks));
+        // Cache hits leave gaps.
+        let exact = calm
+            && policy.caching.is_none()
+            && model.plan.nodes.is_empty()
+            && model.plan.behaves()
+            && policy.queue_timeout_ms.is_none()
+            && model.unwanted.is_empty();
+        if !whole.covers(run.range) || exact && run.range != whole {
+            let what = format!("{} of {}, size {size}", run.range, run.batch);
+            return Err(broken("a fixed batch_size is honoured", what));
+        }
+        Ok(())
+    }
+
+    /// Checks the start of a task. Returns the execution's number, its fate and its run time.
+    pub(crate) fn start(
+        &mut self,
+        now: u64,
+        shared: &Shared,
+        index: u32,
+        attempt: AttemptId,
+        climate: &Climate,
+    ) -> Result<(ExecutionId, Fate, u64), Violation> {
+        let batch = shared.batch;
+        let unknown = || broken("only what was submitted runs", format!("{batch}:{index}"));
+        let model = self.batches.get_mut(&batch).ok_or_else(unknown)?;
+        if *shared.spec != model.plan.spec || shared.context.bytes != model.plan.context {
+            let what = format!("{batch}: {:?} {:?}", shared.spec, shared.context);
+            return Err(broken("a task runs as its client said, with its context", what));
+        }
+        let task = model.tasks.get_mut(index as usize).ok_or_else(unknown)?;
+        // Each round is a try of its own.
+        if task.starts > task.rounds && !model.plan.spec.policy.idempotent {
+            let what = format!("{batch}:{index}, now as {attempt}");
+            return Err(broken("what is not idempotent is started once a round", what));
+        }
+        let policy = &model.plan.spec.policy;
+        // For a cached call, the queue time starts only when an equal call has ended.
+        let waits =
+            climate.is_calm() && policy.idempotent && policy.caching.is_none() && task.starts == 0;
+        if let Some(limit) = policy.queue_timeout_ms.filter(|_| waits) {
+            // Allow for the time that it takes to retract the task.
+            let limit = limit + policy.delay_ms.unwrap_or(0);
+            let late = limit * MS + 3 * climate.delay_max + 2 * climate.commit_max + 2 * MS;
+            if model.committed_at + late < now {
+                let what = format!("{batch}:{index} at {} ms", now / MS);
+                return Err(broken("what has waited too long is not started", what));
+            }
+        }
+        if let Some(since) = model.cancelled.get(&index).filter(|_| climate.is_calm()) {
+            // Allow for the time that it takes to retract the task.
+            let late = 3 * climate.delay_max + 2 * climate.commit_max + MS;
+            if since + late < now {
+                let what = format!("{batch}:{index} at {} ms", now / MS);
+                return Err(broken("what was cancelled is not started", what));
+            }
+        }
+        let delay_ms = policy.delay_ms.unwrap_or(0);
+        if now < model.opened_at + delay_ms * MS {
+            let what =
+                format!("{batch}:{index} at {} ms, opened at {} us", now / MS, model.opened_at);
+            return Err(broken("nothing starts before its delay is over", what));
+        }
+        // Each try but the first follows one that failed or was cut short.
+        let ended = task.failures + task.deaths + task.lost + task.rounds;
+        if climate.is_calm() && task.starts > ended {
+            let what = format!("{batch}:{index}, now as {attempt}: {task:?}");
+            return Err(broken("a task runs no more than its attempts say", what));
+        }
+        let (fate, run_us) = model.plan.fate(index, task.starts);
+        task.starts += 1;
+        task.failures += u32::from(matches!(fate, Fate::Panic | Fate::Err));
+        task.rounds += u32::from(fate == Fate::Again);
+        model.running += 1;
+        // Equal calls do not wait for a delayed one.
+        let is_one = policy.caching.is_some() && policy.delay_ms.is_none();
+        let key = cache::key(index).filter(|_| is_one);
+        if let Some(key) = key {
+            let computed = self.computed.entry((model.owner, key)).or_default();
+            computed.push(TaskId { batch, index });
+            // A waiter takes over from a task whose batch is stopped, and that task may still be running.
+            let is_other = |by: &TaskId| {
+                *by != TaskId { batch, index }
+                    && self.batches.get(&by.batch).is_some_and(|model| !model.cut)
+            };
+            if climate.is_calm() && computed.iter().any(is_other) {
+                let what = format!("{computed:?}");
+                return Err(broken("a key is computed by one task at a time", what));
+            }
+        }
+        let id = ExecutionId(self.executions.len() as u64);
+        self.executions.push(Execution { batch, index, attempt, fate });
+        Ok((id, fate, run_us))
+    }
+
+    /// Whether an execution has computed the result of a task with the same key.
+    fn is_same(&self, execution: &Execution, model: &BatchModel, index: u32) -> bool {
+        let other = self.batches.get(&execution.batch);
+        let is_cached = |model: &BatchModel| model.plan.spec.policy.caching.is_some();
+        let key = cache::key(index);
+        is_cached(model)
+            && other.is_some_and(is_cached)
+            && key.is_some()
+            && key == cache::key(execution.index)
+    }
+
+    /// Records that tasks have stopped running, for any reason.
+    pub(crate) fn gone(&mut self, running: impl Iterator<Item = Running>) {
+        for one in running {
+            let Some(model) = self.batches.get_mut(&one.batch) else { continue };
+            model.running -= 1;
+            let key = cache::key(one.index).filter(|_| model.plan.spec.policy.caching.is_some());
+            if let Some(computed) = key.and_then(|key| self.computed.get_mut(&(model.owner, key))) {
+                let task = TaskId { batch: one.batch, index: one.index };
+                let at = computed.iter().position(|by| *by == task);
+                at.map(|at| computed.swap_remove(at));
+            }
+        }
+    }
+
+    /// Records that a task's executor died while it ran. `timed_out` says that the task's timeout was the cause.
+    pub(crate) fn killed(&mut self, execution: ExecutionId, timed_out: bool) {
+        let Execution { batch, index, .. } = self.executions[execution.0 as usize];
+        let Some(model) = self.batches.get_mut(&batch) else { return };
+        model.bereaved = true;
+        let task = &mut model.tasks[index as usize];
+        task.deaths += 1;
+        task.timeouts += u32::from(timed_out);
+    }
+
+    /// Checks that each outcome of a segment is possible, given what ran. Returns how many count for `fail_after`.
+    pub(crate) fn judge(
+        &mut self,
+        now: u64,
+        batch: BatchId,
+        range: TaskRange,
+        segment: &Segment,
+        calm: bool,
+    ) -> Result<u32, Violation> {
+        let mut cancelled = Vec::new();
+        let Some(model) = self.batches.get(&batch) else {
+            return Err(broken("outcomes are of batches that were submitted", format!("{batch}")));
+        };
+        let mut counted = 0;
+        for index in range.start..range.end {
+            let wrong = |what: &str| {
+                broken(
+                    "an outcome is one that its task had",
+                    format!("task {batch}:{index}: {what}"),
+                )
+            };
+            let (tag, bytes) = segment.value(index - range.start).ok_or_else(|| wrong("no row"))?;
+            let task = model.tasks[index as usize];
+            let policy = &model.plan.spec.policy;
+            // A task that must not run twice has one try, whatever its retries.
+            let retries = if policy.idempotent { policy.retries } else { 0 };
+            let tried = task.failures + task.timeouts > retries;
+            let is = |number: u64, fates: &[Fate]| {
+                let execution = self.executions.get(number as usize);
+                execution.is_some_and(|execution| {
+                    let is_own = execution.batch == batch && execution.index == index;
+                    (is_own || self.is_same(execution, model, index))
+                        && fates.contains(&execution.fate)
+                })
+            };
+            // A failure shared by an equal call used the tries of that call.
+            let tried = tried || model.plan.spec.policy.caching.is_some();
+            let at = if tag == FORWARDED { TASK_ID_BYTES } else { 0 };
+            let number = || {
+                let number = bytes.get(at..at + 8).and_then(|bytes| bytes.try_into().ok());
+                number.map_or(u64::MAX, u64::from_le_bytes)
+            };
+            let id = TaskId { batch, index };
+            let node = model.plan.nodes.get(index as usize);
+            if node.is_some() && truth::read(tag, bytes).as_ref() != self.truth(id) {
+                let what =
+                    format!("{:?}, the log has {:?}", truth::read(tag, bytes), self.truth(id));
+                return Err(wrong(&what));
+            }
+            counted += u32::from(tag == ERROR || tag == FAILED && policy.errors_count);
+            let cause = match tag {
+                DONE if is(number(), &[Fate::Value, Fate::Hang]) => continue,
+                FORWARDED if node.is_some() && is(number(), &[Fate::Value]) => continue,
+                FAILED if is(number(), &[Fate::Err]) && tried => continue,
+                ERROR => codec::decode::<Failed>(bytes).map_err(|_| wrong("no error"))?.cause,
+                _ => return Err(wrong(&format!("tag {tag}, execution {}", number()))),
+            };
+            let text = format!("{cause} ({task:?}, {policy:?})");
+            let passed = |limit_ms: u64| now >= model.opened_at + limit_ms * MS;
+            let possible = match cause {
+                Cause::Panicked { message, .. } => {
+                    is(message.parse().unwrap_or(u64::MAX), &[Fate::Panic]) && tried
+                }
+                Cause::ExecutorDied { .. } if policy.caching.is_some() => true,
+                Cause::ExecutorDied { deaths, .. } => {
+                    let least = if policy.idempotent { EXECUTOR_DEATHS_MAX } else { 1 };
+                    deaths >= least && task.deaths >= u32::from(deaths)
+                }
+                Cause::TimedOut { .. } => task.timeouts > 0 && tried,
+                Cause::QueueTimedOut { limit_ms } => {
+                    let waited = task.starts == 0 || !calm || model.bereaved;
+                    let since = policy.delay_ms.unwrap_or(0);
+                    policy.queue_timeout_ms == Some(limit_ms) && passed(limit_ms + since) && waited
+                }
+                Cause::Lost { workers } => {
+                    !calm && workers > SYSTEM_RETRIES && self.worker_faults >= workers.into()
+                }
+                Cause::Unplaceable { message } if message.starts_with("the task took") => {
+                    task.deaths > 0 || policy.caching.is_some()
+                }
+                Cause::Unplaceable { .. } => {
+                    let able =
+                        self.machines.iter().filter(|has| policy.resources.fits(has)).count();
+                    // While the able workers are away, it looks as if there were none.
+                    able == 0 || !calm && able < self.machines.len()
+                }
+                Cause::Abandoned => !policy.idempotent && (!calm || model.bereaved),
+                Cause::Cancelled { .. } => {
+                    cancelled.push(index);
+                    self.may_be_cancelled(id)
+                }
+                Cause::DeadlinePassed { limit_ms } => {
+                    // The task is retracted, as if it had been cancelled.
+                    cancelled.push(index);
+                    policy.task_deadline_ms == Some(limit_ms) && passed(limit_ms)
+                }
+                Cause::BadArgument { .. }
+                | Cause::BadResult { .. }
+                | Cause::BlobLost { .. }
+                | Cause::SourceChanged { .. }
+                | Cause::Unlent { .. }
+                | Cause::ResultLost { .. }
+                | Cause::Program { .. } => false,
+                Cause::DependencyFailed { root, .. } => {
+                    (task.starts == 0 || self.truths.was_handed(TaskId { batch, index }))
+                        && node.is_some_and(|node| self.depends_on_failed(node, root))
+                }
+                Cause::Expired { .. } => {
+                    // A task that it names may be gone by the time of a retry.
+                    let again = task.failures + task.timeouts + task.deaths + task.lost > 0;
+                    (task.starts == 0 || again)
+                        && node.is_some_and(|node| {
+                            node.names.iter().any(|named| {
+                                !named.sure
+                                    || !self.surely(named.on)
+                                    || self.was_never_there(named.on.batch)
+                            })
+                        })
+                }
+                Cause::Cycle { .. } => task.starts == 0 && node.is_some() && self.truths.wild,
+                // A child needs the same resources as its parent.
+                Cause::ResourceDeadlock { .. } => {
+                    node.is_some() && !policy.resources.custom.is_empty()
+                }
+            };
+            if !possible {
+                return Err(wrong(&text));
+            }
+        }
+        if let Some(model) = self.batches.get_mut(&batch) {
+            cancelled.into_iter().for_each(|index| _ = model.cancelled.entry(index).or_insert(now));
+        }
+        Ok(counted)
+    }
+
+    /// Checks the reason why the rest of a batch has no outcomes.
+    pub(crate) fn judge_rest(
+        &mut self,
+        now: u64,
+        batch: BatchId,
+        rest: &Failed,
+        counted: u32,
+    ) -> Result<(), Violation> {
+        let cancelled = self.is_of_cancelled_job(batch);
+        let Some(model) = self.batches.get_mut(&batch) else { return Ok(()) };
+        model.stopped = true;
+        let policy = &model.plan.spec.policy;
+        let possible = match &rest.cause {
+            Cause::Cancelled { reason } if reason == "enough" => cancelled || model.cancel_asked,
+            Cause::Cancelled { .. } => {
+                model.cancel_asked || policy.fail_after.is_some_and(|limit| counted >= limit)
+            }
+            Cause::DeadlinePassed { limit_ms } => {
+                policy.deadline_ms == Some(*limit_ms) && now >= model.opened_at + limit_ms * MS
+            }
+            _ => false,
+        };
+        if !possible {
+            let what = format!("{batch}: {} ({counted} counted)", rest.cause);
+            return Err(broken("a batch is stopped for a reason", what));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,373 @@
+//! The batches that clients submit, and how their tasks behave. Both are functions of the seed, so the oracle knows what to
+//! expect.
+
+use std::rc::Rc;
+
+use allhands_common::caching::Caching;
+use allhands_common::function::FunctionName;
+use allhands_common::id::{BatchId, BlobId};
+use allhands_common::policy::{Backoff, BatchSpec, Function, Policy, Prefer};
+use allhands_common::program::{Platform, Program, ProgramId};
+use allhands_common::range::TaskRange;
+use allhands_common::resources::Resources;
+use allhands_common::segment::SegmentBuilder;
+use allhands_common::wire::data::ChunkRange;
+use allhands_common::wire::needs::{BlobPart, Needs, RUNS_MAX, Run};
+use bytes::Bytes;
+
+use super::cache;
+use super::climate::{Climate, Fault, MS};
+use super::direct::padding;
+use super::graph::{self, Nameable, Node};
+use super::rng::{Rng, mix};
+
+/// A batch's settings, and the behaviour of its tasks.
+#[derive(Debug, Clone)]
+pub(crate) struct Plan {
+    pub(crate) spec: BatchSpec,
+    pub(crate) context: Bytes,
+    /// Tasks of each append.
+    pub(crate) appends: Vec<u32>,
+    /// The client cancels the batch after this many outcomes.
+    pub(crate) cancel_after: Option<u32>,
+    /// Tasks that the client cancels, after `unwanted_after` outcomes.
+    pub(crate) unwanted: Option<TaskRange>,
+    pub(crate) unwanted_after: u32,
+    /// When it is submitted, at the earliest.
+    pub(crate) at: u64,
+    /// The scripts of its tasks. Empty unless the batch is a graph.
+    pub(crate) nodes: Vec<Rc<Node>>,
+    behaviour: Behaviour,
+}
+
+#[derive(Debug, Clone)]
+struct Behaviour {
+    seed: u64,
+    /// Longest run time of most tasks.
+    run_max: u64,
+    /// Per mille of tasks of each kind.
+    panics: u32,
+    errs: u32,
+    deadly: u32,
+    hangs: u32,
+    slow: u32,
+    /// Per mille of tasks that have rounds before their result.
+    rounds: u32,
+}
+
+/// Salt for the random numbers that decide which batches are cached.
+const CACHED: u64 = 0x6361_6368_6564;
+
+/// Rounds of a task, at most.
+const ROUNDS_MAX: u32 = 4;
+
+/// How one execution of a task will end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Value,
+    Panic,
+    Err,
+    /// It kills its executor.
+    Death,
+    /// It would run far longer than any timeout.
+    Hang,
+    /// It has no result yet.
+    Again,
+}
+
+impl Plan {
+    pub(crate) fn tasks(&self) -> u32 {
+        self.appends.iter().sum()
+    }
+
+    pub(crate) fn of(rng: &mut Rng, climate: &Climate, biggest: &Resources) -> Self {
+        let mut policy = policy(rng, biggest);
+        let recurs = rng.chance(100);
+        policy.recurs = recurs.then_some(FunctionName { module: 0, offset: 96 });
+        let rounds = if recurs { 500 } else { 0 };
+        let appends = match rng.within(0..10) {
+            0 => Vec::new(),
+            1..4 => vec![1],
+            _ => (0..rng.within(1..5)).map(|_| rng.skewed(1..60) as u32).collect(),
+        };
+        let bad = rng.chance(climate.bad_tasks);
+        let mut rate =
+            |max: u64| if bad && rng.chance(400) { rng.within(0..max) as u32 } else { 0 };
+        let (panics, errs, deadly) = (rate(300), rate(300), rate(100));
+        let hangs = if policy.timeout_ms.is_some() { rate(200) } else { 0 };
+        let tasks: u32 = appends.iter().sum();
+        let slow = if rng.chance(200) { 20 } else { 0 };
+        let cancel = rng.chance(80);
+        let unwanted = (tasks > 0 && rng.chance(150)).then(|| {
+            let start = rng.within(0..tasks.into()) as u32;
+            TaskRange::new(start, start + rng.skewed(1..9) as u32)
+        });
+        let mut plan = Self {
+            behaviour: Behaviour {
+                seed: rng.next(),
+                run_max: rng.pick(&[50, MS, 10 * MS, 100 * MS]),
+                panics,
+                errs,
+                deadly,
+                hangs,
+                slow,
+                rounds,
+            },
+            context: match rng.chance(200) {
+                true => Bytes::from(rng.next().to_le_bytes().to_vec()),
+                false => Bytes::new(),
+            },
+            spec: BatchSpec {
+                name: "call".into(),
+                functions: vec![Function {
+                    name: FunctionName { module: 0, offset: 64 },
+                    label: "f".into(),
+                    returns: "u64".into(),
+                    shape: 0,
+                }],
+                policy,
+                env: if rng.chance(100) { vec![("A".into(), "b".into())] } else { Vec::new() },
+            },
+            unwanted,
+            unwanted_after: rng.skewed(0..u64::from(tasks) + 1) as u32,
+            cancel_after: cancel.then(|| rng.within(0..u64::from(tasks) + 1) as u32),
+            at: rng.skewed(0..climate.faults_end),
+            appends,
+            nodes: Vec::new(),
+        };
+        // Separate random numbers, so that the rest of the plan is not affected.
+        let is_cached = Rng::new(mix(plan.behaviour.seed ^ CACHED)).chance(250);
+        let policy = &mut plan.spec.policy;
+        policy.caching = (is_cached && policy.idempotent && !recurs).then(|| Caching {
+            function: "f".into(),
+            version: "1".into(),
+            namespace: String::new(),
+            max_age_ms: None,
+            refresh: false,
+        });
+        plan
+    }
+
+    /// Draws a graph: a batch whose tasks name, call and wait for others.
+    pub(crate) fn graph(
+        rng: &mut Rng,
+        climate: &Climate,
+        biggest: &Resources,
+        (batch, from): (BatchId, &Nameable),
+    ) -> Self {
+        let mut plan = Self::of(rng, climate, biggest);
+        plan.appends = (0..rng.within(1..4)).map(|_| rng.skewed(1..12) as u32).collect();
+        plan.nodes = graph::nodes(rng, batch, plan.tasks(), from);
+        let policy = &mut plan.spec.policy;
+        // The oracle does not model these limits for tasks that are blocked or wait for dependencies.
+        (policy.timeout_ms, policy.queue_timeout_ms, policy.fail_after) = (None, None, None);
+        // The values of these tasks depend on the tasks that they name.
+        policy.caching = None;
+        policy.n_jobs = -1;
+        policy.priority = 0;
+        policy.resources.custom.remove("tpu");
+        // On a draining worker, waiting tasks that must not run twice would stay until the worker is killed.
+        policy.idempotent |= climate.has(Fault::WorkerDrain);
+        // A task makes different calls in each round, and scripts do not model rounds.
+        (policy.recurs, plan.behaviour.rounds) = (None, 0);
+        plan.behaviour.hangs = 0;
+        plan.behaviour.run_max = plan.behaviour.run_max.min(30 * MS);
+        if let Some(chain) = graph::chain(batch, &plan.nodes) {
+            plan.nodes = chain;
+            // Short tasks, so that the leader gives out several at once.
+            plan.behaviour.run_max = plan.behaviour.run_max.min(MS);
+            // Cancel a task: the state must discard outcomes that were computed from its value.
+            plan.unwanted = Some(TaskRange::new(0, 1));
+            let policy = &mut plan.spec.policy;
+            (policy.prefer, policy.batch_size, policy.delay_ms) = (Prefer::Processes, None, None);
+        }
+        let tasks = plan.tasks();
+        plan.unwanted = plan.unwanted.map(|_| {
+            let start = rng.within(0..tasks.into()) as u32;
+            TaskRange::new(start, start + 1)
+        });
+        plan.unwanted_after = rng.within(0..u64::from(tasks) + 1) as u32;
+        plan
+    }
+
+    /// The plan of a batch that a task of this batch calls: `node` and its company.
+    pub(crate) fn child(&self, node: Node) -> Self {
+        let mut plan = self.clone();
+        plan.behaviour.seed = mix(self.behaviour.seed ^ node.seed());
+        (plan.cancel_after, plan.unwanted) = (None, None);
+        plan.spec.policy.deadline_ms = None;
+        plan.context = Bytes::new();
+        let others = node.company();
+        plan.appends = vec![1 + others.len() as u32];
+        plan.nodes = std::iter::once(node).chain(others).map(Rc::new).collect();
+        plan
+    }
+
+    pub(crate) const fn n_jobs(&self) -> i32 {
+        self.spec.policy.n_jobs
+    }
+
+    pub(crate) const fn set_n_jobs(&mut self, n_jobs: i32) {
+        self.spec.policy.n_jobs = n_jobs;
+    }
+
+    /// Makes the tasks run longer, unless they have a timeout.
+    pub(crate) fn lasts(&mut self) {
+        if self.spec.policy.timeout_ms.is_none() {
+            self.behaviour.run_max = 300 * MS;
+        }
+    }
+
+    /// Whether every task returns a value in its first try, and none is delayed or has a deadline.
+    pub(crate) const fn behaves(&self) -> bool {
+        let Behaviour { panics, errs, deadly, hangs, slow, rounds, .. } = self.behaviour;
+        let policy = &self.spec.policy;
+        // Delayed tasks are not all ready when a range is cut.
+        let waits = policy.delay_ms.is_some() || policy.task_deadline_ms.is_some();
+        panics + errs + deadly + hangs + rounds == 0
+            && !waits
+            && (slow == 0 || self.spec.policy.timeout_ms.is_none())
+    }
+
+    /// What the `tries`-th execution (from 0) of a task does, and how long it takes.
+    pub(crate) fn fate(&self, index: u32, tries: u32) -> (Fate, u64) {
+        let behaviour = &self.behaviour;
+        let of_task = mix(behaviour.seed ^ u64::from(index));
+        let mut rng = Rng::new(mix(of_task ^ u64::from(tries) << 32));
+        let mut run = rng.skewed(1..behaviour.run_max + 2);
+        let mut kinds = Rng::new(of_task);
+        // Whether a task misbehaves, and for how many tries, is the same in every try.
+        let until = kinds.pick(&[1, 1, 2, 3, u32::MAX]);
+        let mut is = |rate: u32| kinds.chance(rate) && tries < until;
+        let fate = if is(behaviour.deadly) {
+            Fate::Death
+        } else if is(behaviour.panics) {
+            Fate::Panic
+        } else if is(behaviour.errs) {
+            Fate::Err
+        } else if is(behaviour.hangs) {
+            Fate::Hang
+        } else if is(behaviour.rounds) && tries < ROUNDS_MAX {
+            Fate::Again
+        } else {
+            Fate::Value
+        };
+        if is(behaviour.slow) {
+            run += 300 * MS;
+        }
+        (fate, run)
+    }
+}
+
+fn policy(rng: &mut Rng, biggest: &Resources) -> Policy {
+    let idempotent = !rng.chance(200);
+    let mut resources = Resources::cpus(1);
+    if rng.chance(150) {
+        resources.cpus = rng.within(1..u64::from(biggest.cpus) + 1) as u32;
+    }
+    if rng.chance(150) && biggest.custom.contains_key("gpu") {
+        resources = resources.with("gpu", 1);
+    }
+    if rng.chance(150) {
+        resources = resources.memory(rng.within(1..biggest.memory_bytes + 1));
+    }
+    if rng.chance(20) {
+        // No worker has one.
+        resources = resources.with("tpu", 1);
+    }
+    let prefer = if rng.chance(150) { Prefer::Threads } else { Prefer::Processes };
+    if prefer == Prefer::Threads {
+        resources.cpus = 1;
+    }
+    Policy {
+        retries: rng.pick(&[0, 0, 1, 3]),
+        backoff: Backoff { first_ms: rng.within(0..200), max_ms: 400 },
+        retry_when: None,
+        recurs: None,
+        group: None,
+        detached: false,
+        equal_calls: None,
+        caching: None,
+        delay_ms: rng.chance(100).then(|| rng.within(1..600)),
+        timeout_ms: rng.chance(200).then(|| rng.within(150..400)),
+        queue_timeout_ms: rng.chance(80).then(|| rng.within(20..3000)),
+        deadline_ms: rng.chance(80).then(|| rng.within(20..8000)),
+        task_deadline_ms: rng.chance(60).then(|| rng.within(20..8000)),
+        priority: rng.pick(&[0, 0, 0, -1, 5]),
+        resources,
+        idempotent,
+        prefer,
+        n_jobs: rng.pick(&[-1, -1, -1, -2, 1, 2, 3]),
+        batch_size: rng.chance(250).then(|| rng.within(1..12) as u32),
+        fail_after: rng.chance(200).then(|| rng.within(1..4) as u32),
+        errors_count: rng.chance(300),
+        record: true,
+    }
+}
+
+pub(crate) fn platform() -> Platform {
+    Platform { arch: "x86_64".into(), os: "linux".into(), glibc: Some((2, 31)) }
+}
+
+/// One of a few programs.
+pub(crate) fn program(number: u8) -> Program {
+    let name = format!("program{number}");
+    Program { id: ProgramId([number; 32]), bytes: 1, platform: platform(), name }
+}
+
+/// The argument of a task: a hash of its batch and index, so that a mix-up is detected.
+pub(crate) fn argument(batch: BatchId, index: u32) -> u64 {
+    let mut start = [0; 8];
+    start.copy_from_slice(&batch.0[..8]);
+    mix(u64::from_le_bytes(start) ^ u64::from(index))
+}
+
+/// The blobs that tasks `first..first + tasks` map, for half of the batches. No blob is transferred, but they affect placement.
+pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<Needs> {
+    let mut rng = Rng::new(argument(batch, u32::MAX));
+    if tasks == 0 || rng.chance(500) {
+        return None;
+    }
+    // Slices of one blob, or of a few, longer ones and shorter ones; some tasks map nothing.
+    let (each, blobs) = (rng.skewed(1..64) as u32, rng.within(1..4));
+    let mut runs = Vec::new();
+    let mut left = tasks;
+    while left > 0 && runs.len() < RUNS_MAX {
+        let mut rng = Rng::new(argument(batch, first + tasks - left));
+        let some = (rng.skewed(1..8) as u32).min(left);
+        left -= some;
+        let parts = (0..rng.within(0..3)).map(|_| {
+            let start = rng.within(0..8) as u32 * each;
+            let chunks = ChunkRange::new(start, start + each);
+            BlobPart { blob: rng.within(0..blobs) as u16, chunks }
+        });
+        runs.push(Run { tasks: some, parts: parts.collect() });
+    }
+    let blobs = (0..blobs).map(|blob| BlobId([blob as u8; 32])).collect();
+    Some(Needs { blobs, runs })
+}
+
+/// The argument segment of tasks `first..first + tasks`, with the keys of their results if these are cached.
+pub(crate) fn arguments(batch: BatchId, plan: &Plan, first: u32, tasks: u32) -> Bytes {
+    let mut builder = SegmentBuilder::new(1);
+    for index in first..first + tasks {
+        let bytes = argument(batch, index).to_le_bytes();
+        // Every seventh argument is longer, so that both columns of lengths and columns of ends occur.
+        let length = if index % 7 == 3 { 9 } else { 8 };
+        let mut string = [0; 9];
+        string[..8].copy_from_slice(&bytes);
+        match plan.spec.policy.caching {
+            None if plan.nodes.is_empty() => builder.push_with(0, |bytes| {
+                bytes.extend_from_slice(&string[..length]);
+                bytes.extend_from_slice(padding(batch));
+            }),
+            None => builder.push(0, [&string[..length]].into_iter()),
+            Some(_) => {
+                let key = cache::key(index).map(|key| key.0);
+                let key = key.as_ref().map_or(&[][..], |key| key);
+                builder.push(0, [&string[..length], key].into_iter());
+            }
+        }
+    }
+    builder.finish()
+}

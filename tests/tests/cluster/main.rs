@@ -1,0 +1,204 @@
+//! A program on a cluster of real processes, and what happens to it when some of them end.
+//!
+//! It is a program of its own, and not one of libtest's, because the workers run it as well.
+
+#![expect(clippy::unwrap_used, reason = "a test that fails says where")]
+#![expect(clippy::print_stdout, reason = "what was measured")]
+
+#[path = "../../../cli/tests/support/mod.rs"]
+#[expect(dead_code, reason = "the tests of the command use the rest")]
+mod support;
+
+use libtest_mimic::{Arguments, Trial};
+
+mod arrays;
+mod batch;
+mod cached;
+mod detached;
+mod direct;
+mod faults;
+mod firewall;
+mod full;
+mod graphs;
+mod http;
+mod joining;
+mod lifetimes;
+mod limits;
+mod load;
+mod lost;
+mod members;
+mod memory;
+mod operator;
+mod owners;
+mod places;
+mod policy;
+mod programs;
+mod record;
+mod recover;
+mod remote_arrays;
+mod renewal;
+mod results;
+mod running;
+mod scale;
+mod slow_disk;
+mod surroundings;
+mod tunnel;
+mod upgrade;
+mod user;
+
+const COMMAND: &str = env!("CARGO_BIN_EXE_command");
+
+/// The test that the quick tier runs. The others are for `--ignored`.
+const QUICK: &str = "faults::job_survives_a_killed_leader";
+
+/// The tests, by their paths.
+macro_rules! tests {
+    ($($module:ident::$test:ident,)*) => {
+        [$((concat!(stringify!($module), "::", stringify!($test)), $module::$test as fn())),*]
+    };
+}
+
+fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
+    tests![
+        faults::job_survives_a_killed_leader,
+        faults::leader_that_is_shut_down_hands_over_leadership,
+        faults::paused_leader_is_replaced,
+        slow_disk::leader_outlasts_a_brief_stall_of_all_disks,
+        slow_disk::leader_steps_down_if_its_disk_or_those_of_its_followers_hang,
+        faults::job_survives_killing_all_coordinators,
+        faults::job_survives_a_killed_worker,
+        faults::drained_worker_returns_unstarted_tasks_and_exits,
+        faults::deadline_expires_even_if_no_coordinator_is_reachable,
+        faults::calls_of_a_killed_program_are_cancelled_after_a_grace_period,
+        faults::program_paused_until_its_session_expires_submits_its_calls_again,
+        faults::worker_drains_without_a_leader,
+        faults::disconnected_program_gets_an_outcome_for_every_call,
+        faults::embedded_cluster_survives_a_paused_program,
+        tunnel::program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tunnel,
+        tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
+        scale::scaling_workers_up_and_down_preserves_the_last_copy_of_an_array,
+        scale::only_the_pool_with_what_a_task_needs_starts_a_worker,
+        scale::restarted_autoscaler_counts_workers_that_are_still_starting,
+        scale::autoscaler_reports_a_worker_that_fails_to_start,
+        lost::coordinator_that_lost_its_data_does_not_vote,
+        members::all_initial_coordinators_are_replaced_under_load,
+        members::member_change_that_would_stop_the_cluster_is_refused,
+        recover::cluster_recovers_from_one_coordinator,
+        recover::cluster_is_restored_from_a_backup,
+        renewal::certificates_are_renewed_while_a_cluster_works,
+        upgrade::consecutive_releases_run_together,
+        upgrade::a_running_task_ends_before_its_worker_is_replaced,
+        full::coordinator_exits_when_its_segment_disk_is_full,
+        full::coordinator_exits_when_its_log_disk_is_full,
+        full::embedded_cluster_reports_a_full_disk_at_once,
+        full::worker_reports_a_full_disk,
+        user::tasks_run_as_the_user_of_the_worker,
+        user::tasks_of_one_identity_cannot_read_those_of_another,
+        user::workers_get_the_current_content_of_declared_files_on_each_run,
+        load::results_larger_than_memory_wait_for_a_slow_reader,
+        load::program_over_the_limit_is_notified_and_admitted_later,
+        limits::tasks_use_the_working_directory_of_the_program,
+        surroundings::tasks_inherit_locale_time_zone_stack_and_logger,
+        surroundings::tasks_have_the_command_line_and_the_initializer,
+        limits::tasks_keep_the_original_open_file_limit_of_their_worker,
+        memory::tasks_that_do_not_fit_in_worker_memory_together_run_one_at_a_time,
+        memory::only_the_task_that_exceeds_its_control_group_fails,
+        memory::task_runs_again_if_the_kernel_kills_its_subprocess,
+        operator::operator_lists_and_cancels_jobs,
+        operator::worker_is_addressed_by_its_name,
+        operator::operator_sees_why_a_call_failed_after_its_program_ended,
+        owners::users_see_and_cancel_only_their_own_jobs,
+        owners::user_may_not_query_cluster_state,
+        http::coordinators_expose_health_and_metrics_over_http,
+        http::dashboard_can_ask_for_a_login_on_loopback,
+        joining::program_runs_with_a_token_until_revoked,
+        arrays::arrays_travel_to_workers,
+        arrays::arrays_survive_leader_and_worker_loss,
+        arrays::file_changed_before_transfer_is_detected,
+        arrays::truncating_a_file_fails_only_tasks_that_lack_its_data,
+        arrays::a_worker_needs_room_for_the_slices_that_it_uses,
+        arrays::processes_of_one_machine_share_files,
+        arrays::coordinator_relays_arrays_for_an_unreachable_worker,
+        programs::the_second_worker_gets_a_program_from_the_first,
+        programs::workers_that_cannot_reach_each_other_get_a_program_from_the_relay,
+        programs::workers_that_reach_only_the_leader_download_the_executable_from_it,
+        programs::job_does_not_wait_for_a_worker_whose_download_hangs,
+        places::tasks_run_on_the_worker_that_holds_their_data,
+        direct::large_task_data_bypasses_the_replicated_log,
+        direct::coordinator_relays_task_data_for_an_unreachable_worker,
+        direct::a_worker_that_reaches_only_the_leader_gets_its_arguments,
+        direct::a_worker_of_the_last_release_gets_its_arguments,
+        direct::task_data_sent_directly_to_workers_survives_worker_and_leader_loss,
+        results::large_results_are_downloaded_from_workers,
+        results::long_results_survive_leader_loss,
+        results::result_of_a_lost_worker_is_recomputed,
+        results::lost_result_that_may_not_be_recomputed_is_an_error,
+        results::result_survives_a_worker_restart,
+        remote_arrays::returned_arrays_are_read_from_workers,
+        remote_arrays::returned_arrays_outlive_their_call_and_a_leader,
+        remote_arrays::array_with_two_replicas_survives_losing_one,
+        remote_arrays::drained_worker_hands_over_its_arrays,
+        remote_arrays::lost_arrays_are_recomputed,
+        remote_arrays::unrecoverable_array_is_an_error,
+        remote_arrays::results_larger_than_the_store_are_delivered,
+        lifetimes::argument_arrays_are_freed_when_their_calls_end,
+        lifetimes::array_for_a_pending_call_survives_its_creator_and_leader,
+        lifetimes::tasks_can_read_an_array_after_the_program_drops_its_handles,
+        graphs::graph_survives_leader_changes,
+        detached::a_job_outlives_its_program_and_its_leader,
+        detached::job_data_survives_loss_of_program_leader_and_worker,
+        detached::detach_reports_data_that_no_worker_can_keep,
+        cached::a_result_is_computed_once_for_all_programs,
+        cached::thousand_waiters_for_one_result_survive_a_leader_kill,
+        cached::long_cached_results_are_served_by_workers,
+        cached::returning_coordinator_catches_up_on_cached_results,
+        cached::cached_results_leave_room_for_tasks,
+        cached::local_cache_can_be_listed_and_cleared,
+        detached::detached_job_can_be_cancelled_and_expires,
+        graphs::parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_tasks,
+        policy::per_task_options_still_apply_after_leader_changes,
+        policy::an_operator_cancels_a_group,
+        running::program_without_a_cluster_is_seen_while_it_runs_and_afterwards,
+        running::operator_sees_the_arguments_resource_usage_and_stack_of_a_running_task,
+        record::operator_sees_task_logs_and_progress,
+        record::operator_sees_the_job_timeline,
+        record::task_output_is_forwarded_to_the_program,
+    ]
+}
+
+fn trial((name, test): (&'static str, fn())) -> Trial {
+    Trial::test(name, move || {
+        test();
+        Ok(())
+    })
+    .with_ignored_flag(name != QUICK)
+}
+
+#[allhands::main]
+fn main() {
+    let words: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into()).collect();
+    match words.first().map_or("", String::as_str) {
+        faults::AS_CLIENT => return faults::be_client(&words[1]),
+        faults::AS_SLEEPER => return faults::be_sleeper(&words[1]),
+        faults::AS_PAUSED => return faults::be_paused(&words[1]),
+        detached::AS_OPENER => return detached::be_opener(&words[1], &words[2]),
+        detached::AS_GIVER => return detached::be_giver(&words[1], &words[2]),
+        cached::AS_CALLER => return cached::be_caller(&words[1], &words[2]),
+        record::AS_PRINTER => return record::be_printer(&words[1]),
+        surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
+        surroundings::AS_COMPARER => return surroundings::be_comparer(),
+        tunnel::AS_FAR => return tunnel::be_far(&words[1]),
+        full::AS_EMBEDDED => return full::be_embedded(),
+        memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
+        memory::AS_PARENT => return memory::be_parent(),
+        running::AS_CHURNER => return running::be_churner(&words[1]),
+        _ => {}
+    }
+    let trials = all().into_iter().map(trial).collect();
+    let mut arguments = Arguments::from_args();
+    // They wait for most of their time: for a new leader, for a lease, for each other's processes.
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    arguments.test_threads.get_or_insert(2 * cores);
+    libtest_mimic::run(&arguments, trials).exit();
+}

@@ -1,0 +1,94 @@
+//! The disks of coordinators stall, as they do while something else writes gigabytes to them.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use allhands::prelude::*;
+
+use crate::batch::{cluster, connect, warm_up};
+use crate::support::{Again, Dev, eventually, kill_9, output};
+
+const ALL: [u64; 3] = [1, 2, 3];
+
+/// A cluster whose coordinators run with `slow_disk.c`.
+struct SlowDisks {
+    cluster: Cluster,
+    /// Each with its log.
+    coordinators: [(Again, PathBuf); 3],
+    dev: Dev,
+}
+
+impl SlowDisks {
+    fn start() -> Self {
+        let dev = cluster();
+        let library = dev.dir().join("slow_disk.so");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/slow_disk.c");
+        output(Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library));
+        let coordinators = ALL.map(|id| {
+            let name = format!("coordinator-{id}");
+            kill_9(dev.pid(&name));
+            eventually("its end", || dev.logged().contains(&format!("{name} (pid ")).then_some(()));
+            dev.start_again_as(&name, |mut command| {
+                command.env("LD_PRELOAD", &library).env("STALL", stall_file(&dev, id));
+                command
+            })
+        });
+        let cluster = connect(&dev);
+        warm_up(&dev, &cluster);
+        Self { cluster, coordinators, dev }
+    }
+
+    /// Stalls the disks of these coordinators for as long as `meanwhile` takes. Calls that were made then must succeed.
+    fn stall(&self, ids: &[u64], meanwhile: impl FnOnce()) {
+        let files = || ids.iter().map(|id| stall_file(&self.dev, *id));
+        files().for_each(|file| fs::write(file, "").unwrap());
+        // Arguments of executions pass the log, and these fill a file of it.
+        let submit = |_| self.cluster.submit(delayed(length)("x".repeat(12_000))).unwrap();
+        let executions: Vec<_> = (0..500).map(submit).collect();
+        meanwhile();
+        files().for_each(|file| fs::remove_file(file).unwrap());
+        assert!(executions.into_iter().all(|one| one.result().unwrap() == 12_000));
+    }
+
+    /// How often the coordinators have logged `text`.
+    fn logged(&self, text: &str) -> usize {
+        let logs = self.coordinators.iter().map(|(_, log)| fs::read_to_string(log).unwrap());
+        logs.map(|log| log.matches(text).count()).sum()
+    }
+
+    fn stall_until_logged(&self, ids: &[u64], text: &str) {
+        let before = self.logged(text);
+        self.stall(ids, || eventually(text, || (self.logged(text) > before).then_some(())));
+    }
+}
+
+fn stall_file(dev: &Dev, id: u64) -> PathBuf {
+    dev.dir().join(format!("stall-{id}"))
+}
+
+fn length(text: String) -> usize {
+    text.len()
+}
+
+#[expect(clippy::disallowed_methods, reason = "the stall must outlast a lease and an election")]
+pub(crate) fn leader_outlasts_a_brief_stall_of_all_disks() {
+    let disks = SlowDisks::start();
+    // An overloaded processor may unseat a leader too, but not each time.
+    eventually("a stall that the leader outlasts", || {
+        let before = disks.logged("no longer the leader");
+        // The sleep is the length of the fault, and waits for no event.
+        disks.stall(&ALL, || std::thread::sleep(Duration::from_secs(2)));
+        (disks.logged("no longer the leader") == before).then_some(())
+    });
+}
+
+pub(crate) fn leader_steps_down_if_its_disk_or_those_of_its_followers_hang() {
+    let disks = SlowDisks::start();
+    let leader = || eventually("a leader", || disks.dev.leader());
+    disks.stall_until_logged(&[leader()], "became the leader");
+    let leader = leader();
+    let followers: Vec<_> = ALL.into_iter().filter(|id| *id != leader).collect();
+    disks.stall_until_logged(&followers, "no longer the leader");
+}

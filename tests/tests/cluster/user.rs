@@ -1,0 +1,109 @@
+//! Tasks that run as somebody else than their worker.
+
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use allhands::prelude::*;
+
+use crate::batch::{connect, connect_to};
+use crate::support::{Again, Dev, allhands, eventually, output};
+
+/// An unprivileged user.
+const NOBODY: u32 = 65_534;
+
+fn whoami(n: u64) -> (u64, u32) {
+    // What it is given to write to is its own.
+    std::fs::write(std::env::temp_dir().join("x"), "x").unwrap();
+    std::fs::write("/dev/stderr", "").unwrap();
+    (n, rustix::process::getuid().as_raw())
+}
+
+/// Calls `test` with a cluster whose worker runs tasks as [`NOBODY`].
+fn with_another_user(test: impl FnOnce(&Dev)) {
+    with_users(&format!("--user={NOBODY}:{NOBODY}"), test);
+}
+
+fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
+    if !rustix::process::geteuid().is_root() {
+        return println!("skipped: only root can start tasks as another user");
+    }
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
+    output(allhands(["init"]).arg(dev.dir()).args(["--add", "worker:other"]));
+    // Where anybody may pass, as in /var/lib; the command too, since this one may be in somebody's home.
+    let place = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o711)).unwrap();
+    let command = place.path().join("allhands");
+    // A process that another thread starts would inherit the open copy, which nobody could run then.
+    output(Command::new("cp").args(["-p", crate::COMMAND]).arg(&command));
+    let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let mut worker = Command::new(command);
+    worker.args(["worker", "--slots", "2", "--coordinators", addresses.trim(), flag]);
+    worker.arg("--identity").arg(dev.dir().join("other"));
+    worker.arg("--dir").arg(place.path().join("data"));
+    let _worker = Again::start(&mut worker, &dev.dir().join("other.log"));
+    eventually("it has registered", || (dev.workers_ready() == 1).then_some(()));
+    test(&dev);
+}
+
+pub(crate) fn tasks_run_as_the_user_of_the_worker() {
+    with_another_user(|dev| {
+        let users = Parallel::new().on(&connect(dev)).run((0..4).map(delayed(whoami))).unwrap();
+        assert_eq!(users, [0, 1, 2, 3].map(|n| (n, NOBODY)));
+    });
+}
+
+fn read(path: PathBuf) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
+/// The tasks' user cannot read the program's folder, so the worker needs a copy.
+pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
+    with_another_user(|dev| {
+        let folder = tempfile::tempdir_in(".").unwrap();
+        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let [table, other] =
+            ["table", "other"].map(|name| Path::new(folder.path().file_name().unwrap()).join(name));
+        std::fs::write(&other, "").unwrap();
+        let parallel = Parallel::new().on(&connect(dev)).files([&table]);
+        let error = parallel.map([table.clone()], read).unwrap_err();
+        assert!(format!("{error:?}").contains("/table: No such file"), "{error:?}");
+        for text in ["first", "again"] {
+            std::fs::write(&table, text).unwrap();
+            let found = parallel.map([table.clone(), other.clone()], read).unwrap();
+            assert_eq!(found, [Some(text.to_owned()), None]);
+        }
+    });
+}
+
+/// The places that have something of this task's.
+fn places(_: Shared<[u8]>) -> Vec<PathBuf> {
+    let temporary = std::env::home_dir().unwrap().join("secret");
+    assert!(temporary.starts_with(std::env::temp_dir()));
+    std::fs::write(&temporary, "secret").unwrap();
+    let variables = format!("/proc/{}/environ", std::process::id());
+    let sent = std::fs::read_dir(".").unwrap().next().unwrap().unwrap().path().join("table");
+    let own = vec![temporary, variables.into(), sent.canonicalize().unwrap()];
+    assert!(own.iter().all(|path| File::open(path).is_ok()));
+    let store = std::env::var_os(allhands_common::wire::executor::STORE_VARIABLE).unwrap();
+    own.into_iter().chain([store.into()]).collect()
+}
+
+fn is_denied(path: PathBuf) -> bool {
+    File::open(path).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+}
+
+pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
+    with_users("--user-ids=60100-60199", |dev| {
+        let folder = tempfile::tempdir_in(".").unwrap();
+        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let table = folder.path().join("table");
+        std::fs::write(&table, "secret").unwrap();
+        let (ann, bob) = (connect(dev), connect_to(crate::owners::join(dev, "bob")));
+        let array = ann.put(&[7u8; 1 << 16][..]).unwrap();
+        let parallel = Parallel::new().on(&ann).files([table]).env("SECRET", "secret");
+        let places = parallel.map([array], places).unwrap().concat();
+        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 4]);
+    });
+}

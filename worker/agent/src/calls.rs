@@ -1,0 +1,393 @@
+//! Tasks that call other tasks, and tasks that wait for those calls.
+//!
+//! A call is resent until the leader confirms its commit. A task's outcome is held back until all its calls are committed.
+//! Otherwise a worker's death could leave a finished task whose calls were never recorded.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::execution::{Awaited, Dependency, Given};
+use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
+use allhands_common::limit::BUNDLE_BYTES_MAX;
+use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{Blocked, ChildCall, Ended, FromWorker, RangeEnd};
+use bytes::Bytes;
+
+use super::executors::{Executor, TaskKey};
+use super::holdings::Owed;
+use super::suspended::Wait;
+use super::{Agent, AgentAction};
+
+/// A call is resent after this many heartbeats without an answer.
+const ANSWER_HEARTBEATS: u64 = 4;
+
+/// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new leader gets it again.
+const CANCEL_HEARTBEATS: u64 = 8;
+
+/// Calls in one message. Each takes some 200 bytes of the head, besides its specification.
+const CALLS_MAX: usize = 256;
+
+/// Bytes that a call's head counts towards the size of a message.
+const CALL_BYTES: usize = 1024;
+
+/// Calls that are not known to be committed.
+#[derive(Debug, Default)]
+pub(crate) struct Calls {
+    all: SortedMap<CallId, Call>,
+    /// The number of these calls per calling task.
+    by_task: SortedMap<(AttemptId, u32), u32>,
+    /// Calls to send, in the order in which they were made.
+    unsent: Vec<CallId>,
+    /// The number of calls made so far.
+    made: u64,
+}
+
+type CallId = (BatchId, AttemptId);
+
+/// A cancel by a task here, kept for a new leader.
+#[derive(Debug)]
+pub(crate) struct PendingCancel {
+    /// The number of calls made before the cancel.
+    made: u64,
+    /// The heartbeat count when it was sent. `None` if there was no leader.
+    sent: Option<u64>,
+    message: FromWorker,
+}
+
+#[derive(Debug)]
+struct Call {
+    /// Position in the order in which calls were made.
+    number: u64,
+    child: ChildCall,
+    executor: ExecutorId,
+    /// The heartbeat count when it was sent in this registration.
+    sent: Option<u64>,
+    /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
+    unwanted_by: Option<String>,
+}
+
+impl Calls {
+    fn insert(&mut self, executor: ExecutorId, child: ChildCall) {
+        let (id, by) = ((child.batch, child.attempt), (child.attempt, child.parent.index));
+        self.unsent.push(id);
+        let number = self.made;
+        self.made += 1;
+        let call = Call { number, child, executor, sent: None, unwanted_by: None };
+        if self.all.insert(id, call).is_none() {
+            *self.by_task.entry(by).or_insert(0) += 1;
+        }
+    }
+
+    /// The uncommitted call that opens `batch`, if there is one.
+    fn find(&mut self, batch: BatchId) -> Option<&mut Call> {
+        let (&id, _) = self.all.range((batch, AttemptId::default())..).next()?;
+        self.all.get_mut(&id).filter(|_| id.0 == batch)
+    }
+
+    fn remove(&mut self, id: CallId) -> Option<Call> {
+        let call = self.all.remove(&id)?;
+        let by = (call.child.attempt, call.child.parent.index);
+        if let Some(count) = self.by_task.get_mut(&by) {
+            *count -= 1;
+            if *count == 0 {
+                self.by_task.remove(&by);
+            }
+        }
+        Some(call)
+    }
+
+    /// Whether any task in `range` of an attempt has an uncommitted call.
+    pub(crate) fn has_any_of(&self, attempt: AttemptId, range: TaskRange) -> bool {
+        self.by_task.range((attempt, range.start)..(attempt, range.end)).next().is_some()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Whether the counts in `by_task` add up to the number of calls.
+    pub(crate) fn is_counted_right(&self) -> bool {
+        self.by_task.values().sum::<u32>() as usize == self.all.len()
+    }
+}
+
+impl Agent {
+    /// A task has called another.
+    pub(crate) fn call(&mut self, executor: ExecutorId, child: ChildCall) {
+        if self.attempts.contains_key(&child.attempt) {
+            self.calls.insert(executor, child);
+        }
+    }
+
+    /// Sends all unsent calls.
+    pub(crate) fn flush_calls(&mut self, out: &mut Vec<AgentAction>) {
+        self.flush_calls_before(u64::MAX, out);
+    }
+
+    /// Sends the unsent calls whose number is below `made`.
+    fn flush_calls_before(&mut self, made: u64, out: &mut Vec<AgentAction>) {
+        if !self.registered {
+            return;
+        }
+        let Calls { all, unsent, .. } = &mut self.calls;
+        let later = |id: &CallId| all.get(id).is_some_and(|call| call.number >= made);
+        let due = unsent.iter().position(later).unwrap_or(unsent.len());
+        let rest = unsent.split_off(due);
+        let (mut children, mut bytes) = (Vec::new(), 0);
+        for id in core::mem::replace(unsent, rest) {
+            let call = self.calls.all.get_mut(&id).filter(|call| call.sent.is_none());
+            let Some(call) = call else { continue };
+            call.sent = Some(self.heartbeats);
+            let named = 4 * call.child.named_bytes();
+            let ChildCall { context, segment, .. } = &call.child;
+            let more = context.bytes.len() + segment.bytes.len() + named + CALL_BYTES;
+            if bytes + more > BUNDLE_BYTES_MAX && bytes > 0 || children.len() >= CALLS_MAX {
+                let children = core::mem::take(&mut children);
+                out.push(AgentAction::Send(FromWorker::Submit(children)));
+                bytes = 0;
+            }
+            bytes += more;
+            children.push(call.child.clone());
+        }
+        if !children.is_empty() {
+            out.push(AgentAction::Send(FromWorker::Submit(children)));
+        }
+    }
+
+    /// Queues overdue calls to be sent again, or `all` of them for a new leader.
+    pub(crate) fn repeat_calls(&mut self, all: bool) {
+        let now = self.heartbeats;
+        let late = |sent: u64| all || sent + ANSWER_HEARTBEATS <= now;
+        let Calls { all, unsent, .. } = &mut self.calls;
+        for (id, call) in all.iter_mut().filter(|(_, call)| call.sent.is_some_and(late)) {
+            call.sent = None;
+            unsent.push(*id);
+        }
+        unsent.sort_unstable_by_key(|id| all.get(id).map(|call| call.number));
+    }
+
+    /// Handles a task's request to cancel other tasks.
+    pub(crate) fn cancel_tasks(
+        &mut self,
+        executor: ExecutorId,
+        batch: BatchId,
+        tasks: TaskRange,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let Some(owner) =
+            self.executors.get(&executor).map(|executor_state| executor_state.kind.owner.clone())
+        else {
+            return;
+        };
+        match self.calls.find(batch) {
+            Some(call) => call.unwanted_by = Some(owner),
+            None => self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out),
+        }
+    }
+
+    /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until it has been sent.
+    pub(crate) fn send_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
+        if self.registered {
+            // Earlier calls go first, so that the cancel covers them.
+            self.flush_calls(out);
+            out.push(AgentAction::Send(cancel.clone()));
+            if is_of_group(&cancel) {
+                return;
+            }
+        }
+        let sent = self.registered.then_some(self.heartbeats);
+        self.cancels.push_back(PendingCancel { made: self.calls.made, sent, message: cancel });
+    }
+
+    /// Drops the cancels that the leader must have committed by now.
+    pub(crate) fn forget_cancels(&mut self) {
+        let now = self.heartbeats;
+        let is_old = |cancel: &mut PendingCancel| {
+            cancel.sent.is_some_and(|sent| sent + CANCEL_HEARTBEATS <= now)
+        };
+        while self.cancels.pop_front_if(is_old).is_some() {}
+    }
+
+    /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and cancels keep their order, so that
+    /// a cancel covers earlier calls and no later ones.
+    pub(crate) fn repeat_cancels(&mut self, out: &mut Vec<AgentAction>) {
+        for PendingCancel { made, message, .. } in core::mem::take(&mut self.cancels) {
+            self.flush_calls_before(made, out);
+            out.push(AgentAction::Send(message.clone()));
+            if !is_of_group(&message) {
+                let sent = Some(self.heartbeats);
+                self.cancels.push_back(PendingCancel { made, sent, message });
+            }
+        }
+    }
+
+    /// Handles the leader's answer that a call is committed, or never can be.
+    pub(crate) fn opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
+        let Some(Call { child, executor, unwanted_by, .. }) = self.calls.remove(call) else {
+            return;
+        };
+        if let Some(owner) = unwanted_by {
+            let (batch, tasks) = (child.batch, TaskRange::new(0, child.tasks));
+            self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out);
+        }
+        if self.executors.contains_key(&executor) {
+            out.push(AgentAction::Opened { executor, batches: 1 });
+        }
+        let ChildCall { attempt, parent: TaskId { index, .. }, .. } = child;
+        let one = TaskRange::new(index, index + 1);
+        let goes_on = self
+            .attempts
+            .get(&attempt)
+            .is_some_and(|attempt_state| attempt_state.open.contains(index));
+        if !goes_on && !self.calls.has_any_of(attempt, one) {
+            self.abandoned.push((attempt, one));
+        }
+        let waits = self.deferred.range(..=(attempt, index)).next_back();
+        let of_it = |(id, owed): (AttemptId, &Owed)| id == attempt && owed.range.contains(index);
+        let Some((key, _)) = waits.filter(|(key, owed)| of_it((key.0, owed))) else { return };
+        let mut next = Some(*key);
+        while let Some(key) = next
+            && let Some(owed) = self.deferred.remove(&key)
+        {
+            self.owe_or_defer(key.0, owed.range, owed.segment, owed.run_us, owed.dependencies);
+            // Also release the later outcomes of a chain that waited only for this one.
+            let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
+            let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
+            next = rest.filter(|_| behind).map(|(key, _)| *key);
+        }
+    }
+
+    fn is_chained(&self, attempt: AttemptId) -> bool {
+        self.attempts.get(&attempt).is_some_and(|attempt| attempt.chained)
+    }
+
+    /// Whether the outcomes of `range` must wait: for the tasks' uncommitted calls or, in a chain, for earlier outcomes,
+    /// without which the leader rejects them.
+    pub(crate) fn is_held_back(&self, id: AttemptId, range: TaskRange) -> bool {
+        let mut before = self.deferred.range((id, 0)..(id, range.start));
+        self.calls.has_any_of(id, range) || self.is_chained(id) && before.next().is_some()
+    }
+
+    /// Reports the outcomes of `range`, or defers them while they are [held back](Self::is_held_back).
+    pub(crate) fn owe_or_defer(
+        &mut self,
+        id: AttemptId,
+        range: TaskRange,
+        segment: Bytes,
+        run_us: u64,
+        dependencies: Vec<Dependency>,
+    ) {
+        let Some(attempt) = self.attempts.get(&id) else { return };
+        let owed = Owed { batch: attempt.batch, range, segment, run_us, dependencies };
+        if self.is_held_back(id, range) {
+            self.deferred.insert((id, range.start), owed);
+        } else {
+            self.owe(id, owed);
+        }
+    }
+
+    /// Suspends a task that waits for others, which frees its slot. The unstarted rest of its range returns to the leader, to
+    /// run after the awaited tasks.
+    pub(crate) fn block(
+        &mut self,
+        executor: ExecutorId,
+        task: TaskKey,
+        on: Vec<Awaited>,
+        run_us: Option<u64>,
+        returned: TaskRange,
+        now: Instant,
+    ) {
+        let (attempt, index) = task;
+        let one = TaskRange::new(index, index + 1);
+        let batch = self
+            .attempts
+            .get(&attempt)
+            .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
+        let runs_once = batch.is_some_and(|batch| !batch.shared.spec.policy.idempotent);
+        let Some(executor_state) = self.executors.get_mut(&executor) else { return };
+        executor_state.take_out(attempt, one);
+        executor_state.take_out(attempt, returned);
+        executor_state.resumed.remove(&task);
+        executor_state.suspended.insert(task, &on, now);
+        if runs_once {
+            executor_state.suspended.runs_once(task);
+        }
+        self.release_if_idle(executor);
+        let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
+        self.reports.push(Ended {
+            attempt,
+            batch,
+            range: one,
+            how: RangeEnd::Blocked { on, run_us },
+        });
+        // The blocked task keeps the range's resources, so unstarted pieces would run without any.
+        let parts =
+            if self.is_undivided(attempt) { self.take_waiting(attempt) } else { Vec::new() };
+        let cancelled = self.attempts.get(&attempt).is_some_and(|attempt| attempt.cancelled);
+        for range in parts.into_iter().chain([returned]).filter(|range| !range.is_empty()) {
+            let how = if cancelled { RangeEnd::Cancelled } else { RangeEnd::Returned };
+            self.end(attempt, range, how);
+        }
+    }
+
+    /// Resumes a blocked task, even if no resources are free.
+    pub(crate) fn resume(&mut self, executor: ExecutorId, attempt: AttemptId, index: u32) {
+        let Some(executor_state) = self.executors.get_mut(&executor) else { return };
+        if !executor_state.suspended.remove((attempt, index)) {
+            return;
+        }
+        if !executor_state.is_busy() {
+            self.free.add(&executor_state.taken);
+            if executor_state.need.fits(&self.free) {
+                executor_state.taken = executor_state.need.clone();
+            }
+            self.free.subtract(&executor_state.taken);
+        }
+        executor_state.resumed.insert((attempt, index));
+        let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
+        let range = TaskRange::new(index, index + 1);
+        self.reports.push(Ended { attempt, batch, range, how: RangeEnd::Resumed });
+    }
+
+    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
+    pub(crate) fn give(&mut self, owner: Option<&str>, given: &Given, out: &mut Vec<AgentAction>) {
+        if self.calls.find(given.of.task.batch).is_some() {
+            // This answer says "unknown task" and is about an earlier try of the same call. The inventory asks again.
+            return;
+        }
+        let mut looks = self.looks.remove(&given.of).unwrap_or_default();
+        let may_have = |executor_state: &Executor| {
+            owner.is_none_or(|owner| owner == executor_state.kind.owner)
+        };
+        for (executor, executor_state) in
+            self.executors.iter_mut().filter(|(_, executor_state)| may_have(executor_state))
+        {
+            let is_awaited = executor_state.suspended.give(given.of);
+            let is_watched = executor_state.watching.give(given.of);
+            if looks.remove(executor).is_some() || is_awaited || is_watched {
+                out.push(AgentAction::Give { executor: *executor, given: given.clone() });
+            }
+        }
+        if !looks.is_empty() {
+            self.looks.insert(given.of, looks);
+        }
+    }
+
+    /// The blocked tasks of an attempt, with the outcomes that they wait for.
+    pub(crate) fn blocked_of(&self, now: Instant, id: AttemptId) -> Vec<Blocked> {
+        let suspended = self.executors.values().flat_map(|executor| executor.suspended.of(id));
+        let blocked = suspended.map(|(index, Wait { on, since })| Blocked {
+            index,
+            on: on.iter().copied().collect(),
+            since_us: now.since(*since).as_micros() as u64,
+        });
+        blocked.collect()
+    }
+}
+
+/// Whether this cancels a group. Resending it would also cancel calls made since.
+const fn is_of_group(cancel: &FromWorker) -> bool {
+    matches!(cancel, FromWorker::CancelJob { group: Some(_), .. })
+}

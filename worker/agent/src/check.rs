@@ -1,0 +1,124 @@
+//! The agent's invariants, checked after each step by tests and the simulator.
+
+use alloc::format;
+use alloc::string::String;
+
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resources::Resources;
+use allhands_common::violation::Violation;
+
+use super::Agent;
+
+fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
+    Err(Violation { rule, what })
+}
+
+impl Agent {
+    /// Checks every invariant.
+    ///
+    /// # Errors
+    /// The first that does not hold.
+    pub fn check(&self) -> Result<(), Violation> {
+        let mut sum = self.free.clone();
+        self.executors.values().for_each(|executor| sum.add(&executor.taken));
+        if sum != self.with_all_names(&self.config.resources) {
+            let what = format!("{sum:?} of {:?}", self.config.resources);
+            return broken("what is free and what is occupied is what there is", what);
+        }
+        for (id, executor) in &self.executors {
+            let nothing = executor.taken == Resources::cpus(0);
+            if !executor.is_busy() && !nothing && executor.suspended.is_empty() {
+                return broken("an executor without work occupies nothing", format!("{id}"));
+            }
+            if executor.phase.lends() && executor.taken.cpus > 0 {
+                return broken("a slow start holds no slot", format!("{id}"));
+            }
+            let loads = executor.loads().len();
+            if loads > executor.kind.pieces_max() {
+                return broken("an executor has a slot for each piece", format!("{id}: {loads}"));
+            }
+            if !executor.suspended.is_listed_right() {
+                return broken("who waits for an outcome is listed", format!("{id}"));
+            }
+            let (sum, expected) = (executor.sum_ns(), executor.expected_ns());
+            if sum != expected {
+                let what = format!("{id}: {sum} ns, books say {expected}");
+                return broken("an executor's expected time is that of its pieces", what);
+            }
+        }
+        for (id, batch) in &self.batches {
+            let theirs = self.attempts.values().filter(|attempt| attempt.batch == *id).count();
+            if theirs != batch.attempts || batch.is_over() {
+                let what = format!("{id}: {theirs} attempts, books say {}", batch.attempts);
+                return broken("a batch stays for its attempts, and they are counted", what);
+            }
+        }
+        self.check_calls()?;
+        self.check_pieces()
+    }
+
+    /// Deferred outcomes are really held back, and owed tasks are not open.
+    fn check_calls(&self) -> Result<(), Violation> {
+        if !self.calls.is_counted_right() {
+            return broken("calls are counted by who made them", format!("{:?}", self.calls));
+        }
+        for ((id, _), owed) in &self.deferred {
+            if !self.is_held_back(*id, owed.range) {
+                let what = format!("{} of attempt {id}", owed.range);
+                return broken("an outcome is held back for a call", what);
+            }
+        }
+        let bytes: usize = self.owed.values().map(|owed| owed.segment.len()).sum();
+        if bytes != self.owed_bytes {
+            return broken("owed bytes are counted", format!("{bytes}, not {}", self.owed_bytes));
+        }
+        for (id, owed) in self.all_owed() {
+            let open = self.attempts.get(&id).map(|attempt| &attempt.open);
+            if open.is_some_and(|open| open.intersection(owed.range).next().is_some()) {
+                let what = format!("{} of attempt {id}", owed.range);
+                return broken("what is owed is not open", what);
+            }
+        }
+        Ok(())
+    }
+
+    /// Each open task of an attempt is in exactly one piece.
+    fn check_pieces(&self) -> Result<(), Violation> {
+        for (id, attempt) in &self.attempts {
+            let waiting = self.waiting.iter().filter(|piece| piece.attempt == *id);
+            let placed = self.executors.values().flat_map(|executor| {
+                let theirs = executor.loads().iter().filter(|loaded| loaded.piece.attempt == *id);
+                theirs.flat_map(|loaded| loaded.open.iter())
+            });
+            let mut seen = RangeSet::new();
+            let begun = self.executors.values().flat_map(|executor| {
+                let waiting = executor.suspended.tasks().chain(&executor.resumed);
+                let theirs = waiting.filter(|(attempt, _)| attempt == id);
+                theirs.map(|(_, index)| TaskRange::new(*index, *index + 1))
+            });
+            let deferred =
+                self.deferred.range((*id, 0)..=(*id, u32::MAX)).map(|(_, owed)| owed.range);
+            let placed = placed.chain(begun).chain(deferred);
+            for range in waiting.map(|piece| piece.range).chain(placed) {
+                if seen.intersection(range).next().is_some() {
+                    return broken("a task is in one piece", format!("{range} of attempt {id}"));
+                }
+                seen.insert(range);
+            }
+            if seen != attempt.open {
+                let what = format!("attempt {id}: open {:?}, in pieces {seen:?}", attempt.open);
+                return broken("what is open is in a piece", what);
+            }
+        }
+        Ok(())
+    }
+
+    /// `resources`, with a zero entry for each custom resource that only `free` names.
+    fn with_all_names(&self, resources: &Resources) -> Resources {
+        let mut all = resources.clone();
+        for name in self.free.custom.keys() {
+            all.custom.entry(name.clone()).or_insert(0);
+        }
+        all
+    }
+}

@@ -1,0 +1,336 @@
+//! Direct links: the agent fetches arguments from clients, and delivers long outcomes to them.
+//!
+//! Outcomes are delivered first and reported afterwards, as a stub. So the client has the bytes of every committed stub,
+//! and a worker that is lost in between costs what any lost worker costs: its tasks run again.
+//!
+//! No task depends on a link. Without one, outcomes go through the log, and the leader passes the arguments on.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::id::{AttemptId, BatchId, JobId};
+use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_PATIENCE_MS, LINK_WAIT_BYTES_MIN};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::stub::{Origin, Stub};
+use allhands_common::segment::{DONE, Segment};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
+use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
+
+use super::holdings::Owed;
+use super::{Agent, AgentAction};
+
+/// How often a client that has not dialled is asked again.
+const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// When a request for arguments through the leader is first repeated. The wait then doubles, since the way may be slow.
+const REPEAT_AFTER: Duration = Duration::from_secs(2);
+const REPEAT_AFTER_MAX: Duration = Duration::from_secs(16);
+
+/// While more bytes than this are on their way to a client, its finished ranges keep their slots. A slow link so slows
+/// the tasks down, and does not fill the worker's memory.
+const DELIVERING_BYTES_MAX: usize = 8 << 20;
+
+/// The client at the other end of a direct link.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct JobClient {
+    pub job: JobId,
+    /// The name in its certificate.
+    pub owner: String,
+}
+
+/// An event on a direct link.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ClientEvent {
+    /// The client has dialled. The link replaces an earlier one.
+    Up,
+    Received(ClientToWorker),
+    Down,
+}
+
+/// The direct links of a worker.
+#[derive(Debug, Default)]
+pub(crate) struct Direct {
+    /// Whether a leader has said that the log accepts stubs.
+    pub(crate) is_allowed: bool,
+    links: SortedMap<JobClient, Link>,
+}
+
+/// A link, whether it is up or not, and the work that needs it.
+#[derive(Debug, Default)]
+struct Link {
+    is_up: bool,
+    /// When the client was last asked to dial.
+    asked: Option<Instant>,
+    /// Until when work waits for the client to dial. Only the first request is waited for.
+    awaited_until: Option<Instant>,
+    /// Attempts that wait for arguments.
+    arguments: SortedMap<AttemptId, Asked>,
+    outcomes: SortedMap<(AttemptId, u32), Delivery>,
+}
+
+/// How an attempt has asked for its arguments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    NotYet,
+    OnLink,
+    /// Through the leader, which drops the request while the client is away.
+    Leader {
+        at: Instant,
+        repeat_after: Duration,
+    },
+}
+
+/// Outcomes that the client has not confirmed yet.
+#[derive(Debug)]
+struct Delivery {
+    owed: Owed,
+    is_sent: bool,
+    /// Whether the leader was told that the tasks have run.
+    is_announced: bool,
+}
+
+impl Direct {
+    /// The outcomes that are not reported yet, with their attempts.
+    pub(crate) fn delivering(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+        let all = self.links.values().flat_map(|link| &link.outcomes);
+        all.map(|((attempt, _), delivery)| (*attempt, &delivery.owed))
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.links.values().all(|link| link.outcomes.is_empty())
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.links.values().filter_map(|link| link.awaited_until).min()
+    }
+
+    /// Drops outcomes that the leader does not want.
+    pub(crate) fn settle(&mut self, attempt: AttemptId, range: TaskRange) {
+        for link in self.links.values_mut() {
+            link.outcomes.retain(|(of, _), one| *of != attempt || !range.covers(one.owed.range));
+        }
+    }
+
+    pub(crate) fn drop_outcomes(&mut self) {
+        self.links.values_mut().for_each(|link| link.outcomes.clear());
+    }
+
+    /// Stops waiting for a client that will not dial.
+    pub(crate) fn refused(&mut self, job: JobId) {
+        let theirs = self.links.iter_mut().filter(|(client, _)| client.job == job);
+        theirs.for_each(|(_, link)| link.awaited_until = None);
+    }
+
+    /// Forgets the clients of all other jobs.
+    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+        self.links
+            .retain(|client, link| link.is_up || link.has_work() || jobs.contains(&client.job));
+    }
+}
+
+impl Link {
+    fn has_work(&self) -> bool {
+        !self.arguments.is_empty() || !self.outcomes.is_empty()
+    }
+}
+
+impl Agent {
+    /// The link to the client of a batch, if the batch may use one.
+    fn link_of(&mut self, batch: BatchId) -> Option<&mut Link> {
+        let shared = &self.batches.get(&batch).filter(|_| self.direct.is_allowed)?.shared;
+        if shared.kept || !shared.spec.policy.may_bypass_log() {
+            return None;
+        }
+        let client = JobClient { job: shared.job, owner: shared.owner.clone() };
+        Some(self.direct.links.entry(client).or_default())
+    }
+
+    /// Makes a new attempt wait for its arguments, if they are with the client.
+    pub(crate) fn fetch_arguments(&mut self, id: AttemptId) {
+        let Some(attempt) = self.attempts.get(&id) else { return };
+        if attempt.stubs().next().is_some()
+            && let Some(link) = self.link_of(attempt.batch)
+        {
+            link.arguments.insert(id, Asked::NotYet);
+            if let Some(attempt) = self.attempts.get_mut(&id) {
+                attempt.is_fetching = true;
+            }
+        }
+    }
+
+    /// Puts arguments in place of their stub. If the client no longer has them, the executors get the stubs, and fail.
+    pub(crate) fn take_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
+        let attempt = self.attempts.get_mut(&wanted.attempt);
+        let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)
+        else {
+            return;
+        };
+        let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
+        let Some((_, stub)) = at.filter(|(_, segment)| Stub::of(segment).is_some()) else { return };
+        match Segment::parse(segment.bytes) {
+            Ok(real) if real.tasks() == stub.tasks() => {
+                *stub = real;
+                let lacks_more = attempt.stubs().next().is_some();
+                attempt.is_fetching &= lacks_more;
+            }
+            _ => attempt.is_fetching = false,
+        }
+    }
+
+    /// The requests for the arguments that an attempt still lacks.
+    fn wanted_by(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
+        self.attempts.get(&attempt).into_iter().flat_map(move |attempt_state| {
+            attempt_state.stubs().map(move |range| WantArguments {
+                attempt,
+                batch: attempt_state.batch,
+                range,
+            })
+        })
+    }
+
+    /// Queues the long runs of values in `owed` for their client, and reports the rest: the leader reads errors.
+    pub(crate) fn deliver_or_report(&mut self, id: AttemptId, owed: Owed) {
+        let is_long = owed.segment.len() >= DIRECT_BYTES_MIN;
+        let Some(link) = is_long.then(|| self.link_of(owed.batch)).flatten() else {
+            return self.report(id, owed);
+        };
+        let Ok(segment) = Segment::parse(owed.segment.clone()) else {
+            return self.report(id, owed);
+        };
+        let start = owed.range.start;
+        let mut rest = RangeSet::of(owed.range);
+        for (_, rows) in segment.runs().filter(|(tag, _)| *tag == DONE) {
+            let values = TaskRange::new(start + rows.start, start + rows.end);
+            if let Some(owed) = owed.part(&segment, values)
+                && owed.segment.len() >= DIRECT_BYTES_MIN
+            {
+                rest.remove(values);
+                let delivery = Delivery { owed, is_sent: false, is_announced: false };
+                link.outcomes.insert((id, values.start), delivery);
+            }
+        }
+        for part in rest.iter().filter_map(|range| owed.part(&segment, range)) {
+            self.report(id, part);
+        }
+    }
+
+    pub(crate) fn handle_client_event(&mut self, client: JobClient, event: ClientEvent) {
+        let link = self.direct.links.entry(client).or_default();
+        match event {
+            ClientEvent::Up => {
+                (link.is_up, link.awaited_until) = (true, None);
+                link.arguments.values_mut().for_each(|asked| *asked = Asked::NotYet);
+                link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
+            }
+            ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
+            // The shell has read these, as the first on the link.
+            ClientEvent::Received(
+                ClientToWorker::To { .. } | ClientToWorker::From { .. } | ClientToWorker::Job(_),
+            ) => {}
+            ClientEvent::Received(ClientToWorker::Received { attempt, first, is_kept }) => {
+                let Some(Delivery { mut owed, .. }) = link.outcomes.remove(&(attempt, first))
+                else {
+                    return;
+                };
+                if is_kept {
+                    let origin = Origin::Outcomes(attempt);
+                    owed.segment = Stub::segment(origin, owed.range, owed.segment.len());
+                }
+                self.report(attempt, owed);
+            }
+            ClientEvent::Received(ClientToWorker::Arguments(arguments)) => {
+                // A client supplies only the attempts of its own job.
+                if link.arguments.contains_key(&arguments.wanted.attempt) {
+                    self.take_arguments(arguments);
+                }
+            }
+        }
+    }
+
+    /// Sends what waits for a link that is up. Where a link does not come, gives the work its other way.
+    pub(crate) fn flush_links(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let mut links = core::mem::take(&mut self.direct.links);
+        for (client, link) in links.iter_mut() {
+            link.awaited_until.take_if(|until| *until <= now);
+            link.arguments
+                .retain(|id, _| self.attempts.get(id).is_some_and(|attempt| attempt.is_fetching));
+            if link.is_up {
+                self.send_requests(client, link, out);
+            } else if link.has_work() {
+                self.ask_for_link(now, client.job, link, out);
+                self.do_without(now, link, out);
+            }
+            self.announce(link);
+        }
+        self.direct.links = links;
+    }
+
+    fn send_requests(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
+        let mut send = |message| out.push(AgentAction::Direct { client: client.clone(), message });
+        for (id, asked) in link.arguments.iter_mut().filter(|(_, asked)| **asked != Asked::OnLink) {
+            *asked = Asked::OnLink;
+            self.wanted_by(*id).map(WorkerToClient::WantArguments).for_each(&mut send);
+        }
+        for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
+            delivery.is_sent = true;
+            let Owed { batch, range, ref segment, .. } = delivery.owed;
+            let (attempt, segment) = (*attempt, segment.clone().into());
+            send(WorkerToClient::Outcomes { attempt, batch, range, segment });
+        }
+    }
+
+    fn ask_for_link(&self, now: Instant, job: JobId, link: &mut Link, out: &mut Vec<AgentAction>) {
+        if !self.registered || link.asked.is_some_and(|asked| now < asked + ASK_EVERY) {
+            return;
+        }
+        if link.asked.replace(now).is_none() {
+            link.awaited_until = Some(now + Duration::from_millis(LINK_PATIENCE_MS));
+        }
+        out.push(AgentAction::Send(FromWorker::WantLink { job }));
+    }
+
+    /// Reports outcomes to the leader, and asks it for arguments, unless they should wait for the link.
+    fn do_without(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
+        let is_awaited = link.awaited_until.is_some();
+        link.outcomes.retain(|(attempt, _), delivery| {
+            let waits = is_awaited && delivery.owed.segment.len() >= LINK_WAIT_BYTES_MIN;
+            if !waits {
+                self.report(*attempt, delivery.owed.clone());
+            }
+            waits
+        });
+        if is_awaited || !self.registered {
+            return;
+        }
+        for (id, asked) in link.arguments.iter_mut() {
+            let repeat_after = match *asked {
+                Asked::NotYet | Asked::OnLink => REPEAT_AFTER,
+                Asked::Leader { at, repeat_after } if at + repeat_after <= now => {
+                    (2 * repeat_after).min(REPEAT_AFTER_MAX)
+                }
+                Asked::Leader { .. } => continue,
+            };
+            *asked = Asked::Leader { at: now, repeat_after };
+            out.extend(self.wanted_by(*id).map(FromWorker::WantArguments).map(AgentAction::Send));
+        }
+    }
+
+    /// Frees the slots of attempts that have only their delivery left, so that no slot waits for a round trip.
+    fn announce(&mut self, link: &mut Link) {
+        let bytes: usize = link.outcomes.values().map(|one| one.owed.segment.len()).sum();
+        if bytes > DELIVERING_BYTES_MAX {
+            return;
+        }
+        for ((attempt, _), delivery) in link.outcomes.iter_mut() {
+            if !delivery.is_announced && !self.attempts.contains_key(attempt) {
+                delivery.is_announced = true;
+                let (attempt, Owed { batch, range, .. }) = (*attempt, &delivery.owed);
+                let how = RangeEnd::Delivering;
+                self.reports.push(Ended { attempt, batch: *batch, range: *range, how });
+            }
+        }
+    }
+}

@@ -1,0 +1,589 @@
+//! The agent's record of each executor, its events, and what happens to its tasks when it dies.
+
+use alloc::collections::VecDeque;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::execution::Awaited;
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, ExecutorId, JobId};
+use allhands_common::program::ProgramId;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resources::Resources;
+use allhands_common::settings::{AFFINITY, pieces_max};
+use allhands_common::sorted::SortedSet;
+use allhands_common::time::Instant;
+use allhands_common::wire::history::Observation;
+use allhands_common::wire::worker::{FromWorker, RangeEnd};
+
+use super::balance::STEAL_DELAY;
+use super::holdings::Piece;
+use super::memory::{End, Footprint};
+use super::samples::Watched;
+use super::starts::Phase;
+use super::suspended::Suspended;
+use super::{Agent, AgentAction, ExecutorEvent};
+
+/// Failed starts in a row after which a program counts as unable to run here.
+const FAILED_STARTS_MAX: u8 = 2;
+
+/// How long an executor may be idle before it is stopped.
+const IDLE: Duration = Duration::from_secs(300);
+
+/// The same while there are too many, as after tasks have waited in processes of their own, or after slow starts.
+const IDLE_IN_EXCESS: Duration = Duration::from_secs(10);
+
+/// Most executors that blocked tasks have to themselves for the calls of their threads. Each takes some MiB and six files.
+const RESERVED_MAX: usize = 256;
+
+/// A process that runs a program.
+#[derive(Debug)]
+pub(crate) struct Executor {
+    pub(crate) kind: ExecutorKind,
+    pub(crate) phase: Phase,
+    /// Whether its tasks are notified of cancellation: always with several threads, otherwise once a task has blocked or asked.
+    pub(crate) is_notified: bool,
+    /// Indices of the GPUs that it sees.
+    pub(crate) gpus: Vec<u32>,
+    /// The current piece, then the queued ones.
+    loads: VecDeque<Loaded>,
+    /// Expected run time of all its pieces.
+    expected_ns: u64,
+    /// Started tasks that are blocked.
+    pub(crate) suspended: Suspended,
+    /// The task that has the process to itself until it ends.
+    pub(crate) reserved_by: Option<TaskKey>,
+    /// Outcomes that tasks watch without blocking. `repeated` is the last one for which the leader was asked again.
+    pub(crate) watching: Suspended,
+    pub(crate) repeated: Option<Awaited>,
+    /// Tasks that were blocked and run again.
+    pub(crate) resumed: SortedSet<TaskKey>,
+    /// Resources that it needs while it has work.
+    pub(crate) need: Resources,
+    /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free, or while
+    /// it lends its slots. Custom resources stay taken while a task is blocked.
+    pub(crate) taken: Resources,
+    pub(crate) footprint: Footprint,
+    pub(crate) watched: Watched,
+    /// When its work last changed, or it became idle.
+    pub(crate) since: Instant,
+    /// Nothing is stolen from it before this time, because the last steal got nothing.
+    pub(crate) no_steal_until: Instant,
+    /// Whether it was told to stop.
+    pub(crate) ending: bool,
+    /// The job whose program sends the files for its start.
+    first_job: JobId,
+    /// Whether the only job that it serves has ended.
+    has_lost_job: bool,
+}
+
+/// A piece that was given to an executor.
+#[derive(Debug)]
+pub(crate) struct Loaded {
+    pub(crate) piece: Piece,
+    /// The piece's tasks that have no outcome yet.
+    pub(crate) open: RangeSet,
+    /// Expected run time when it was loaded. At most [`LONG_NS`], so that sums are exact.
+    expected_ns: u64,
+}
+
+/// A task of an attempt, by its index in the batch.
+pub(crate) type TaskKey = (AttemptId, u32);
+
+/// Whose fault an executor's death is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Blame {
+    Task(TaskKey),
+    /// One of its tasks.
+    Unknown,
+    /// It had to make room.
+    Nobody,
+}
+
+/// How an executor has died.
+#[derive(Debug, Clone, Copy)]
+struct Death<'a> {
+    running: &'a [TaskKey],
+    blame: Blame,
+    cause: &'a Cause,
+    watched: &'a Watched,
+}
+
+/// Stands for a long or unknown run time.
+const LONG_NS: u64 = 1 << 40;
+
+/// Executors of equal kind are interchangeable.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ExecutorKind {
+    pub(crate) program: ProgramId,
+    pub(crate) owner: String,
+    pub(crate) threads: u16,
+    pub(crate) cpus: u32,
+    pub(crate) env: Vec<(String, String)>,
+    /// How many GPUs each of its tasks asks for.
+    pub(crate) gpus: u32,
+    /// The only job that it serves, if its tasks are isolated.
+    pub(crate) job: Option<JobId>,
+    /// Whether a blocked task has the process to itself.
+    pub(crate) is_exclusive: bool,
+}
+
+impl ExecutorKind {
+    /// How many pieces such an executor holds.
+    pub(crate) fn pieces_max(&self) -> usize {
+        pieces_max(&self.env, self.threads.into())
+    }
+}
+
+impl Executor {
+    pub(crate) fn new(
+        kind: ExecutorKind,
+        first_job: JobId,
+        gpus: Vec<u32>,
+        phase: Phase,
+        now: Instant,
+    ) -> Self {
+        Self {
+            phase,
+            is_notified: kind.threads > 1,
+            kind,
+            gpus,
+            loads: VecDeque::new(),
+            expected_ns: 0,
+            suspended: Suspended::default(),
+            reserved_by: None,
+            watching: Suspended::default(),
+            repeated: None,
+            resumed: SortedSet::new(),
+            need: Resources::cpus(0),
+            taken: Resources::cpus(0),
+            footprint: Footprint::default(),
+            watched: Watched::default(),
+            since: now,
+            no_steal_until: now,
+            ending: false,
+            first_job,
+            has_lost_job: false,
+        }
+    }
+
+    pub(crate) const fn loads(&self) -> &VecDeque<Loaded> {
+        &self.loads
+    }
+
+    pub(crate) const fn expected_ns(&self) -> u64 {
+        self.expected_ns
+    }
+
+    pub(crate) fn works_on(&self, attempt: AttemptId) -> bool {
+        self.place_of(attempt).is_some()
+    }
+
+    /// Whether it has queued, running or blocked tasks of an attempt.
+    pub(crate) fn has_any(&self, attempt: AttemptId) -> bool {
+        self.works_on(attempt) || self.has_waited(attempt)
+    }
+
+    /// Whether it has started an attempt. It runs its loads in order, so only the first counts as started.
+    pub(crate) fn has_begun(&self, attempt: AttemptId) -> bool {
+        self.loads.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
+            || self.has_waited(attempt)
+    }
+
+    fn has_waited(&self, attempt: AttemptId) -> bool {
+        self.suspended.of(attempt).next().is_some()
+            || self.resumed.range((attempt, 0)..=(attempt, u32::MAX)).next().is_some()
+    }
+
+    /// Whether it has a load or a resumed task.
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.loads.is_empty() || !self.resumed.is_empty()
+    }
+
+    /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.is_busy() && !self.ending && self.taken.custom.is_empty() && !self.is_reserved()
+    }
+
+    /// Whether it can be stopped without losing a task.
+    pub(crate) fn is_spare(&self) -> bool {
+        self.is_idle() && self.suspended.is_empty()
+    }
+
+    /// Whether its program expects what earlier tasks have left in it.
+    pub(crate) fn keeps_state(&self) -> bool {
+        let has_affinity = || self.kind.env.iter().any(|(name, _)| name == AFFINITY);
+        self.kind.job.is_some() && !self.has_lost_job && has_affinity()
+    }
+
+    /// Whether a task that has blocked keeps other tasks out of it.
+    pub(crate) fn is_reserved(&self) -> bool {
+        self.kind.is_exclusive && !self.suspended.is_empty() || self.reserved_by.is_some()
+    }
+
+    /// When it is stopped, if it gets no work and may be `idle` for so long.
+    fn stops_at(&self, idle: Duration) -> Option<Instant> {
+        let may_stop = self.is_spare() && !self.keeps_state();
+        may_stop.then(|| if self.has_lost_job { self.since } else { self.since + idle })
+    }
+
+    fn place_of(&self, attempt: AttemptId) -> Option<usize> {
+        self.loads.iter().position(|loaded| loaded.piece.attempt == attempt)
+    }
+
+    /// Queues a piece, with its expected run time if that is known.
+    pub(crate) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
+        let expected_ns = expected_ns.map_or(LONG_NS, |ns| ns.min(LONG_NS));
+        self.expected_ns += expected_ns;
+        self.loads.push_back(Loaded { piece, open: RangeSet::of(piece.range), expected_ns });
+    }
+
+    /// Removes `range` from its piece of an attempt.
+    pub(crate) fn take_out(&mut self, attempt: AttemptId, range: TaskRange) {
+        for Loaded { piece, open, .. } in &mut self.loads {
+            if piece.attempt == attempt {
+                open.remove(range);
+                if range.end == piece.range.end
+                    && range.start >= piece.range.start
+                    && !range.is_empty()
+                {
+                    piece.range.end = range.start;
+                }
+            }
+        }
+    }
+
+    /// Removes its piece of an attempt.
+    fn pop(&mut self, attempt: AttemptId) -> Option<Piece> {
+        let gone = self.loads.remove(self.place_of(attempt)?)?;
+        self.expected_ns -= gone.expected_ns;
+        Some(gone.piece)
+    }
+
+    /// Recomputes `expected_ns`, for the invariant check.
+    pub(crate) fn sum_ns(&self) -> u64 {
+        self.loads.iter().map(|loaded| loaded.expected_ns).sum()
+    }
+}
+
+impl Agent {
+    pub(crate) fn handle_executor_event(
+        &mut self,
+        now: Instant,
+        id: ExecutorId,
+        event: ExecutorEvent,
+        out: &mut Vec<AgentAction>,
+    ) {
+        match event {
+            ExecutorEvent::Ready => self.started(now, id, out),
+            ExecutorEvent::Hears => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.is_notified = true;
+                }
+            }
+            ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies } => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    let theirs = executor.loads.iter_mut().filter(|l| l.piece.attempt == attempt);
+                    theirs.for_each(|loaded| loaded.open.remove(range));
+                    executor.since = now;
+                    let theirs = (attempt, range.start)..(attempt, range.end);
+                    executor.reserved_by.take_if(|task| theirs.contains(task));
+                    executor.resumed.remove_range(theirs);
+                    executor.suspended.remove_all(attempt, range);
+                    executor.watching.remove_all(attempt, range);
+                }
+                self.release_if_idle(id);
+                self.measure(attempt, range.len(), run_us);
+                self.task_ended(id, attempt);
+                let mut dependencies = dependencies;
+                if let Some(attempt_state) = self.attempts.get(&attempt) {
+                    dependencies.extend(attempt_state.chain_dependencies(range));
+                }
+                self.owe_or_defer(attempt, range, segment, run_us, dependencies);
+            }
+            ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.is_notified = true;
+                }
+                self.block(id, (attempt, index), on, run_us, returned, now);
+            }
+            ExecutorEvent::Reserves { attempt, index, is_needed } => {
+                let most = if is_needed { RESERVED_MAX } else { self.executors_max() };
+                let reserved = self
+                    .executors
+                    .iter()
+                    .filter(|(other, one)| **other != id && one.is_reserved())
+                    .count();
+                if let Some(executor) = self.executors.get_mut(&id).filter(|_| reserved < most) {
+                    executor.reserved_by = Some((attempt, index));
+                }
+            }
+            ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
+            ExecutorEvent::Called(child) => self.call(id, child),
+            ExecutorEvent::Notes(notes) => {
+                // Without a leader, notes are dropped: they are not important enough to keep.
+                if self.registered {
+                    out.push(AgentAction::Send(FromWorker::Notes(notes)));
+                }
+            }
+            ExecutorEvent::Stack { attempt, index, text } => {
+                self.note_stack(now, id, (attempt, index), text);
+            }
+            ExecutorEvent::Observed(attempt, what) => {
+                if let Observation::Call { task, text } = &what
+                    && let Some(executor) = self.executors.get_mut(&id)
+                {
+                    executor.watched.note_call((attempt, task.index), text);
+                }
+                self.report_observation(attempt, what, out);
+            }
+            ExecutorEvent::Watches { attempt, index, of } => {
+                self.watch(id, (attempt, index), of, now, out);
+            }
+            ExecutorEvent::Looks { of } => self.look(id, of, out),
+            ExecutorEvent::Cancels { batch, tasks } => {
+                self.cancel_tasks(id, batch, tasks, out);
+            }
+            ExecutorEvent::CancelsJob { attempt, group, reason } => {
+                let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
+                if let Some(batch_state) = batch.and_then(|batch| self.batches.get(&batch)) {
+                    let job = batch_state.shared.job;
+                    self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
+                }
+            }
+            ExecutorEvent::Finished { attempt } => self.finished(now, id, attempt),
+            ExecutorEvent::Taken { attempt, range } => self.taken(now, id, attempt, range),
+            ExecutorEvent::OutOfMemory => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    // Beside others, a death before the start says nothing about the program.
+                    executor.ending |= executor.footprint.has_company;
+                    executor.footprint.end.get_or_insert(End::RanOut);
+                }
+            }
+            ExecutorEvent::Died { running, culprit, cause } => {
+                self.died(id, &running, culprit, &cause, out);
+            }
+        }
+    }
+
+    /// Removes a finished load from its executor.
+    fn finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
+        let Some(executor) = self.executors.get_mut(&id) else { return };
+        if executor.pop(attempt).is_none() {
+            return;
+        }
+        executor.since = now;
+        self.release_if_idle(id);
+    }
+
+    /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. The leader accounts
+    /// for blocked tasks' memory: it hands out only the rest, except to the tasks that they wait for.
+    pub(crate) fn release_if_idle(&mut self, id: ExecutorId) {
+        let Some(executor) =
+            self.executors.get_mut(&id).filter(|executor_state| !executor_state.is_busy())
+        else {
+            return;
+        };
+        let mut before = core::mem::replace(&mut executor.taken, Resources::cpus(0));
+        if !executor.suspended.is_empty() {
+            core::mem::swap(&mut executor.taken.custom, &mut before.custom);
+        }
+        self.free.add(&before);
+    }
+
+    /// Handles unstarted tasks that were taken back from an executor.
+    fn taken(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId, range: TaskRange) {
+        if range.is_empty() {
+            // The executor has started all of them, and its report is on the way.
+            if let Some(executor) = self.executors.get_mut(&id) {
+                executor.no_steal_until = now + STEAL_DELAY;
+            }
+            return self.end_retraction(attempt);
+        }
+        if let Some(executor) = self.executors.get_mut(&id) {
+            for Loaded { piece, open, .. } in &mut executor.loads {
+                if piece.attempt == attempt && piece.range.covers(range) {
+                    piece.range.end = range.start;
+                    open.remove(range);
+                }
+            }
+        }
+        match self.attempts.get(&attempt) {
+            Some(attempt_state) if attempt_state.cancelled => {
+                self.end(attempt, range, RangeEnd::Cancelled)
+            }
+            Some(attempt_state) => {
+                let wanted = attempt_state.wanted_back > 0;
+                self.waiting.push_front(Piece { attempt, range });
+                if wanted {
+                    self.give_back_waiting(attempt);
+                    self.end_retraction(attempt);
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran, the culprit is unknown.
+    /// Unstarted tasks go to another executor of this worker.
+    fn died(
+        &mut self,
+        id: ExecutorId,
+        running: &[(AttemptId, u32)],
+        culprit: Option<(AttemptId, u32)>,
+        cause: &Cause,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let Some(executor) = self.executors.remove(&id) else { return };
+        self.free.add(&executor.taken);
+        // Without tasks here, that job may have ended before it had sent its files. The failure then says nothing about others.
+        let mut batches = executor.loads.iter().filter_map(|one| self.batch_of(one.piece.attempt));
+        let has_first_job = batches.any(|batch| batch.shared.job == executor.first_job);
+        if !executor.phase.has_started() && !executor.ending && has_first_job {
+            // The files of these calls are missing. Other calls of the program may have others.
+            if matches!(cause, Cause::Unlent { .. }) {
+                for Loaded { piece, .. } in &executor.loads {
+                    self.end(
+                        piece.attempt,
+                        piece.range,
+                        RangeEnd::Refused { cause: cause.clone() },
+                    );
+                }
+                return;
+            }
+            let failed = self.failed_starts.entry(executor.kind.program).or_insert(0);
+            *failed += 1;
+            if *failed >= FAILED_STARTS_MAX {
+                self.failed_starts.remove(&executor.kind.program);
+                self.waiting.extend(executor.loads.iter().map(|loaded| loaded.piece));
+                let message = match cause {
+                    Cause::Program { message } => message.clone(),
+                    _ => alloc::format!("the program does not start on this worker: {cause}"),
+                };
+                return self.program_failed(executor.kind.program, &Cause::Program { message });
+            }
+        }
+        // If the executor was killed to stop a cancelled task, no other task is to blame.
+        let cancelled = |id: &AttemptId| self.attempts.get(id).is_some_and(|a| a.cancelled);
+        let begun = executor.suspended.tasks().chain(&executor.resumed);
+        let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
+        // The task that timed out may have ended at the last moment, and another may have started.
+        let is_late = matches!(cause, Cause::TimedOut { .. });
+        let is_for_memory = executor.footprint.end.is_some() && !is_late && stopped.is_none();
+        let verdict = is_for_memory.then(|| self.judge_memory(&executor, running, cause, out));
+        let blame = match (culprit.or(stopped), running) {
+            (Some(task), _) => Blame::Task(task),
+            _ if verdict == Some(None) => Blame::Nobody,
+            (None, [only]) if !is_late => Blame::Task(*only),
+            (None, _) => Blame::Unknown,
+        };
+        let cause = verdict.as_ref().and_then(Option::as_ref).unwrap_or(cause);
+        let death = Death { running, blame, cause, watched: &executor.watched };
+        for Loaded { piece, open, .. } in &executor.loads {
+            self.salvage(piece.attempt, open, death, false);
+        }
+        // Resumed and blocked tasks are in no load.
+        let begun = executor.resumed.iter().chain(executor.suspended.tasks());
+        for (attempt, index) in begun {
+            let open = RangeSet::of(TaskRange::new(*index, *index + 1));
+            self.salvage(*attempt, &open, death, true);
+        }
+        self.drain_rest();
+    }
+
+    /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
+    fn salvage(&mut self, id: AttemptId, open: &RangeSet, death: Death<'_>, waited: bool) {
+        let Death { running, blame, cause, watched } = death;
+        let Some(attempt) = self.attempts.get(&id) else { return };
+        let cancelled = attempt.cancelled;
+        let batch = self.batches.get(&attempt.batch);
+        let idempotent = batch.is_none_or(|batch| batch.shared.spec.policy.idempotent);
+        let mut rest = open.clone();
+        let begun = running.iter().filter(|(of, _)| *of == id).map(|(_, index)| *index + 1).max();
+        for (_, index) in running.iter().filter(|(of, index)| *of == id && open.contains(*index)) {
+            let one = TaskRange::new(*index, *index + 1);
+            let is_culprit = blame == Blame::Task((id, *index));
+            let innocent = !is_culprit && blame != Blame::Unknown;
+            if innocent && idempotent && !cancelled {
+                continue;
+            }
+            rest.remove(one);
+            if let Cause::TimedOut { limit_ms } = cause
+                && is_culprit
+                && !cancelled
+                && let Some(outcome) = self.timed_out_at(watched, (id, *index), cause)
+            {
+                self.owe_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
+                continue;
+            }
+            let how = match is_culprit {
+                _ if cancelled => RangeEnd::Cancelled,
+                true => RangeEnd::Killed { cause: cause.clone() },
+                false => RangeEnd::Bystander,
+            };
+            self.end(id, one, how);
+        }
+        for range in rest.iter() {
+            if cancelled {
+                self.end(id, range, RangeEnd::Cancelled);
+                continue;
+            }
+            let begun = if waited { range.end } else { begun.unwrap_or(0) };
+            let cut = begun.clamp(range.start, range.end);
+            let (begun, unbegun) =
+                (TaskRange::new(range.start, cut), TaskRange::new(cut, range.end));
+            if !unbegun.is_empty() {
+                self.waiting.push_front(Piece { attempt: id, range: unbegun });
+            }
+            // The next try is a new attempt, which the leader must number.
+            if !begun.is_empty() {
+                self.end(
+                    id,
+                    begun,
+                    if idempotent { RangeEnd::Interrupted } else { RangeEnd::Bystander },
+                );
+            }
+        }
+    }
+
+    /// Moves an attempt's pieces from executors that are not ready back to the waiting queue.
+    pub(crate) fn unload(&mut self, id: AttemptId) {
+        let mut unready = Vec::new();
+        for (number, executor) in
+            self.executors.iter_mut().filter(|(_, executor_state)| !executor_state.is_ready())
+        {
+            while let Some(piece) = executor.pop(id) {
+                self.waiting.push_back(piece);
+                unready.push(*number);
+            }
+        }
+        unready.into_iter().for_each(|executor| self.release_if_idle(executor));
+    }
+
+    pub(crate) fn idle_deadline(&self) -> Option<Instant> {
+        let idle = self.idle_max();
+        self.executors.values().filter_map(|executor| executor.stops_at(idle)).min()
+    }
+
+    fn idle_max(&self) -> Duration {
+        if self.executors.len() > self.executors_max() { IDLE_IN_EXCESS } else { IDLE }
+    }
+
+    /// Marks the executors of all other jobs for stopping.
+    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+        for executor in self.executors.values_mut() {
+            executor.has_lost_job |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));
+        }
+    }
+
+    pub(crate) fn stop_idle(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let idle = self.idle_max();
+        for (id, executor) in self.executors.iter_mut() {
+            if executor.stops_at(idle).is_some_and(|at| at <= now) {
+                executor.ending = true;
+                out.push(AgentAction::Stop { executor: *id });
+            }
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! What a worker holds: attempts, their pieces, and outcomes that are owed.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use allhands_common::execution::{Dependency, Earlier, Given, Need};
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId, TaskId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
+use allhands_common::segment::stub::Stub;
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{Ended, FromWorker, Held, RangeEnd, Shared};
+use bytes::Bytes;
+
+use super::memory::Grants;
+use super::{Agent, AgentAction};
+
+/// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
+const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// A batch of which the worker has or expects ranges.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    /// The data common to all its tasks.
+    pub(crate) shared: Arc<Shared>,
+    /// How many attempts of it are here.
+    pub(crate) attempts: usize,
+    /// Whether no more ranges will come. The batch is then dropped with its last attempt.
+    pub(crate) forgotten: bool,
+    /// The last measured time per task, in nanoseconds.
+    pub(crate) task_ns: Option<u64>,
+    pub(crate) grants: Grants,
+}
+
+impl Batch {
+    pub(crate) const fn is_over(&self) -> bool {
+        self.forgotten && self.attempts == 0
+    }
+}
+
+/// A range from the leader.
+#[derive(Debug)]
+pub(crate) struct Attempt {
+    pub(crate) batch: BatchId,
+    pub(crate) range: TaskRange,
+    /// Tasks without an outcome that were not given back.
+    pub(crate) open: RangeSet,
+    /// Argument segments, each with the index of its first task.
+    pub(crate) arguments: Vec<(u32, Segment)>,
+    /// Whether it waits for the arguments that its stubs stand for.
+    pub(crate) is_fetching: bool,
+    pub(crate) threads: u16,
+    pub(crate) alone: bool,
+    /// Whether each of its tasks but the first takes the value of the one before it.
+    pub(crate) chained: bool,
+    /// Whether the leader has cancelled it.
+    pub(crate) cancelled: bool,
+    /// Whether it was granted the grace period for tasks that are notified of cancellation.
+    pub(crate) had_cancel_grace: bool,
+    /// Whether it was already considered for the longer grace period that protects other tasks in its process.
+    pub(crate) had_long_grace: bool,
+    /// How many tasks the leader still wants back.
+    pub(crate) wanted_back: u32,
+    /// The leader's estimate of the time per task, in nanoseconds.
+    pub(crate) task_ns: Option<u64>,
+    /// Outcomes of other tasks that the arguments refer to.
+    pub(crate) given: Vec<Given>,
+    /// What tasks must know of their earlier tries.
+    pub(crate) earlier: Vec<Earlier>,
+    /// Deadlines: the first task that each applies to, and the milliseconds after `since`.
+    pub(crate) ends: Vec<(u32, u64)>,
+    /// When the attempt arrived.
+    pub(crate) since: Instant,
+}
+
+/// Part of an attempt, for one executor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Piece {
+    pub(crate) attempt: AttemptId,
+    pub(crate) range: TaskRange,
+}
+
+/// An outcome that is not known to be committed.
+#[derive(Debug, Clone)]
+pub(crate) struct Owed {
+    pub(crate) batch: BatchId,
+    pub(crate) range: TaskRange,
+    pub(crate) segment: Bytes,
+    pub(crate) run_us: u64,
+    pub(crate) dependencies: Vec<Dependency>,
+}
+
+impl Owed {
+    /// The outcomes of the tasks `range` alone. `segment` is its own, parsed.
+    pub(crate) fn part(&self, segment: &Segment, range: TaskRange) -> Option<Self> {
+        let rows = TaskRange::new(range.start - self.range.start, range.end - self.range.start);
+        Some(Self {
+            batch: self.batch,
+            range,
+            segment: segment.slice(rows).ok()?,
+            run_us: self.run_us * u64::from(range.len()) / u64::from(self.range.len()),
+            dependencies: self.dependencies.clone(),
+        })
+    }
+
+    pub(crate) fn report(&self, attempt: AttemptId) -> Ended {
+        let (segment, dependencies) = (self.segment.clone().into(), self.dependencies.clone());
+        let how = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
+        Ended { attempt, batch: self.batch, range: self.range, how }
+    }
+}
+
+impl Agent {
+    /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
+    pub(crate) fn send_inventory(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<Held> {
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        for held in self.inventory(now) {
+            let more = held.bytes();
+            if bytes + more > HELD_BYTES_MAX && !part.is_empty() {
+                out.push(AgentAction::Send(FromWorker::Held(core::mem::take(&mut part))));
+                bytes = 0;
+            }
+            bytes += more;
+            part.push(held);
+        }
+        part
+    }
+
+    /// All attempts and owed outcomes, as the leader is told of them.
+    fn inventory(&self, now: Instant) -> Vec<Held> {
+        let mut held: Vec<Held> = Vec::new();
+        for (id, attempt) in &self.attempts {
+            let running = self.executors.values().any(|executor| executor.has_begun(*id));
+            held.push(Held {
+                attempt: *id,
+                batch: attempt.batch,
+                open: attempt.open.iter().collect(),
+                running,
+                owed: Vec::new(),
+                blocked: self.blocked_of(now, *id),
+                since_us: now.since(attempt.since).as_micros() as u64,
+            });
+        }
+        for (id, owed) in self.all_owed() {
+            let at = match held.binary_search_by_key(&id, |held| held.attempt) {
+                Ok(at) => at,
+                Err(at) => {
+                    let entry = Held {
+                        attempt: id,
+                        batch: owed.batch,
+                        open: Vec::new(),
+                        running: false,
+                        owed: Vec::new(),
+                        blocked: Vec::new(),
+                        since_us: 0,
+                    };
+                    held.insert(at, entry);
+                    at
+                }
+            };
+            held[at].owed.push(owed.range);
+        }
+        held
+    }
+
+    /// All uncommitted outcomes with their attempts, whether they were reported or are being delivered.
+    pub(crate) fn all_owed(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+        self.owed.iter().map(|((id, _), owed)| (*id, owed)).chain(self.direct.delivering())
+    }
+
+    /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues their report.
+    pub(crate) fn end(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
+        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        let batch = attempt.batch;
+        attempt.open.remove(range);
+        let may_have_left = !matches!(how, RangeEnd::Returned | RangeEnd::Refused { .. });
+        self.reports.push(Ended { attempt: id, batch, range, how });
+        if may_have_left && !self.calls.has_any_of(id, range) {
+            self.abandoned.push((id, range));
+        }
+        self.forget_if_over(id);
+    }
+
+    /// Closes tasks that have an outcome, and keeps it until it is committed.
+    pub(crate) fn owe(&mut self, id: AttemptId, owed: Owed) {
+        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        attempt.open.remove(owed.range);
+        self.deliver_or_report(id, owed);
+        self.forget_if_over(id);
+    }
+
+    pub(crate) fn keep_owed(&mut self, id: AttemptId, owed: Owed) {
+        self.owed_bytes += owed.segment.len();
+        let replaced = self.owed.insert((id, owed.range.start), owed);
+        self.owed_bytes -= replaced.map_or(0, |owed| owed.segment.len());
+    }
+
+    /// Queues all reported outcomes again, for a new leader.
+    pub(crate) fn repeat_owed(&mut self) {
+        self.reports.extend(self.owed.iter().map(|((attempt, _), owed)| owed.report(*attempt)));
+    }
+
+    /// Drops owed outcomes on which the leader has decided.
+    pub(crate) fn settle(&mut self, id: AttemptId, range: TaskRange) {
+        self.direct.settle(id, range);
+        let theirs = self.owed.range((id, 0)..=(id, u32::MAX));
+        let touched = theirs.filter(|(_, owed)| !owed.range.intersection(range).is_empty());
+        for key in touched.map(|(key, _)| *key).collect::<Vec<_>>() {
+            let Some(owed) = self.owed.remove(&key) else { continue };
+            self.owed_bytes -= owed.segment.len();
+            if range.covers(owed.range) {
+                continue;
+            }
+            // A retried task is settled alone, in the midst of an outcome segment: the rest stays owed.
+            let Ok(segment) = Segment::parse(owed.segment.clone()) else { continue };
+            for rest in RangeSet::of(range).gaps(owed.range) {
+                owed.part(&segment, rest).into_iter().for_each(|rest| self.keep_owed(id, rest));
+            }
+        }
+    }
+
+    /// Forgets an attempt that has no open task.
+    pub(crate) fn forget_if_over(&mut self, id: AttemptId) {
+        if !self.attempts.get(&id).is_some_and(|attempt| attempt.open.is_empty()) {
+            return;
+        }
+        let batch = self.attempts.remove(&id).map(|attempt| attempt.batch);
+        let Some(batch_state) = batch.and_then(|batch| self.batches.get_mut(&batch)) else {
+            return;
+        };
+        batch_state.attempts -= 1;
+        if batch_state.is_over() {
+            batch.map(|batch| self.batches.remove(&batch));
+        }
+    }
+
+    /// Refuses the waiting pieces of a program that cannot run here.
+    pub(crate) fn program_failed(
+        &mut self,
+        program: allhands_common::program::ProgramId,
+        cause: &Cause,
+    ) {
+        self.programs.insert(program, super::ProgramState::Failed(cause.clone()));
+        let needs = |agent: &Self, batch: &BatchId| {
+            agent.batches.get(batch).is_some_and(|batch| batch.shared.program.id == program)
+        };
+        let refused: Vec<Piece> = self
+            .waiting
+            .iter()
+            .filter(|piece| {
+                self.attempts.get(&piece.attempt).is_some_and(|a| needs(self, &a.batch))
+            })
+            .copied()
+            .collect();
+        self.waiting.retain(|piece| !refused.contains(piece));
+        for piece in refused {
+            self.end(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
+        }
+    }
+}
+
+impl Attempt {
+    /// The tasks of each argument segment that is a stub.
+    pub(crate) fn stubs(&self) -> impl Iterator<Item = TaskRange> + '_ {
+        let stubs = self.arguments.iter().filter(|(_, segment)| Stub::of(segment).is_some());
+        stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.tasks()))
+    }
+
+    /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only the leader
+    /// knows when that exists.
+    pub(crate) const fn starts_mid_chain(&self, range: TaskRange) -> bool {
+        self.chained && range.start > self.range.start
+    }
+
+    /// The dependency of each chained task in `range` on the task before it.
+    pub(crate) fn chain_dependencies(
+        &self,
+        range: TaskRange,
+    ) -> impl Iterator<Item = Dependency> + '_ {
+        let first = range.start.max(self.range.start + 1);
+        let taken = (first..range.end).filter(|_| self.chained);
+        taken.map(|index| {
+            let on = TaskId { batch: self.batch, index: index - 1 };
+            Dependency { index, on, need: Need::Value }
+        })
+    }
+
+    /// What the tasks in `range` must know of their earlier tries.
+    pub(crate) fn earlier_of(&self, range: TaskRange) -> Vec<Earlier> {
+        self.earlier.iter().filter(|earlier| range.contains(earlier.index)).cloned().collect()
+    }
+
+    /// The deadlines, in milliseconds from `now`.
+    pub(crate) fn ends_in(&self, now: Instant) -> Vec<(u32, u64)> {
+        let past = now.since(self.since).as_millis() as u64;
+        self.ends.iter().map(|(from, ms)| (*from, ms.saturating_sub(past))).collect()
+    }
+
+    /// The argument segments of just `range`, in order.
+    pub(crate) fn slice(&self, range: TaskRange) -> Vec<Bytes> {
+        let mut parts = Vec::new();
+        for (first, segment) in &self.arguments {
+            let tasks = TaskRange::new(*first, first + segment.tasks());
+            let part = tasks.intersection(range);
+            if part.is_empty() {
+                continue;
+            }
+            if let Ok(bytes) = segment.slice(TaskRange::new(part.start - first, part.end - first)) {
+                parts.push(bytes);
+            }
+        }
+        parts
+    }
+}

@@ -1,0 +1,534 @@
+//! The worker's half of the protocol: the tasks that it holds and runs, and the outcomes that it owes.
+//!
+//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts
+//! executors as needed, and reports. It keeps (*owes*) every outcome until the leader confirms the commit, across any number of
+//! leaders and connections.
+//!
+//! An executor has a current piece and a next one, so that it never waits; very short pieces queue up to [`PIECES_MAX`](allhands_common::limit::PIECES_MAX). Idle
+//! executors steal from busy ones: queued pieces first, then half of the unstarted tasks of a current piece.
+//!
+//! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and threads out, so that the
+//! simulator drives the same code as `allhands-worker`.
+#![no_std]
+#![forbid(unsafe_code)]
+
+extern crate alloc;
+
+mod balance;
+mod calls;
+mod check;
+mod direct;
+mod drain;
+mod executors;
+mod gpus;
+mod holdings;
+mod memory;
+mod orders;
+mod reports;
+mod samples;
+mod schedule;
+mod starts;
+mod suspended;
+mod watches;
+
+use alloc::boxed::Box;
+use alloc::collections::VecDeque;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::execution::{Awaited, Dependency, Earlier, Given};
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
+use allhands_common::limit::HEARTBEAT_MS;
+use allhands_common::planted::planted;
+use allhands_common::program::{Platform, Program, ProgramId};
+use allhands_common::range::TaskRange;
+use allhands_common::resources::Resources;
+use allhands_common::time::Instant;
+use allhands_common::wire::direct::WorkerToClient;
+use allhands_common::wire::history::Observation;
+use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::note::Note;
+use allhands_common::wire::worker::{ChildCall, Ended, FromWorker, Registration, Shared, ToWorker};
+use bytes::Bytes;
+
+use calls::{Calls, PendingCancel};
+use direct::Direct;
+use executors::Executor;
+use holdings::{Attempt, Batch, Owed, Piece};
+use memory::Memory;
+use samples::Untold;
+
+use allhands_common::hashed::HashMap;
+use allhands_common::sorted::{SortedMap, SortedSet};
+pub use direct::{ClientEvent, JobClient};
+pub use samples::{ExecutorSample, Sample};
+
+/// How long a worker without a leader keeps running its tasks.
+const ORPHAN_GRACE: Duration = Duration::from_secs(600);
+
+/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an executor's stderr tail.
+const REPORT_ENDS_MAX: usize = 200;
+
+/// A worker's identity and capacity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AgentConfig {
+    pub worker: WorkerId,
+    /// Identifies this start of the daemon.
+    pub boot: BootId,
+    /// The host name.
+    pub name: String,
+    pub resources: Resources,
+    /// Decides which programs can run here.
+    pub platform: Platform,
+}
+
+/// One thing that happened to a worker.
+#[derive(Debug, Clone, PartialEq)]
+pub enum AgentEvent {
+    /// A deadline passed; see [`Agent::next_deadline`].
+    Tick,
+    /// The worker is connected to the leader of `term`.
+    Connected {
+        term: Term,
+    },
+    /// The connection to the leader is gone.
+    Disconnected,
+    /// A message from the leader. The shell handles `Leader` and program chunks itself.
+    Leader(ToWorker),
+    /// A program is in the store.
+    ProgramReady(ProgramId),
+    /// A program cannot be fetched, or cannot run here.
+    ProgramFailed(ProgramId, Cause),
+    Executor(ExecutorId, ExecutorEvent),
+    Client(JobClient, ClientEvent),
+    /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
+    Drain,
+    /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
+    Leaving(bool),
+    /// What the executors use now; see [`Agent::wants_samples`].
+    Sampled(Sample),
+}
+
+/// An event from an executor.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ExecutorEvent {
+    /// The executor has completed its handshake and accepts loads.
+    Ready,
+    /// A task has asked to be notified of cancellation. From now on all tasks of this executor are notified.
+    Hears,
+    /// Tasks of a load have ended.
+    Outcomes {
+        attempt: AttemptId,
+        range: TaskRange,
+        /// The outcome segment of exactly these tasks.
+        segment: Bytes,
+        /// Their total run time, in microseconds.
+        run_us: u64,
+        /// The tasks that their results refer to.
+        dependencies: Vec<Dependency>,
+    },
+    /// A load is done. All its outcomes were reported earlier.
+    Finished { attempt: AttemptId },
+    /// The answer to [`AgentAction::Take`]: these tasks were taken back unstarted, maybe none.
+    Taken { attempt: AttemptId, range: TaskRange },
+    /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were reported earlier.
+    Blocked {
+        attempt: AttemptId,
+        index: u32,
+        /// The outcomes that it waits for.
+        on: Vec<Awaited>,
+        /// The unstarted rest of the load, which the executor gives up. May be empty.
+        returned: TaskRange,
+        /// How long the task ran before it blocked, in microseconds, if known.
+        run_us: Option<u64>,
+    },
+    /// A task that is about to block wants the process to itself until it ends, because its threads may make calls.
+    Reserves {
+        attempt: AttemptId,
+        index: u32,
+        /// Whether such threads have made calls. If not, few further processes are worth it.
+        is_needed: bool,
+    },
+    /// A blocked task goes on. Its outcome comes as `Outcomes`.
+    Resumed { attempt: AttemptId, index: u32 },
+    /// A task has called others.
+    Called(ChildCall),
+    /// Log lines and progress from running tasks.
+    Notes(Vec<Note>),
+    /// An observation for the history.
+    Observed(AttemptId, Observation),
+    /// A task wants these outcomes delivered when they exist, without blocking.
+    Watches { attempt: AttemptId, index: u32, of: Vec<Awaited> },
+    /// A task polls for an outcome without waiting for it to exist.
+    Looks { of: Awaited },
+    /// A task cancels other tasks, on any worker.
+    Cancels { batch: BatchId, tasks: TaskRange },
+    /// A task cancels its job, or one group of it.
+    CancelsJob {
+        /// The attempt of the cancelling task.
+        attempt: AttemptId,
+        /// Cancel only this group.
+        group: Option<String>,
+        /// Shown to the user.
+        reason: String,
+    },
+    /// The stack of a running task: after [`AgentAction::TakeStacks`], or before its timeout kills it.
+    Stack { attempt: AttemptId, index: u32, text: String },
+    /// The kernel has killed the executor for lack of memory. `Died` follows.
+    OutOfMemory,
+    /// The executor's process has ended.
+    Died {
+        /// Tasks that it was running.
+        running: Vec<(AttemptId, u32)>,
+        /// The task known to have caused the death: one that exceeded its timeout.
+        culprit: Option<(AttemptId, u32)>,
+        cause: Cause,
+    },
+}
+
+/// One thing that a worker's shell must do.
+#[derive(Debug, Clone, PartialEq)]
+pub enum AgentAction {
+    /// Send a message to the leader.
+    Send(FromWorker),
+    /// Send a request over a direct link.
+    Direct { client: JobClient, message: WorkerToClient },
+    /// Fetch this program into the store; answer `ProgramReady` or `ProgramFailed`.
+    FetchProgram(Program),
+    /// Start an executor.
+    Spawn(Spawn),
+    /// Give an executor a load, to run now or after its current ones.
+    Load { executor: ExecutorId, load: Load },
+    /// Take unstarted tasks back from the end of a load; answer `Taken`.
+    Take {
+        executor: ExecutorId,
+        /// Identifies the load.
+        attempt: AttemptId,
+        /// How many of the unstarted tasks to take.
+        share: Share,
+    },
+    /// End an executor and all its descendants, now; answer `Died`.
+    Kill { executor: ExecutorId },
+    /// Ask an idle executor to exit.
+    Stop { executor: ExecutorId },
+    /// Give an executor an outcome that its tasks wait for.
+    Give { executor: ExecutorId, given: Given },
+    /// Tell an executor that an outcome which its tasks polled for does not exist yet.
+    NotYet { executor: ExecutorId, of: Awaited },
+    /// Tell an executor that this many more of the batches called by its tasks are committed.
+    Opened { executor: ExecutorId, batches: u32 },
+    /// Notify the started tasks of an attempt that they were cancelled.
+    Cancel { executor: ExecutorId, attempt: AttemptId },
+    /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
+    LetGo { attempt: AttemptId, range: TaskRange },
+    /// Take the stacks of an executor's running tasks; answer `Stack` for those that give one.
+    TakeStacks { executor: ExecutorId },
+    /// Write a warning into the worker's log.
+    Warn(String),
+    /// The worker has drained: the daemon can exit.
+    Exit,
+}
+
+/// How many of an executor's unstarted tasks to take back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Share {
+    All,
+    /// The later half, rounded up.
+    Half,
+}
+
+/// The parameters for starting an executor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Spawn {
+    pub executor: ExecutorId,
+    pub program: Program,
+    /// The job that it is started for. That job's program has the trees that `env` names.
+    pub first_job: JobId,
+    /// The identity whose tasks it runs.
+    pub owner: String,
+    /// Threads that take tasks.
+    pub threads: u16,
+    /// Processors that it may use: the limit for thread pools within it.
+    pub cpus: u32,
+    /// Environment variables, in addition to those that the worker sets.
+    pub env: Vec<(String, String)>,
+    /// Indices of the GPUs that it sees. Empty if its tasks ask for none.
+    pub gpus: Vec<u32>,
+    /// How many GPUs the worker has announced.
+    pub gpus_in_all: u32,
+    /// The only job that it serves, if its tasks are isolated.
+    pub job: Option<JobId>,
+}
+
+/// A range of tasks with their arguments, for one executor.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Load {
+    pub attempt: AttemptId,
+    pub range: TaskRange,
+    /// The data common to all tasks of the batch.
+    pub shared: Arc<Shared>,
+    /// Argument segments that together hold just these tasks, in order.
+    pub segments: Vec<Bytes>,
+    /// Whether each of its tasks but the first takes the value of the one before it.
+    pub chained: bool,
+    /// Outcomes of other tasks that the arguments refer to.
+    pub given: Vec<Given>,
+    /// What tasks must know of their earlier tries, in task order.
+    pub earlier: Vec<Earlier>,
+    /// Deadlines, in task order: the first task that each applies to, and the milliseconds left.
+    pub ends: Vec<(u32, u64)>,
+}
+
+/// The worker's half of the protocol.
+#[derive(Debug)]
+pub struct Agent {
+    config: AgentConfig,
+    /// Highest term seen. Messages of lower terms are refused.
+    term: Term,
+    /// Whether the leader of `term` has accepted the registration.
+    registered: bool,
+    /// Whether that leader's release knows [`FromWorker::Measured`].
+    may_send_measurements: bool,
+    /// Since when the worker has had no leader.
+    alone_since: Option<Instant>,
+    /// Number of the last processed message from the leader.
+    processed: u64,
+    heartbeats: u64,
+    next_heartbeat: Instant,
+    draining: bool,
+    /// The last [`AgentEvent::Leaving`]. Each heartbeat repeats it.
+    leaving: Option<bool>,
+    /// Since when all remaining tasks of a draining worker have been blocked.
+    blocked_since: Option<Instant>,
+    batches: HashMap<BatchId, Batch>,
+    programs: SortedMap<ProgramId, ProgramState>,
+    attempts: SortedMap<AttemptId, Attempt>,
+    /// Cancelled attempts, and when to kill the executors that still run them.
+    kills: SortedMap<AttemptId, Instant>,
+    /// Pieces not yet given to an executor.
+    waiting: VecDeque<Piece>,
+    executors: SortedMap<ExecutorId, Executor>,
+    next_executor: ExecutorId,
+    /// Resources that no executor occupies.
+    free: Resources,
+    memory: Memory,
+    untold: Untold,
+    /// Outcomes that were reported, and their bytes.
+    owed: SortedMap<(AttemptId, u32), Owed>,
+    owed_bytes: usize,
+    direct: Direct,
+    /// Calls made by tasks here that are not known to be committed.
+    calls: Calls,
+    /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
+    looks: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
+    /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
+    cancels: VecDeque<PendingCancel>,
+    /// Outcomes held back until their tasks' calls are committed.
+    deferred: SortedMap<(AttemptId, u32), Owed>,
+    /// For each program: how many executors in a row died before they were ready.
+    failed_starts: SortedMap<ProgramId, u8>,
+    /// When idle executors next try to steal work.
+    next_balance: Option<Instant>,
+    /// Reports that are not sent yet.
+    reports: Vec<Ended>,
+    /// Those of them that [may wait](Self::may_wait) for the next message, by attempt and first task.
+    waiting_reports: SortedSet<(AttemptId, u32)>,
+    /// Descriptions of calls that wait for the next report.
+    observations: Vec<(AttemptId, Observation)>,
+    /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
+    abandoned: Vec<(AttemptId, TaskRange)>,
+}
+
+/// Whether a program is available on this worker.
+#[derive(Debug, Clone, PartialEq)]
+enum ProgramState {
+    Fetching,
+    Ready,
+    Failed(Cause),
+}
+
+impl Agent {
+    /// A worker that holds nothing and knows no leader.
+    pub fn new(config: AgentConfig, now: Instant) -> Self {
+        Self {
+            free: config.resources.clone(),
+            config,
+            memory: Memory::default(),
+            untold: Untold::default(),
+            term: Term(0),
+            registered: false,
+            may_send_measurements: false,
+            alone_since: Some(now),
+            processed: 0,
+            heartbeats: 0,
+            next_heartbeat: now,
+            draining: false,
+            leaving: None,
+            blocked_since: None,
+            batches: HashMap::default(),
+            programs: SortedMap::new(),
+            attempts: SortedMap::new(),
+            kills: SortedMap::new(),
+            waiting: VecDeque::new(),
+            executors: SortedMap::new(),
+            next_executor: ExecutorId(0),
+            owed: SortedMap::new(),
+            owed_bytes: 0,
+            direct: Direct::default(),
+            calls: Calls::default(),
+            looks: SortedMap::new(),
+            cancels: VecDeque::new(),
+            deferred: SortedMap::new(),
+            failed_starts: SortedMap::new(),
+            next_balance: None,
+            reports: Vec::new(),
+            waiting_reports: SortedSet::new(),
+            observations: Vec::new(),
+            abandoned: Vec::new(),
+        }
+    }
+
+    /// Handles all events of one step together, because work is placed and reports are sent once per step. Appends the
+    /// resulting actions to `out`, in order.
+    pub fn handle(
+        &mut self,
+        now: Instant,
+        events: impl IntoIterator<Item = AgentEvent>,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let earlier = out.len();
+        events.into_iter().for_each(|event| self.handle_event(now, event, out));
+        self.advance_starts(now, out);
+        self.fire_timers(now, out);
+        self.flush_links(now, out);
+        self.schedule(now, out);
+        self.drain_blocked(now, out);
+        self.flush_calls(out);
+        let is_sending = out[earlier..].iter().any(|action| match action {
+            AgentAction::Send(message) => !matches!(message, FromWorker::Observed(..)),
+            _ => false,
+        });
+        self.flush_reports(is_sending, out);
+        let abandoned = self.abandoned.drain(..);
+        out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
+        if self.draining && self.attempts.is_empty() && self.owes_nothing() {
+            out.push(AgentAction::Exit);
+        }
+    }
+
+    fn handle_event(&mut self, now: Instant, event: AgentEvent, out: &mut Vec<AgentAction>) {
+        match event {
+            AgentEvent::Tick => {}
+            AgentEvent::Connected { term } => self.connected(now, term, out),
+            AgentEvent::Disconnected => {
+                self.registered = false;
+                self.alone_since.get_or_insert(now);
+            }
+            AgentEvent::Leader(message) => self.handle_leader_message(now, message, out),
+            AgentEvent::ProgramReady(program) => {
+                self.programs.insert(program, ProgramState::Ready);
+            }
+            AgentEvent::ProgramFailed(program, cause) => self.program_failed(program, &cause),
+            AgentEvent::Executor(executor, event) => {
+                self.handle_executor_event(now, executor, event, out)
+            }
+            AgentEvent::Client(client, event) => self.handle_client_event(client, event),
+            AgentEvent::Drain => self.drain(out),
+            AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
+            AgentEvent::Sampled(sample) => self.sampled(now, &sample, out),
+        }
+    }
+
+    /// When [`AgentEvent::Tick`] must come at the latest.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        let heartbeat = self.registered.then_some(self.next_heartbeat);
+        let orphan = self.alone_since.map(|since| since + ORPHAN_GRACE);
+        let idle = self.idle_deadline();
+        let cancels = self.kills.iter().filter(|(id, _)| self.attempts.contains_key(id));
+        let cancels = cancels.map(|(_, at)| *at).min();
+        let drained = self.drain_deadline();
+        let links = self.direct.next_deadline();
+        let starts = self.start_deadline();
+        let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links, starts];
+        moments.into_iter().flatten().min()
+    }
+
+    /// Whether the worker holds no task and owes no outcome.
+    pub fn is_idle(&self) -> bool {
+        let begun =
+            |executor: &Executor| !executor.suspended.is_empty() || !executor.resumed.is_empty();
+        self.attempts.is_empty()
+            && self.owes_nothing()
+            && self.calls.is_empty()
+            && self.deferred.is_empty()
+            && !self.executors.values().any(begun)
+    }
+
+    fn owes_nothing(&self) -> bool {
+        self.owed.is_empty() && self.direct.is_idle()
+    }
+
+    fn connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {
+        if term < self.term {
+            return;
+        }
+        self.term = term;
+        self.registered = false;
+        self.may_send_measurements = false;
+        let held = self.send_inventory(now, out);
+        out.push(AgentAction::Send(FromWorker::Register(Registration {
+            worker: self.config.worker,
+            boot: self.config.boot,
+            name: self.config.name.clone(),
+            resources: self.config.resources.clone(),
+            platform: self.config.platform.clone(),
+            draining: self.draining,
+            held,
+            // The shell fills this in: it owns the store.
+            store_info: Box::default(),
+        })));
+    }
+
+    fn fire_timers(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        if self.registered && self.next_heartbeat <= now {
+            self.next_heartbeat = now + Duration::from_millis(HEARTBEAT_MS);
+            self.heartbeats += 1;
+            self.forget_cancels();
+            self.repeat_calls(false);
+            self.flush_calls(out);
+            self.flush_reports(true, out);
+            let (number, processed) = (self.heartbeats, self.processed);
+            let held = self.send_inventory(now, out);
+            out.push(AgentAction::Send(FromWorker::Heartbeat { number, processed, held }));
+            self.send_measurements(now, out);
+            self.repeat_watches(false, out);
+            self.repeat_looks(false, out);
+        }
+        if self.alone_since.is_some_and(|since| since + ORPHAN_GRACE <= now) {
+            self.alone_since = None;
+            self.end_everything(out);
+        }
+        self.kill_overdue(now, out);
+        self.stop_idle(now, out);
+        if self.next_balance.is_some_and(|at| at <= now) {
+            self.next_balance = None;
+        }
+    }
+
+    fn send_measurements(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let starting = self.starting_attempts();
+        let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
+        let leaving = self.leaving.map(Measurement::Leaving);
+        let all: Vec<_> =
+            [starting, leaving].into_iter().chain(self.sampled_news(now)).flatten().collect();
+        if self.may_send_measurements && !all.is_empty() {
+            out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,386 @@
+//! Memory that nobody has declared: what tasks need, which may start, and which must go when it runs out.
+//!
+//! A function's need is learned from samples. A task that is *evicted* runs again without a failed try, and is given twice what it
+//! had. So it soon has the worker to itself, and only then can it fail.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
+use allhands_common::resources::Size;
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+
+use super::executors::{Executor, TaskKey};
+use super::holdings::{Batch, Piece};
+use super::samples::Sample;
+use super::{Agent, AgentAction};
+
+/// This share of the memory is kept free, for what tasks take between two samples.
+const RESERVE_SHARE: u64 = 32;
+const RESERVE_BYTES_MAX: u64 = 2 << 30;
+
+/// A task is not blamed for running out of memory if earlier ones have left more than this share of it in its process.
+const LEAK_SHARE: u64 = 16;
+
+/// Functions whose need is remembered. A leader of an earlier release never says that a job is over.
+const FUNCTIONS_MAX: usize = 256;
+
+/// What a worker knows of its memory.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    /// The limit of the machine or control group; 0 before the first sample.
+    total_bytes: u64,
+    /// What all executors together may hold.
+    room_bytes: u64,
+    /// What a task adds to its executor: the recent peak, by job and function.
+    needs: Vec<(JobId, String, u64)>,
+    /// Whether the log has said that tasks wait, since the worker was last idle.
+    has_warned: bool,
+}
+
+/// The memory of one executor.
+#[derive(Debug, Default)]
+pub(crate) struct Footprint {
+    /// What it held at the last sample.
+    pub(crate) bytes: u64,
+    /// The most that it held since its last outcome.
+    pub(crate) peak_bytes: u64,
+    /// The least that it held since it began `batch`. Earlier batches have left that.
+    base_bytes: u64,
+    /// The least that it held since its last outcome. Earlier tasks have left that.
+    left_bytes: u64,
+    batch: Option<BatchId>,
+    /// The largest need among its pieces.
+    need_bytes: u64,
+    /// Whether the other executors held memory to speak of at the last sample.
+    pub(crate) has_company: bool,
+    pub(crate) end: Option<End>,
+}
+
+/// Why an executor is killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    /// To make room for others.
+    Evicted,
+    /// By the kernel, or just before the kernel would have done it.
+    RanOut,
+}
+
+/// For each evicted task of a batch, the memory that it gets at its next start.
+pub(crate) type Grants = SortedMap<u32, u64>;
+
+impl Memory {
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        (self.total_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX)
+    }
+
+    fn place_of(&self, batch: &Batch) -> Option<usize> {
+        let shared = &batch.shared;
+        self.needs.iter().position(|(job, of, _)| *job == shared.job && of == shared.spec.label())
+    }
+
+    pub(crate) fn need_of(&self, batch: &Batch) -> u64 {
+        self.place_of(batch).map_or(0, |at| self.needs[at].2)
+    }
+
+    pub(crate) fn largest_need(&self) -> u64 {
+        self.needs.iter().map(|(.., bytes)| *bytes).max().unwrap_or(0)
+    }
+
+    fn raise_need(&mut self, batch: &Batch, bytes: u64) {
+        if let Some(at) = self.place_of(batch) {
+            self.needs[at].2 = self.needs[at].2.max(bytes);
+            return;
+        }
+        if self.needs.len() == FUNCTIONS_MAX {
+            self.needs.remove(0);
+        }
+        self.needs.push((batch.shared.job, batch.shared.spec.label().into(), bytes));
+    }
+
+    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+        self.needs.retain(|(job, ..)| jobs.contains(job));
+    }
+}
+
+impl Footprint {
+    /// Notes a piece that needs `need_bytes`. `is_first` if the executor has no other work.
+    pub(crate) fn load(&mut self, need_bytes: u64, is_first: bool) {
+        self.need_bytes = if is_first { need_bytes } else { self.need_bytes.max(need_bytes) };
+    }
+
+    fn growth_bytes(&self) -> u64 {
+        self.peak_bytes.saturating_sub(self.base_bytes)
+    }
+}
+
+impl Executor {
+    /// The memory that it holds, or will hold soon. That of a spare executor can be had at any time.
+    fn claim_bytes(&self) -> u64 {
+        let Footprint { bytes, base_bytes, need_bytes, .. } = self.footprint;
+        match self.is_busy() {
+            true => bytes.max(base_bytes.saturating_add(need_bytes)),
+            false if self.is_spare() && !self.keeps_state() => 0,
+            false => bytes,
+        }
+    }
+
+    /// The attempts of its queued, running and blocked tasks.
+    fn attempts(&self) -> impl Iterator<Item = AttemptId> + '_ {
+        let waited = self.resumed.iter().chain(self.suspended.tasks()).map(|(id, _)| *id);
+        self.loads().iter().map(|loaded| loaded.piece.attempt).chain(waited)
+    }
+}
+
+impl Agent {
+    pub(crate) fn batch_of(&self, attempt: AttemptId) -> Option<&Batch> {
+        self.batches.get(&self.attempts.get(&attempt)?.batch)
+    }
+
+    fn may_run_again(&self, attempt: AttemptId) -> bool {
+        self.batch_of(attempt).is_none_or(|batch| batch.shared.spec.policy.idempotent)
+    }
+
+    /// The largest grant among the tasks of `piece`.
+    pub(crate) fn grant_of(&self, piece: Piece) -> Option<u64> {
+        let grants = self.batch_of(piece.attempt)?.grants.range(piece.range.start..piece.range.end);
+        grants.map(|(_, bytes)| *bytes).max()
+    }
+
+    pub(crate) fn memory_need(&self, piece: Piece) -> u64 {
+        let learned = self.batch_of(piece.attempt).map_or(0, |batch| self.memory.need_of(batch));
+        learned.max(self.grant_of(piece).unwrap_or(0))
+    }
+
+    /// Whether there is memory for `piece`. There always is if nothing runs, so that every task gets its turn.
+    pub(crate) fn has_memory_for(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
+        if self.memory.total_bytes == 0 || !self.executors.values().any(Executor::is_busy) {
+            return true;
+        }
+        let claimed =
+            self.executors.values().map(Executor::claim_bytes).fold(0, u64::saturating_add);
+        let (need, room) = (self.memory_need(piece), self.memory.room_bytes);
+        // If other programs have filled the memory, holding back small tasks does not help.
+        let reserve = self.memory.reserve_bytes();
+        let is_small = claimed.saturating_add(need) < reserve.min(self.offered_bytes());
+        let margin = reserve.min(self.offered_bytes() / RESERVE_SHARE);
+        let fits = is_small || claimed.saturating_add(need.max(margin)) <= room;
+        // A piece that only lacks a slot is not worth a line.
+        if !fits && self.free.cpus > 0 && !core::mem::replace(&mut self.memory.has_warned, true) {
+            let function = self.batch_of(piece.attempt).map_or("", |it| it.shared.spec.label());
+            out.push(AgentAction::Warn(format!(
+                "memory is short, so fewer tasks run at once: {} is available in total, and a \
+                 task of {function} needs {} or more",
+                Size(room),
+                Size(need)
+            )));
+        }
+        fits
+    }
+
+    fn offered_bytes(&self) -> u64 {
+        Some(self.config.resources.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+    }
+
+    /// Lets a function's need sink towards the peak of the task that has ended, so that one large task is soon forgotten.
+    pub(crate) fn task_ended(&mut self, id: ExecutorId, attempt: AttemptId) {
+        let Some(executor) = self.executors.get_mut(&id) else { return };
+        let growth = executor.footprint.growth_bytes();
+        executor.footprint.peak_bytes = 0;
+        executor.footprint.left_bytes = executor.footprint.bytes;
+        if let Some(at) = self.batch_of(attempt).and_then(|batch| self.memory.place_of(batch)) {
+            let need = &mut self.memory.needs[at].2;
+            *need = growth.max(*need - *need / 4);
+        }
+    }
+
+    /// Learns needs from a sample, and ends executors if memory is past its limit.
+    pub(crate) fn watch_memory(
+        &mut self,
+        now: Instant,
+        sample: &Sample,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let held: u64 = sample.executors.iter().map(|one| one.memory_bytes).sum();
+        self.memory.total_bytes = sample.total_bytes;
+        self.memory.has_warned &= !self.attempts.is_empty();
+        let reserve = self.memory.reserve_bytes();
+        for one in &sample.executors {
+            self.learn(one.executor, one.memory_bytes, held - one.memory_bytes >= reserve);
+        }
+        // A dying process no longer shows its memory, and the machine does not have it back yet.
+        let is_dying = |id| self.executors.get(id).is_none_or(|it| it.footprint.end.is_some());
+        if sample.executors.iter().any(|one| is_dying(&one.executor)) {
+            return;
+        }
+        let physical = (held + sample.free_bytes).saturating_sub(reserve);
+        self.memory.room_bytes = physical.min(self.offered_bytes());
+        if held < reserve.min(self.offered_bytes()) {
+            return;
+        }
+        let mut excess = held.saturating_sub(self.memory.room_bytes);
+        excess = excess.saturating_sub(self.end_idle(excess, |it| !it.keeps_state(), out));
+        while excess > 0
+            && let Some(victim) = self.victim(now)
+        {
+            excess = excess.saturating_sub(self.kill_for_memory(victim, End::Evicted, out));
+        }
+        self.end_idle(excess, |it| it.footprint.bytes >= reserve, out);
+        // The kernel may end the whole control group. With swap, the task may still come through.
+        if sample.free_bytes < reserve / 2 && !sample.may_swap {
+            let fills = |(_, it): &(&ExecutorId, &Executor)| {
+                !it.ending
+                    && self.fills_worker(it)
+                    && it.attempts().all(|id| self.may_run_again(id))
+            };
+            let filler = self.executors.iter().find(fills).map(|(id, _)| *id);
+            filler.into_iter().for_each(|id| _ = self.kill_for_memory(id, End::RanOut, out));
+        }
+    }
+
+    fn learn(&mut self, id: ExecutorId, bytes: u64, has_company: bool) {
+        let Some(executor) = self.executors.get(&id) else { return };
+        let attempt = executor.attempts().next().filter(|_| executor.is_busy());
+        let batch = attempt.and_then(|id| self.batches.get(&self.attempts.get(&id)?.batch));
+        let pieces = executor.loads().iter().map(|loaded| self.memory_need(loaded.piece));
+        let need_bytes = pieces.max().unwrap_or(0);
+        let Some(executor) = self.executors.get_mut(&id) else { return };
+        let footprint = &mut executor.footprint;
+        if let Some(batch) = batch.filter(|batch| footprint.batch != Some(batch.shared.batch)) {
+            (footprint.batch, footprint.base_bytes) = (Some(batch.shared.batch), footprint.bytes);
+        }
+        (footprint.bytes, footprint.need_bytes) = (bytes, need_bytes);
+        if footprint.end.is_none() {
+            footprint.has_company = has_company;
+            footprint.base_bytes = footprint.base_bytes.min(bytes);
+            footprint.left_bytes = footprint.left_bytes.min(bytes);
+        }
+        if let Some(batch) = batch {
+            footprint.peak_bytes = footprint.peak_bytes.max(bytes);
+            self.memory.raise_need(batch, footprint.growth_bytes());
+        }
+    }
+
+    /// Ends spare executors that `may_go`, the largest first, until `excess` bytes are free. Returns what they held.
+    fn end_idle(
+        &mut self,
+        excess: u64,
+        may_go: impl Fn(&Executor) -> bool,
+        out: &mut Vec<AgentAction>,
+    ) -> u64 {
+        let (mut freed, mut ended) = (0, 0);
+        while freed < excess {
+            let spare = self.executors.iter().filter(|(_, it)| it.is_spare() && may_go(it));
+            let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.bytes) else { break };
+            freed += self.kill_for_memory(id, End::Evicted, out);
+            ended += 1;
+        }
+        if ended > 0 {
+            let text = format!(
+                "memory is short: stopped {ended} idle executor processes to free {}",
+                Size(freed)
+            );
+            out.push(AgentAction::Warn(text));
+        }
+        freed
+    }
+
+    /// The executor with the youngest tasks that may run again. The last one that runs is spared, so that work goes on.
+    fn victim(&self, now: Instant) -> Option<ExecutorId> {
+        let staying = || self.executors.iter().filter(|(_, it)| !it.ending && !it.is_spare());
+        let busy = || staying().filter(|(_, it)| it.is_busy()).map(|(_, it)| it);
+        let are_several = busy().count() > 1;
+        let is_crowded = busy().any(|it| it.footprint.has_company);
+        let may_go = staying().filter(|(_, it)| {
+            let is_of_use = if it.is_busy() { are_several } else { is_crowded };
+            is_of_use && it.attempts().all(|id| self.may_run_again(id))
+        });
+        let youngest = may_go.max_by_key(|(_, it)| {
+            let began = it.watched.oldest().unwrap_or(now);
+            (!it.keeps_state(), it.is_busy(), began, Reverse(it.footprint.bytes))
+        });
+        youngest.map(|(id, _)| *id)
+    }
+
+    /// Returns what the executor held.
+    fn kill_for_memory(&mut self, id: ExecutorId, end: End, out: &mut Vec<AgentAction>) -> u64 {
+        let Some(executor) = self.executors.get_mut(&id) else { return 0 };
+        (executor.ending, executor.footprint.end) = (true, Some(end));
+        out.push(AgentAction::Kill { executor: id });
+        executor.footprint.bytes
+    }
+
+    /// Whether an executor has most of the worker's memory, and no other has any to speak of.
+    fn fills_worker(&self, executor: &Executor) -> bool {
+        let Footprint { has_company, peak_bytes, .. } = executor.footprint;
+        !has_company && peak_bytes >= self.memory.total_bytes / 4 * 3
+    }
+
+    /// Judges the tasks that were `running` in an executor that was killed for memory. Returns the cause of their failure, or
+    /// `None` if they are evicted.
+    pub(crate) fn judge_memory(
+        &mut self,
+        executor: &Executor,
+        running: &[TaskKey],
+        cause: &Cause,
+        out: &mut Vec<AgentAction>,
+    ) -> Option<Cause> {
+        let (took, total) = (Size(executor.footprint.peak_bytes), Size(self.memory.total_bytes));
+        let grant = |&(id, index): &TaskKey| self.batch_of(id)?.grants.get(&index).copied();
+        let granted = running.iter().filter_map(grant).max();
+        // The task may fit in a new process, without what earlier tasks have leaked.
+        let is_clean = executor.footprint.left_bytes <= self.memory.total_bytes / LEAK_SHARE;
+        let has_run_out = executor.footprint.end == Some(End::RanOut) && is_clean;
+        let fills = has_run_out && self.fills_worker(executor) && executor.suspended.is_empty();
+        let had_all = has_run_out && granted.is_some_and(|bytes| bytes >= self.memory.room_bytes);
+        let failure = if fills && running.len() == 1 && executor.watched.has(running[0]) {
+            let name = &self.config.name;
+            Some(Cause::Unplaceable {
+                message: format!(
+                    "the task took {took} of memory and needed more, although it ran alone on \
+                     worker {name}, which has {total}: make the task smaller, or add a larger \
+                     worker"
+                ),
+            })
+        } else if fills || had_all || running.iter().any(|(id, _)| !self.may_run_again(*id)) {
+            Some(ran_out(cause, took, total))
+        } else {
+            None
+        };
+        let had = granted.unwrap_or(0).max(executor.footprint.growth_bytes());
+        let next = had.max(self.memory.total_bytes / RESERVE_SHARE).max(1).saturating_mul(2);
+        for &(attempt, index) in running {
+            let batch_id = self.attempts.get(&attempt).map(|attempt_state| attempt_state.batch);
+            let Some(batch) = batch_id.and_then(|id| self.batches.get_mut(&id)) else { continue };
+            batch.grants.insert(index, next);
+            let task = TaskId { batch: batch.shared.batch, index };
+            let task = format!("task {task} of {}", batch.shared.spec.label());
+            out.push(AgentAction::Warn(match failure {
+                Some(_) => {
+                    format!("memory ran out: {task} was killed while using {took} of {total}")
+                }
+                None => format!(
+                    "memory is short: {task} was stopped while using {took}, and runs again"
+                ),
+            }));
+        }
+        failure
+    }
+}
+
+/// The death of a task that other processes have left too little, or that must not run again.
+fn ran_out(cause: &Cause, took: Size, total: Size) -> Cause {
+    let output = match cause {
+        Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,
+        _ => "",
+    };
+    let why = format!(
+        "memory ran out when the task had taken {took}; its worker has {total} for all processes. \
+         Use the `resources` option to declare how much memory the task needs\n{output}"
+    );
+    Cause::ExecutorDied { signal: Some(9), exit: None, stderr_tail: why.trim().into(), deaths: 1 }
+}

@@ -1,0 +1,348 @@
+//! Messages and orders from the leader.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
+use allhands_common::sorted::SortedSet;
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{ALL_TASKS, Ended, Order, RangeEnd, Run, ToWorker};
+
+use super::calls::Calls;
+use super::executors::{Executor, Loaded};
+use super::holdings::{Attempt, Batch, Piece};
+use super::{Agent, AgentAction, Share};
+
+/// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves their executor.
+const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
+
+/// Grace period of a cancelled task that is notified. Then its executor is killed.
+const CANCEL_GRACE: Duration = Duration::from_secs(1);
+
+/// Grace period if the kill would also end other started tasks in the same process.
+const GRACE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
+
+impl Agent {
+    pub(crate) fn handle_leader_message(
+        &mut self,
+        now: Instant,
+        message: ToWorker,
+        out: &mut Vec<AgentAction>,
+    ) {
+        match message {
+            ToWorker::Registered { term } if term == self.term => {
+                self.registered = true;
+                self.alone_since = None;
+                (self.processed, self.heartbeats) = (0, 0);
+                self.next_heartbeat = now + Duration::from_millis(super::HEARTBEAT_MS);
+                // Unsent reports are covered by the owed outcomes or by the inventory.
+                self.reports.clear();
+                self.waiting_reports.clear();
+                self.repeat_calls(true);
+                self.repeat_cancels(out);
+                self.repeat_watches(true, out);
+                self.repeat_looks(true, out);
+                if !crate::planted("owed_not_repeated") {
+                    self.repeat_owed();
+                }
+                // The leader resends every batch that it uses in this registration.
+                let batch_ids: SortedSet<BatchId> = self.batches.keys().copied().collect();
+                batch_ids.into_iter().for_each(|batch| self.forget_batch(batch));
+            }
+            // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.
+            ToWorker::Orders { term, number, orders }
+                if term == self.term && self.registered && number > self.processed =>
+            {
+                self.processed = number;
+                for order in orders {
+                    self.carry_out(now, order, out);
+                }
+            }
+            ToWorker::Jobs(jobs) => {
+                self.may_send_measurements = true;
+                self.keep_jobs(&jobs);
+                self.memory.keep_jobs(&jobs);
+                self.direct.keep_jobs(&jobs);
+            }
+            ToWorker::TakeStacks(job) => self.take_stacks(job, out),
+            ToWorker::Arguments(arguments) => self.take_arguments(arguments),
+            ToWorker::AllowDirect => self.direct.is_allowed = true,
+            ToWorker::NoLink { job } => self.direct.refused(job),
+            ToWorker::Registered { .. }
+            | ToWorker::Orders { .. }
+            | ToWorker::Leader { .. }
+            | ToWorker::Wanted { .. }
+            | ToWorker::ProgramPiece { .. }
+            | ToWorker::ProgramUnknown { .. }
+            | ToWorker::ProgramHolders { .. }
+            | ToWorker::Tree(..)
+            | ToWorker::SourceChanged { .. }
+            | ToWorker::Revoked(_)
+            | ToWorker::Dismiss
+            | ToWorker::Members(_)
+            | ToWorker::Holders { .. } => {}
+        }
+    }
+
+    fn carry_out(&mut self, now: Instant, order: Order, out: &mut Vec<AgentAction>) {
+        match order {
+            Order::Batch(shared) => {
+                let (batch, shared) = (shared.batch, Arc::from(shared));
+                let batch_state = self.batches.remove(&batch);
+                let attempts = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempts);
+                let (task_ns, grants) =
+                    batch_state.map(|it| (it.task_ns, it.grants)).unwrap_or_default();
+                let batch_state = Batch { shared, attempts, forgotten: false, task_ns, grants };
+                self.batches.insert(batch, batch_state);
+            }
+            Order::Run(run) => self.take_run(now, run),
+            Order::Retract { attempt, tasks } => self.give_back(attempt, tasks, out),
+            Order::Cancel { attempt } => self.cancel(now, attempt, out),
+            Order::Committed { attempt, range } => self.settle(attempt, range),
+            Order::Give { owner, given } => self.give(owner.as_deref(), &given, out),
+            Order::NotYet { of } => {
+                let looks = self.looks.remove(&of).unwrap_or_default();
+
+                out.extend(looks.keys().map(|&executor| AgentAction::NotYet { executor, of }));
+            }
+            Order::Opened { batch, attempt } => self.opened((batch, attempt), out),
+            Order::Forget { batch } => self.forget_batch(batch),
+            // The shell handles blobs.
+            Order::Keep { .. } | Order::LetGo { .. } | Order::Fetched { .. } => {}
+        }
+    }
+
+    /// Notes that no more ranges of a batch will come. The batch is dropped with its last attempt.
+    pub(crate) fn forget_batch(&mut self, batch: BatchId) {
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            batch_state.forgotten = true;
+            if batch_state.is_over() {
+                self.batches.remove(&batch);
+            }
+        }
+    }
+
+    fn take_run(&mut self, now: Instant, run: Run) {
+        let Run {
+            attempt: id,
+            batch,
+            range,
+            segments,
+            threads,
+            alone,
+            chained,
+            task_ns,
+            given,
+            earlier,
+            ends,
+        } = run;
+        if self.attempts.contains_key(&id) {
+            return;
+        }
+        let refuse = |agent: &mut Self, how| {
+            agent.reports.push(Ended { attempt: id, batch, range, how });
+        };
+        if self.draining || !self.batches.contains_key(&batch) {
+            // If the batch is unknown, its order was lost, and the leader will send it again.
+            return refuse(self, RangeEnd::Returned);
+        }
+        let mut arguments = Vec::with_capacity(segments.len());
+        let mut first = range.start;
+        for bytes in segments {
+            let Ok(segment) = Segment::parse(bytes.bytes) else {
+                let message =
+                    "the task's arguments reached the worker damaged or missing: see the leading \
+                     coordinator's log"
+                        .into();
+                return refuse(self, RangeEnd::Refused { cause: Cause::Program { message } });
+            };
+            let tasks = segment.tasks();
+            arguments.push((first, segment));
+            first = first.saturating_add(tasks);
+        }
+        if first != range.end {
+            // Some tasks were cancelled while the order was built, and their arguments are gone. The others are placed again.
+            return refuse(self, RangeEnd::Returned);
+        }
+        if let Some(batch_state) = self.batches.get_mut(&batch) {
+            batch_state.attempts += 1;
+        }
+        let open = RangeSet::of(range);
+        self.attempts.insert(
+            id,
+            Attempt {
+                batch,
+                range,
+                open,
+                arguments,
+                is_fetching: false,
+                threads,
+                alone,
+                chained,
+                cancelled: false,
+                had_cancel_grace: false,
+                had_long_grace: false,
+                wanted_back: 0,
+                task_ns,
+                given,
+                earlier,
+                ends,
+                since: now,
+            },
+        );
+        self.waiting.push_back(Piece { attempt: id, range });
+        self.fetch_arguments(id);
+    }
+
+    /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
+    pub(crate) fn give_back(&mut self, id: AttemptId, tasks: u32, out: &mut Vec<AgentAction>) {
+        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        attempt.wanted_back = tasks;
+        self.unload(id);
+        self.give_back_waiting(id);
+        let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.wanted_back);
+        let (all, fixed) = (tasks == ALL_TASKS, self.moves_whole(id));
+        let mut asked = false;
+        for (executor, executor_state) in self.executors.iter().filter(|_| wanted > 0) {
+            for (place, Loaded { piece, .. }) in executor_state.loads().iter().enumerate() {
+                let next = place > 0;
+                if piece.attempt != id || fixed && !next && !all {
+                    continue;
+                }
+                let whole = all || next && wanted >= piece.range.len();
+                let share = if whole { Share::All } else { Share::Half };
+                out.push(AgentAction::Take { executor: *executor, attempt: id, share });
+                asked = true;
+            }
+        }
+        if !asked {
+            self.end_retraction(id);
+        }
+    }
+
+    /// Returns waiting pieces of an attempt, last first, until `wanted_back` is met.
+    pub(crate) fn give_back_waiting(&mut self, id: AttemptId) {
+        let fixed = self.moves_whole(id);
+        while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back > 0) {
+            let Some(at) = self.waiting.iter().rposition(|piece| piece.attempt == id) else {
+                return;
+            };
+            let piece = &mut self.waiting[at];
+            let (all, tasks) =
+                (attempt.wanted_back == ALL_TASKS, attempt.wanted_back.min(piece.range.len()));
+            // A range of fixed length returns whole: otherwise the leader would cut the rest differently.
+            if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
+                return;
+            }
+            let back = TaskRange::new(piece.range.end - tasks, piece.range.end);
+            if !all {
+                attempt.wanted_back -= tasks;
+            }
+            piece.range.end = back.start;
+            if piece.range.is_empty() {
+                self.waiting.remove(at);
+            }
+            self.end(id, back, RangeEnd::Returned);
+        }
+    }
+
+    /// Ends a retraction after an executor has answered. If all tasks are wanted it goes on: other executors may still answer.
+    pub(crate) fn end_retraction(&mut self, id: AttemptId) {
+        if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back != ALL_TASKS) {
+            attempt.wanted_back = 0;
+        }
+    }
+
+    /// Whether an attempt may only be moved as a whole: it is a chain, or has a fixed `batch_size`.
+    pub(crate) fn moves_whole(&self, id: AttemptId) -> bool {
+        let Some(attempt) = self.attempts.get(&id) else { return false };
+        let batch = self.batches.get(&attempt.batch);
+        attempt.chained
+            || batch.is_some_and(|batch_state| batch_state.shared.spec.policy.batch_size.is_some())
+    }
+
+    /// Cancels an attempt.
+    fn cancel(&mut self, now: Instant, id: AttemptId, out: &mut Vec<AgentAction>) {
+        let Some(attempt) = self.attempts.get_mut(&id).filter(|attempt| !attempt.cancelled) else {
+            return;
+        };
+        attempt.cancelled = true;
+        self.kills.insert(id, now + UNNOTIFIED_GRACE);
+        self.unload(id);
+        for range in self.take_waiting(id) {
+            self.end(id, range, RangeEnd::Cancelled);
+        }
+        for (executor, executor_state) in &self.executors {
+            let executor = *executor;
+            if executor_state.works_on(id) {
+                out.push(AgentAction::Take { executor, attempt: id, share: Share::All });
+            }
+            if executor_state.has_any(id) {
+                out.push(AgentAction::Cancel { executor, attempt: id });
+            }
+        }
+    }
+
+    /// Removes an attempt's pieces from the waiting queue, and returns their ranges.
+    pub(crate) fn take_waiting(&mut self, id: AttemptId) -> Vec<TaskRange> {
+        let theirs = self.waiting.iter().filter(|piece| piece.attempt == id);
+        let ranges = theirs.map(|piece| piece.range).collect();
+        self.waiting.retain(|piece| piece.attempt != id);
+        ranges
+    }
+
+    /// Kills executors whose cancelled tasks have outlived their grace period.
+    pub(crate) fn kill_overdue(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let due = self.kills.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id);
+        let due: Vec<AttemptId> = due.collect();
+        for id in due {
+            self.kills.remove(&id);
+            let Some(attempt) = self.attempts.get_mut(&id) else { continue };
+            let is_notified = |executor_state: &Executor| {
+                executor_state.is_notified && executor_state.has_any(id)
+            };
+            if !attempt.had_cancel_grace && self.executors.values().any(is_notified) {
+                attempt.had_cancel_grace = true;
+                self.kills.insert(id, now + (CANCEL_GRACE - UNNOTIFIED_GRACE));
+                continue;
+            }
+            let had_long_grace = core::mem::replace(&mut attempt.had_long_grace, true);
+            let beside_others = |executor_state: &Executor| {
+                executor_state.has_any(id) && self.has_uncancelled_tasks(executor_state)
+            };
+            if !had_long_grace && self.executors.values().any(beside_others) {
+                self.kills.insert(id, now + (GRACE_BESIDE_OTHERS - CANCEL_GRACE));
+                continue;
+            }
+            let working =
+                self.executors.iter().filter(|(_, executor_state)| executor_state.has_any(id));
+            out.extend(working.map(|(executor, _)| AgentAction::Kill { executor: *executor }));
+        }
+    }
+
+    /// Whether `executor` has started tasks that are not cancelled.
+    fn has_uncancelled_tasks(&self, executor: &Executor) -> bool {
+        let run = executor.loads().iter().take(executor.kind.threads.into());
+        let waited = executor.suspended.tasks().chain(&executor.resumed).map(|(id, _)| *id);
+        let mut begun = run.map(|loaded| loaded.piece.attempt).chain(waited);
+        begun.any(|id| self.attempts.get(&id).is_some_and(|attempt| !attempt.cancelled))
+    }
+
+    /// Drops all work and kills all executors, after too long without a leader.
+    pub(crate) fn end_everything(&mut self, out: &mut Vec<AgentAction>) {
+        self.waiting.clear();
+        self.attempts.clear();
+        self.batches.clear();
+        self.kills.clear();
+        self.owed.clear();
+        self.owed_bytes = 0;
+        self.direct.drop_outcomes();
+        self.calls = Calls::default();
+        self.deferred.clear();
+        out.extend(self.executors.keys().map(|executor| AgentAction::Kill { executor: *executor }));
+    }
+}

@@ -1,0 +1,308 @@
+//! Which piece goes to which executor.
+
+use alloc::collections::VecDeque;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use allhands_common::id::{AttemptId, ExecutorId};
+use allhands_common::policy::Prefer;
+use allhands_common::resources::Resources;
+use allhands_common::settings::{CACHE_STEP, Isolation};
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{RangeEnd, Shared};
+
+use super::executors::{Executor, ExecutorKind};
+use super::holdings::{Attempt, Piece};
+use super::{Agent, AgentAction, Load, ProgramState, Spawn, gpus};
+
+/// Pieces queue at one executor up to this expected run time, which is about the cost of a few messages.
+const SHORT_NS: u64 = 1_000_000;
+
+/// Warm executors allowed beyond one per slot, for programs that take turns.
+pub(crate) const SPARE_EXECUTORS: usize = 4;
+
+/// No piece is given to an executor while more bytes of outcomes than this wait for their commit. Otherwise a slow log would
+/// fill the worker's memory.
+const OWED_BYTES_MAX: usize = 32 << 20;
+
+impl Agent {
+    /// Gives waiting pieces to executors.
+    pub(crate) fn schedule(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let mut kept = VecDeque::new();
+        // A task that waits for much memory would never get it if the rest of its batch kept starting.
+        let mut held_up = None;
+        while let Some(piece) = self.waiting.pop_front() {
+            let batch = self.attempts.get(&piece.attempt).map(|attempt| attempt.batch);
+            if self
+                .attempts
+                .get(&piece.attempt)
+                .is_some_and(|attempt| attempt.starts_mid_chain(piece.range))
+            {
+                self.end(piece.attempt, piece.range, RangeEnd::Returned);
+            } else if held_up.is_some() && held_up == batch {
+                kept.push_back(piece);
+            } else if !self.has_memory_for(piece, out) {
+                held_up = held_up.or_else(|| self.grant_of(piece).and(batch));
+                kept.push_back(piece);
+            } else if !self.place(now, piece, out) {
+                kept.push_back(piece);
+            }
+        }
+        self.waiting = kept;
+        self.balance(now, out);
+    }
+
+    /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it.
+    fn place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
+        let Some((kind, need)) = self.kind_of(piece) else { return false };
+        let is_fetching = self
+            .attempts
+            .get(&piece.attempt)
+            .is_some_and(|attempt_state| attempt_state.is_fetching);
+        if !self.has_program(piece, out) || is_fetching || self.owed_bytes > OWED_BYTES_MAX {
+            return false;
+        }
+        if self.is_undivided(piece.attempt)
+            && self.executors.values().any(|e| e.works_on(piece.attempt))
+        {
+            return false;
+        }
+        let custom = !need.custom.is_empty();
+        if need.fits(&self.free) && !self.saves_up() {
+            // A task with custom resources gets an executor to itself, so that it alone keeps them while it is blocked.
+            let is_free = |e: &Executor| if custom { e.is_spare() } else { e.is_idle() };
+            let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
+            let idle = idle.min_by_key(|(_, e)| (e.phase.lends(), !e.suspended.is_empty()));
+            // A timeout kills the process with all its blocked tasks. Any task may also crash beside one that
+            // must not run twice.
+            let may_be_killed = self.may_be_killed(piece);
+            let spares = |e: &Executor| {
+                let is_at_risk = may_be_killed && !e.suspended.is_empty() || e.suspended.has_once();
+                is_at_risk && self.has_room_for_executors()
+            };
+            let idle = idle.filter(|(_, e)| !spares(e)).map(|(id, _)| *id);
+            if idle.is_some() || self.may_start(&kind, &need) {
+                let Some(id) = idle.or_else(|| self.spawn(now, piece, kind, out)) else {
+                    return false;
+                };
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.taken =
+                        if executor.phase.lends() { need.kept() } else { need.clone() };
+                    self.free.subtract(&executor.taken);
+                }
+                self.load(now, id, piece, need, out);
+                return true;
+            }
+        }
+        if custom || self.attempts.get(&piece.attempt).is_some_and(|attempt| attempt.alone) {
+            return false;
+        }
+        // An executor that always has a next piece never gives its slots back.
+        let slots_are_wanted = self.executors.values().any(Executor::is_parked);
+        let busy = self.executors.iter().filter(|(_, e)| {
+            !e.ending
+                && !e.is_reserved()
+                && (e.phase.lends() || e.taken.cpus > 0 && !slots_are_wanted)
+                && e.kind == kind
+                && e.need == need
+                && !e.works_on(piece.attempt)
+                && self.has_room(e, piece)
+        });
+        let Some((id, _)) = busy.min_by_key(|(_, e)| e.loads().len()) else { return false };
+        self.load(now, *id, piece, need, out);
+        true
+    }
+
+    /// Whether a busy executor can queue `piece`. A second piece always fits; more only if all together are very short.
+    fn has_room(&self, executor: &Executor, piece: Piece) -> bool {
+        match executor.loads().len() {
+            1 => true,
+            loads if loads == 0 || loads >= executor.kind.pieces_max() => false,
+            // The leader sends more only for idle threads.
+            _ if executor.kind.threads > 1 => true,
+            _ => self
+                .expected_ns(piece)
+                .is_some_and(|ns| executor.expected_ns().saturating_add(ns) <= SHORT_NS),
+        }
+    }
+
+    /// The expected run time of a piece.
+    pub(crate) fn expected_ns(&self, piece: Piece) -> Option<u64> {
+        let attempt = self.attempts.get(&piece.attempt)?;
+        let task_ns = self.task_ns(attempt)?;
+        Some(task_ns.saturating_mul(piece.range.len().into()))
+    }
+
+    /// The time per task of an attempt, in nanoseconds: as measured here, or else as the leader estimates.
+    pub(crate) fn task_ns(&self, attempt: &Attempt) -> Option<u64> {
+        let measured = self.batches.get(&attempt.batch).and_then(|batch| batch.task_ns);
+        measured.or(attempt.task_ns)
+    }
+
+    /// The data common to all tasks of a piece's batch.
+    fn shared_by(&self, piece: Piece) -> Option<&Arc<Shared>> {
+        let attempt = self.attempts.get(&piece.attempt)?;
+        self.batches.get(&attempt.batch).map(|batch| &batch.shared)
+    }
+
+    /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs more than
+    /// slots, because the leader then accounts per range.
+    pub(crate) fn is_undivided(&self, attempt: AttemptId) -> bool {
+        let batch = self
+            .attempts
+            .get(&attempt)
+            .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
+        batch.is_some_and(|batch| {
+            let policy = &batch.shared.spec.policy;
+            policy.n_jobs != -1 || !policy.resources.is_plain()
+        })
+    }
+
+    /// The kind of executor that a piece needs, and the resources that it occupies.
+    pub(crate) fn kind_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
+        let attempt = self.attempts.get(&piece.attempt)?;
+        let shared = self.shared_by(piece)?;
+        let policy = &shared.spec.policy;
+        let threads = if attempt.alone { 1 } else { attempt.threads };
+        let cpus = match policy.prefer {
+            // One such executor at a time, even for a suspect that runs alone: `n_jobs` counts threads.
+            Prefer::Threads => self.config.resources.cpus,
+            Prefer::Processes => policy.resources.cpus,
+        };
+        let isolation = shared.spec.isolation();
+        let mut env = shared.spec.env.clone();
+        env.retain(|(name, _)| name != CACHE_STEP);
+        // The calls of a task name the same variables in another order.
+        env.sort_by(|(one, _), (other, _)| one.cmp(other));
+        let kind = ExecutorKind {
+            program: shared.program.id,
+            owner: shared.owner.clone(),
+            threads,
+            cpus,
+            env,
+            gpus: gpus::count(&policy.resources),
+            job: isolation.map(|_| shared.job),
+            is_exclusive: isolation == Some(Isolation::Task),
+        };
+        Some((kind, Resources { cpus, ..policy.resources.clone() }))
+    }
+
+    /// Whether the piece's program is in the store. If not, starts fetching it.
+    fn has_program(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
+        let Some(program) = self.shared_by(piece).map(|shared| &shared.program) else {
+            return false;
+        };
+        match self.programs.get(&program.id) {
+            Some(ProgramState::Ready) => true,
+            Some(ProgramState::Fetching) => false,
+            Some(ProgramState::Failed(_)) | None => {
+                out.push(AgentAction::FetchProgram(program.clone()));
+                self.programs.insert(program.id, ProgramState::Fetching);
+                false
+            }
+        }
+    }
+
+    /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their process.
+    fn may_be_killed(&self, piece: Piece) -> bool {
+        self.shared_by(piece).is_some_and(|shared| {
+            let policy = &shared.spec.policy;
+            policy.timeout_ms.or(policy.task_deadline_ms).is_some()
+        })
+    }
+
+    /// How many executors there may be, beside those that blocked tasks have to themselves.
+    pub(crate) const fn executors_max(&self) -> usize {
+        self.config.resources.cpus as usize + SPARE_EXECUTORS
+    }
+
+    fn has_room_for_executors(&self) -> bool {
+        let counts = |executor: &&Executor| !executor.ending && !executor.is_reserved();
+        self.executors.values().filter(counts).count() < self.executors_max()
+    }
+
+    /// Starts an executor for `piece`. At the limit, stops the longest-idle executor first.
+    fn spawn(
+        &mut self,
+        now: Instant,
+        piece: Piece,
+        kind: ExecutorKind,
+        out: &mut Vec<AgentAction>,
+    ) -> Option<ExecutorId> {
+        let shared = self.shared_by(piece)?;
+        let (program, first_job) = (shared.program.clone(), shared.job);
+        if !self.has_room_for_executors() {
+            // If none is spare, exceed the limit if some have blocked tasks, which may be waiting for this piece, or have lent
+            // the slots that it is to use.
+            let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends();
+            let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
+            if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.since) {
+                executor.ending = true;
+                out.push(AgentAction::Stop { executor: *id });
+            } else if !self.executors.values().any(is_in_the_way) {
+                return None;
+            }
+        }
+        let gpus = self.free_gpus(kind.gpus, out)?;
+        let id = self.next_executor;
+        self.next_executor.0 += 1;
+        out.push(AgentAction::Spawn(Spawn {
+            executor: id,
+            program,
+            first_job,
+            owner: kind.owner.clone(),
+            threads: kind.threads,
+            cpus: kind.cpus,
+            env: kind.env.clone(),
+            gpus: gpus.clone(),
+            gpus_in_all: gpus::count(&self.config.resources),
+            job: kind.job,
+        }));
+        let phase = self.first_phase(now, &kind);
+        self.executors.insert(id, Executor::new(kind, first_job, gpus, phase, now));
+        Some(id)
+    }
+
+    fn load(
+        &mut self,
+        now: Instant,
+        id: ExecutorId,
+        piece: Piece,
+        need: Resources,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let (expected_ns, memory_need) = (self.expected_ns(piece), self.memory_need(piece));
+        let Some(executor) = self.executors.get_mut(&id) else { return };
+        executor.footprint.load(memory_need, !executor.is_busy());
+        if !executor.is_busy() {
+            executor.since = now;
+        }
+        executor.need = need;
+        executor.push(piece, expected_ns);
+        if executor.is_ready() {
+            self.send_load(now, id, piece, out);
+        }
+    }
+
+    pub(crate) fn send_load(
+        &self,
+        now: Instant,
+        id: ExecutorId,
+        piece: Piece,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let Some(attempt) = self.attempts.get(&piece.attempt) else { return };
+        let Some(shared) = self.shared_by(piece) else { return };
+        let load = Load {
+            attempt: piece.attempt,
+            range: piece.range,
+            shared: shared.clone(),
+            segments: attempt.slice(piece.range),
+            chained: attempt.chained,
+            given: attempt.given.clone(),
+            earlier: attempt.earlier_of(piece.range),
+            ends: attempt.ends_in(now),
+        };
+        out.push(AgentAction::Load { executor: id, load });
+    }
+}

@@ -1,0 +1,158 @@
+//! Executors that are slow to start lend their slots to others.
+//!
+//! A start may install dependencies for minutes. The executor keeps its pieces, memory and GPUs meanwhile. Once it has started,
+//! it is first in line for slots, and gets its pieces only when it has them.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::id::{AttemptId, ExecutorId};
+use allhands_common::resources::Resources;
+use allhands_common::sorted::SortedSet;
+use allhands_common::time::Instant;
+
+use super::executors::{Executor, ExecutorKind};
+use super::holdings::Piece;
+use super::schedule::SPARE_EXECUTORS;
+use super::{Agent, AgentAction};
+
+/// A start keeps its slots for this long. An ordinary one is over by then, and has used their cores.
+const QUICK_START: Duration = Duration::from_millis(500);
+
+/// The same beside executors of another identity. Its calls may keep a lent slot for hours, and this one has waited its turn.
+const QUICK_START_IF_SHARED: Duration = Duration::from_secs(3);
+
+/// How long free slots are saved up for an executor that needs several. Not for ever: the tasks on the other slots may poll for
+/// one that has yet to begin.
+const SAVE_UP: Duration = Duration::from_secs(10);
+
+/// Executors for each slot that may have pieces and not be ready. Beyond that, only a few kinds may start one each.
+const STARTS_PER_SLOT: usize = 2;
+
+/// How far an executor's start has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// It starts, and keeps its slots until this time.
+    Quick(Instant),
+    /// It starts, without slots.
+    Slow,
+    /// It has started, and waits for slots. Free ones are saved up for it until this time, if there is one.
+    Parked(Option<Instant>),
+    /// It runs the pieces that it is given.
+    Ready,
+}
+
+impl Phase {
+    /// Whether the executor holds no slots, even if it has pieces.
+    pub(crate) const fn lends(self) -> bool {
+        matches!(self, Self::Slow | Self::Parked(_))
+    }
+
+    pub(crate) const fn has_started(self) -> bool {
+        matches!(self, Self::Parked(_) | Self::Ready)
+    }
+}
+
+impl Agent {
+    /// The phase in which a new executor begins.
+    pub(crate) fn first_phase(&self, now: Instant, kind: &ExecutorKind) -> Phase {
+        let is_shared = self.executors.values().any(|other| other.kind.owner != kind.owner);
+        Phase::Quick(now + if is_shared { QUICK_START_IF_SHARED } else { QUICK_START })
+    }
+
+    /// Handles the end of an executor's handshake.
+    pub(crate) fn started(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
+        let Some(executor) = self.executors.get_mut(&id) else { return };
+        self.failed_starts.remove(&executor.kind.program);
+        match executor.phase {
+            Phase::Quick(_) => self.make_ready(now, id, out),
+            Phase::Slow => executor.phase = Phase::Parked(Some(now + SAVE_UP)),
+            Phase::Parked(_) | Phase::Ready => {}
+        }
+    }
+
+    fn make_ready(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
+        let Some(executor) = self.executors.get_mut(&id) else { return };
+        executor.phase = Phase::Ready;
+        let pieces: Vec<Piece> = executor.loads().iter().map(|loaded| loaded.piece).collect();
+        pieces.into_iter().for_each(|piece| self.send_load(now, id, piece, out));
+    }
+
+    /// Frees the slots of starts that take long, and gives free slots to executors that have started.
+    pub(crate) fn advance_starts(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        for executor in self.executors.values_mut() {
+            match executor.phase {
+                Phase::Quick(until) if until <= now => {
+                    executor.phase = Phase::Slow;
+                    self.free.cpus += core::mem::take(&mut executor.taken.cpus);
+                }
+                Phase::Parked(Some(until)) if until <= now => executor.phase = Phase::Parked(None),
+                Phase::Quick(_) | Phase::Slow | Phase::Parked(_) | Phase::Ready => {}
+            }
+        }
+        loop {
+            let mut parked =
+                self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_parked());
+            let fits = parked.find(|(_, executor_state)| executor_state.lent() <= self.free.cpus);
+            let Some((&id, executor)) = fits else { return };
+            executor.taken.cpus = executor.lent();
+            self.free.cpus -= executor.taken.cpus;
+            drop(parked);
+            self.make_ready(now, id, out);
+        }
+    }
+
+    pub(crate) fn start_deadline(&self) -> Option<Instant> {
+        let ends = self.executors.values().filter_map(|executor| match executor.phase {
+            Phase::Quick(until) | Phase::Parked(Some(until)) => Some(until),
+            Phase::Slow | Phase::Parked(None) | Phase::Ready => None,
+        });
+        ends.min()
+    }
+
+    /// Whether free slots are kept for an executor that has started.
+    pub(crate) fn saves_up(&self) -> bool {
+        self.executors.values().any(|executor| matches!(executor.phase, Phase::Parked(Some(_))))
+    }
+
+    /// Whether another executor of `kind` may start. A kind does not use the slots that it has lent itself.
+    pub(crate) fn may_start(&self, kind: &ExecutorKind, need: &Resources) -> bool {
+        let unready = || self.executors.values().filter(|one| !one.is_ready() && one.is_busy());
+        let alike = || unready().filter(|one| one.kind == *kind);
+        let spare = if alike().next().is_none() { SPARE_EXECUTORS } else { 0 };
+        alike().map(Executor::lent).sum::<u32>() + need.cpus <= self.free.cpus
+            && unready().count() < STARTS_PER_SLOT * self.config.resources.cpus as usize + spare
+    }
+
+    /// The attempts that only wait for a program, or for a slow start.
+    pub(crate) fn starting_attempts(&self) -> Vec<AttemptId> {
+        let slow = || self.executors.values().filter(|executor| executor.phase == Phase::Slow);
+        let is_slow = |kind: &ExecutorKind| slow().any(|executor| executor.kind == *kind);
+        let waiting = self.waiting.iter().copied().filter(|piece| {
+            self.kind_of(*piece).is_some_and(|(kind, _)| self.fetches(&kind) || is_slow(&kind))
+        });
+        let loaded = slow().flat_map(Executor::loads).map(|loaded| loaded.piece);
+        let all: SortedSet<AttemptId> = waiting.chain(loaded).map(|piece| piece.attempt).collect();
+        let others = || self.executors.values().filter(|executor| executor.phase != Phase::Slow);
+        all.into_iter().filter(|id| !others().any(|executor| executor.has_any(*id))).collect()
+    }
+
+    fn fetches(&self, kind: &ExecutorKind) -> bool {
+        self.programs.get(&kind.program) == Some(&super::ProgramState::Fetching)
+    }
+}
+
+impl Executor {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.phase == Phase::Ready
+    }
+
+    pub(crate) const fn is_parked(&self) -> bool {
+        matches!(self.phase, Phase::Parked(_))
+    }
+
+    /// The slots that its pieces need, and that it does not hold.
+    fn lent(&self) -> u32 {
+        if self.phase.lends() && self.is_busy() { self.need.cpus } else { 0 }
+    }
+}

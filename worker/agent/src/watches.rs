@@ -1,0 +1,82 @@
+//! Outcomes that tasks watch or poll for without blocking. The leader answers a watch when the outcome exists, and a poll (a
+//! *look*) at once. Answers can be lost, so all open questions are repeated after a registration, and a few at each heartbeat.
+
+use alloc::vec::Vec;
+
+use allhands_common::execution::Awaited;
+use allhands_common::id::ExecutorId;
+use allhands_common::limit::WATCHED_MAX;
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::FromWorker;
+
+use super::executors::TaskKey;
+use super::{Agent, AgentAction};
+
+/// Watches repeated per heartbeat and executor: 5 KiB.
+const REPEATED_MAX: usize = 256;
+
+/// A poll is repeated after this many heartbeats without an answer, because its task waits for that answer.
+const ANSWER_HEARTBEATS: u64 = 2;
+
+impl Agent {
+    /// Forwards a task's poll for an outcome to the leader.
+    pub(crate) fn look(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
+        let Some(executor) = self.executors.get(&id) else { return };
+        self.looks.entry(of).or_default().insert(id, self.heartbeats);
+        if self.registered {
+            let owner = executor.kind.owner.clone();
+            out.push(AgentAction::Send(FromWorker::Look { owner, of }));
+        }
+    }
+
+    /// Repeats overdue polls, or all polls if the leader is new.
+    pub(crate) fn repeat_looks(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
+        let (now, executors) = (self.heartbeats, &self.executors);
+        for (of, by) in self.looks.iter_mut() {
+            by.retain(|id, _| executors.contains_key(id));
+            for (id, sent) in by.iter_mut() {
+                let is_late = is_new || *sent + ANSWER_HEARTBEATS <= now;
+                if let Some(executor) = executors.get(id).filter(|_| is_late) {
+                    *sent = now;
+                    let (owner, of) = (executor.kind.owner.clone(), *of);
+                    out.push(AgentAction::Send(FromWorker::Look { owner, of }));
+                }
+            }
+        }
+        self.looks.retain(|_, by| !by.is_empty());
+    }
+
+    /// Registers a task's watch on these outcomes.
+    pub(crate) fn watch(
+        &mut self,
+        executor: ExecutorId,
+        task: TaskKey,
+        of: Vec<Awaited>,
+        now: Instant,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let Some(executor_state) = self.executors.get_mut(&executor) else { return };
+        executor_state.watching.add(task, &of, now);
+        if self.registered {
+            let owner = executor_state.kind.owner.clone();
+            out.push(AgentAction::Send(FromWorker::Watch { owner, of }));
+        }
+    }
+
+    /// Repeats the next few watches, or all watches if the leader is new.
+    pub(crate) fn repeat_watches(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
+        for executor in self.executors.values_mut().filter(|executor| !executor.watching.is_empty())
+        {
+            let (most, last) = match is_new {
+                true => (usize::MAX, None),
+                false => (REPEATED_MAX, executor.repeated),
+            };
+            let of: Vec<Awaited> = executor.watching.after(last).take(most).collect();
+            // After the last watch, start again from the first.
+            executor.repeated = of.last().copied().filter(|_| !is_new);
+            let owner = &executor.kind.owner;
+            let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), of: of.into() };
+            out.extend(of.chunks(WATCHED_MAX).map(watch).map(AgentAction::Send));
+        }
+    }
+}
