@@ -90,11 +90,6 @@ enum OneError {
     Silent,
     #[error("the coordinator is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
-    #[error(
-        "the coordinator's release does not support this request: upgrade it. If you gave a \
-         shortened id or a range of tasks, you can instead give one task's full id, which --json prints"
-    )]
-    Older,
 }
 
 struct Leads(Option<CoordinatorId>);
@@ -128,7 +123,6 @@ impl OneError {
         match self {
             Self::Down(error) => error.retry_can_help(),
             Self::Silent | Self::Follows { .. } => true,
-            Self::Older => false,
         }
     }
 }
@@ -299,9 +293,6 @@ pub(crate) async fn answering(
 async fn ask_one(endpoint: Endpoint, place: Place, question: Question) -> Result<Answer, OneError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<Question, Answer>, _) = dialler.dial().await?;
-    if !question.is_known_in(link.version()) {
-        return Err(OneError::Older);
-    }
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
         sender.say(question).await?;

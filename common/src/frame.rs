@@ -25,7 +25,7 @@
 //! 1. Existing types stay as they are, since the codec writes no names of fields or variants. A new message or log
 //!    command is a new variant *at the end* of its enum. A new part of the replicated state goes at the end of the
 //!    state.
-//! 2. [`PROTOCOL_VERSION`] is one more than in the last release, and [`OLDEST_VERSION`] is that of the last release.
+//! 2. The first new message of a release raises [`PROTOCOL_VERSION`] by one. [`OLDEST_VERSION`] stays that of the last release.
 //! 3. The message is sent only over a link whose `version` has reached the new number. The command is proposed, and the
 //!    new state written into snapshots, only once the state's `protocol` has reached it. The leader raises `protocol`
 //!    when all coordinators support the new version.
@@ -44,8 +44,8 @@ pub const MAGIC: [u8; 4] = *b"AHND";
 /// The newest protocol that this build speaks.
 pub const PROTOCOL_VERSION: u16 = 17;
 
-/// The oldest supported protocol. It was the first that two releases could agree on.
-pub const OLDEST_VERSION: u16 = 16;
+/// The oldest supported protocol: that of the last release.
+pub const OLDEST_VERSION: u16 = 17;
 
 /// The newest protocol that this process speaks. A test can make it claim a later one, which differs only in its number.
 pub fn newest() -> u16 {

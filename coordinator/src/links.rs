@@ -78,7 +78,7 @@ impl Acceptor {
 
     /// Answers a command until its link ends.
     async fn admin(self, asker: Asker, link: Link<Answer, Question>) {
-        let (observer, version) = (&self.peer_service.observer, link.version());
+        let observer = &self.peer_service.observer;
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(question)) = receiver.hear().await {
             let answer = match (question, &asker) {
@@ -91,7 +91,7 @@ impl Acceptor {
                 (question, _) => observer.answer(asker.clone(), question).await,
             };
             let Some(answer) = answer else { return };
-            if sender.say(answer.sent(version)).await.is_err() || sender.flush().await.is_err() {
+            if sender.say(answer.sent()).await.is_err() || sender.flush().await.is_err() {
                 return;
             }
         }

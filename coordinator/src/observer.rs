@@ -105,9 +105,6 @@ impl Observer {
         if at == self.id() {
             return self.answer(Asker::Operator(name), question).await;
         }
-        if self.peers.protocol(at.0).is_some_and(|version| !question.is_known_in(version)) {
-            return None;
-        }
         match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, question }).await? {
             PeerFrameBack::Answer(answer) => Some(answer.received()),
             _ => None,

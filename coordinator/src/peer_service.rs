@@ -35,7 +35,6 @@ pub(crate) struct PeerService {
 impl PeerService {
     /// Answers the calls of coordinator `peer` until its link ends.
     pub(crate) async fn answer(&self, link: Link<PeerFrameBack, PeerFrame>, peer: &str) {
-        let version = link.version();
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(frame)) = receiver.hear().await {
             let reply = match frame {
@@ -86,7 +85,7 @@ impl PeerService {
                 PeerFrame::Ask { question: Question::Dashboard { login: true }, .. } => return,
                 PeerFrame::Ask { name, question } => {
                     match self.observer.answer(Asker::Operator(name), question).await {
-                        Some(answer) => PeerFrameBack::Answer(answer.sent(version)),
+                        Some(answer) => PeerFrameBack::Answer(answer.sent()),
                         None => return,
                     }
                 }

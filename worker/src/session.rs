@@ -56,7 +56,7 @@ pub(crate) struct Session {
     tracker: LeaderTracker,
     /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that it was given: heartbeats,
     /// and one report for each outcome that it still keeps.
-    outs: BTreeMap<Peer, (UnboundedSender<FromWorker>, u16)>,
+    outs: BTreeMap<Peer, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
     remotes: Option<Remotes>,
@@ -147,14 +147,9 @@ impl Session {
     /// registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
         let out = self.tracker.current().and_then(|peer| self.outs.get(&peer));
-        if out.is_some_and(|(out, _)| out.send(message).is_err()) {
+        if out.is_some_and(|out| out.send(message).is_err()) {
             tracing::debug!("the connection to the leading coordinator is closing");
         }
-    }
-
-    /// The protocol of the link to the leader.
-    pub(crate) fn version(&self) -> Option<u16> {
-        Some(self.outs.get(&self.tracker.current()?)?.1)
     }
 
     /// Whether there is a leader to talk to.
@@ -182,14 +177,14 @@ impl Session {
             return None;
         }
         let change = match event {
-            Event::Up { coordinator, out, version } => {
+            Event::Up { coordinator, out, .. } => {
                 let remotes = self.remotes.as_mut().zip(coordinator);
                 let double = remotes.and_then(|(remotes, id)| remotes.roster.met(peer.0, id));
                 if double == Some(peer.0) {
                     return self.end_link(peer).map(SessionEvent::Leader);
                 }
                 self.refusals.remove(&peer);
-                self.outs.insert(peer, (out, version));
+                self.outs.insert(peer, out);
                 let change = self.tracker.up(peer, coordinator);
                 double.and_then(|double| self.end_link(Peer(double))).or(change)
             }

@@ -15,7 +15,7 @@ use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent}
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
 use allhands_common::time::Instant;
-use allhands_common::wire::tree::{FromProgram, TREES_VERSION, ToProgram};
+use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_os::open_files;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
@@ -427,16 +427,8 @@ impl Shell {
 
     /// Sends a message of the fetcher to the leader.
     fn pass_on(&self, message: FromWorker) {
-        let is_old = || self.session.version().is_some_and(|version| version < TREES_VERSION);
         let lost = match &message {
             FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
-            FromWorker::Tree(
-                job,
-                ToProgram::Want { tree, .. } | ToProgram::Probed { tree, .. },
-            ) if is_old() => {
-                let cause = "the leader runs an older allhands: upgrade the coordinators".into();
-                return self.hear_of_tree(*job, FromProgram::Unreachable { tree: *tree, cause });
-            }
             _ => Vec::new(),
         };
         self.session.send(message);

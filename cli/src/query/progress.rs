@@ -31,7 +31,7 @@ impl Progress {
         Self { state: job.state(), total_ended: job.counts.ended(), total: job.total(), left_ms }
     }
 
-    /// Empty if the leader does not say, as that of an older release does not to a user.
+    /// Empty if the leader does not say.
     pub(super) async fn of_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
         let Ok(Answer::Summaries(all)) = source.ask(&Question::Running).await else {
             return BTreeMap::new();

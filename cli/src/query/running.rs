@@ -41,7 +41,7 @@ struct TaskView {
 }
 
 impl RunningNow {
-    /// Empty if the leader does not say, as that of an earlier release does not.
+    /// Empty if the leader does not say.
     pub(super) async fn of(source: &Source<'_>, job: JobId) -> Self {
         match source.ask(&Question::Tasks { job, take_stacks: false }).await {
             Ok(Answer::Tasks(running)) => Self::new(running),

@@ -8,7 +8,6 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::id::{AttemptId, BatchId};
 use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_PATIENCE_MS, LINK_WAIT_BYTES_MIN};
 use allhands_common::range::{RangeSet, TaskRange};
@@ -114,7 +113,6 @@ impl Direct {
         batch: BatchId,
         range: TaskRange,
         outcomes: Bytes,
-        out: &mut Vec<Action>,
     ) -> Option<Bytes> {
         let stub = Stub::read(&outcomes).map(|(stub, _)| stub);
         let Some(segments) = self.batches.get_mut(&batch) else {
@@ -128,7 +126,6 @@ impl Direct {
             if segments.ended.covers(real.range) || crate::planted("arguments_dropped_early") {
                 self.argument_bytes -= real.bytes();
                 segments.arguments.remove(&first);
-                out.push(Action::StopServing { batch, first });
             }
             end = first;
         }
@@ -178,19 +175,12 @@ impl Direct {
     }
 
     /// Drops the segments of batches that are over.
-    pub(crate) fn drop_ended(
-        &mut self,
-        batches: &SortedMap<BatchId, Batch>,
-        out: &mut Vec<Action>,
-    ) {
-        self.batches.retain(|&batch, segments| {
-            if batches.get(&batch).is_some_and(|batch_state| !batch_state.inbox.over) {
+    pub(crate) fn drop_ended(&mut self, batches: &SortedMap<BatchId, Batch>) {
+        self.batches.retain(|batch, segments| {
+            if batches.get(batch).is_some_and(|batch_state| !batch_state.inbox.over) {
                 return true;
             }
-            for (&first, real) in &segments.arguments {
-                self.argument_bytes -= real.bytes();
-                out.push(Action::StopServing { batch, first });
-            }
+            self.argument_bytes -= segments.arguments.values().map(Real::bytes).sum::<usize>();
             self.outcome_bytes -= segments.outcomes.values().map(Real::bytes).sum::<usize>();
             false
         });
@@ -206,23 +196,12 @@ impl Direct {
     }
 
     /// Keeps the arguments of `pending`, and puts a stub in their place.
-    fn keep_arguments(
-        &mut self,
-        batch: BatchId,
-        pending: &mut PendingSegment,
-        out: &mut Vec<Action>,
-    ) {
-        let (first, bytes) = (pending.first, pending.segment.clone());
-        let range = TaskRange::new(first, first + pending.tasks);
-        let (Some(real), Ok(manifest)) = (Real::parse(range, bytes.clone()), Manifest::of(&bytes))
-        else {
-            return;
-        };
-        let blob = BlobRef { id: manifest.id(), bytes: manifest.bytes() };
-        pending.segment = Stub::segment(Origin::Arguments(blob), range, bytes.len());
+    fn keep_arguments(&mut self, batch: BatchId, pending: &mut PendingSegment) {
+        let range = TaskRange::new(pending.first, pending.first + pending.tasks);
+        let Some(real) = Real::parse(range, pending.segment.clone()) else { return };
+        pending.segment = Stub::segment(Origin::ARGUMENTS, range, real.bytes());
         self.argument_bytes += real.bytes();
-        self.batches.entry(batch).or_default().arguments.insert(first, real);
-        out.push(Action::Serve { batch, first, manifest, bytes });
+        self.batches.entry(batch).or_default().arguments.insert(range.start, real);
     }
 }
 
@@ -249,7 +228,7 @@ impl Client {
                 continue;
             }
             if round_trip.is_some() {
-                direct.keep_arguments(id, pending, out);
+                direct.keep_arguments(id, pending);
                 continue;
             }
             if direct.probed.is_none_or(|probed| probed + PROBE_EVERY <= now) {

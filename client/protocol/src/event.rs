@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::blob::{BlobRef, Manifest};
+use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
 use allhands_common::end::End;
 use allhands_common::execution::{Awaited, Dependency, Given};
@@ -158,10 +158,6 @@ pub enum Action {
     DialRelay { job: JobId, relay: Holder, worker: String },
     /// Answer a request on a direct link.
     Answer { link: WorkerLink, message: ClientToWorker },
-    /// Offer an argument segment as a blob, for workers of an earlier release. `first` is its first task.
-    Serve { batch: BatchId, first: u32, manifest: Manifest, bytes: Bytes },
-    /// Undoes `Serve`.
-    StopServing { batch: BatchId, first: u32 },
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
     /// Nothing more will come of a batch.

@@ -235,7 +235,7 @@ impl Client {
         }
         self.expire_probe();
         self.send_due(out);
-        self.direct.drop_ended(&self.batches, out);
+        self.direct.drop_ended(&self.batches);
     }
 
     fn detach(&self, out: &mut Vec<Action>) {

@@ -73,7 +73,7 @@ impl Client {
                     outbox.unwanted.remove(range);
                     outbox.unwanted_due.remove(range);
                     if wanted && is_whole {
-                        match self.direct.resolve(id, range, segment, out) {
+                        match self.direct.resolve(id, range, segment) {
                             Some(segment) => {
                                 out.push(Action::Deliver { batch: id, range, segment })
                             }

@@ -1,5 +1,4 @@
-//! The blobs that this process holds for a remote cluster: bytes in its own store, files in place, and argument segments in
-//! memory. A blob is offered to
+//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in place. A blob is offered to
 //! the cluster while an [`Offered`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
 //! have passed the blob to their own calls.
 //!
@@ -26,7 +25,6 @@ use allhands_store::map::{FileRange, Map};
 use allhands_store::scratch::{Directory, room_bytes};
 use allhands_transfer::neighbours::{Lender, Lent};
 use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
-use bytes::Bytes;
 
 use super::Session;
 
@@ -49,7 +47,6 @@ struct Inventory {
     offers: BTreeMap<BlobId, usize>,
     /// Files in place, by content. Several files may have the same content.
     files: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
-    segments: BTreeMap<BlobId, (Arc<Manifest>, Bytes)>,
     /// Blobs whose files were reported to the cluster as changed.
     changed: BTreeSet<BlobId>,
     /// The number of guards on each result from a worker.
@@ -118,7 +115,7 @@ pub enum OpenError {
 pub struct Offered {
     holdings: Holdings,
     blob: BlobId,
-    /// `None` for a file in place, and for a segment.
+    /// `None` for a file in place.
     stored: Option<Blob>,
     file: Option<Arc<FileInPlace>>,
 }
@@ -153,21 +150,6 @@ impl Holdings {
     pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<Offered, HoldError> {
         let manifest = file.manifest()?;
         self.offer(reference(&manifest), None, Some(file))
-    }
-
-    /// Offers an argument segment, which stays in memory.
-    pub(super) fn add_segment(
-        &self,
-        manifest: Manifest,
-        bytes: Bytes,
-    ) -> Result<Offered, HoldError> {
-        let offered = self.offer(reference(&manifest), None, None)?;
-        self.0.inventory().segments.insert(offered.blob, (Arc::new(manifest), bytes));
-        Ok(offered)
-    }
-
-    fn segment(&self, blob: BlobId) -> Option<(Arc<Manifest>, Bytes)> {
-        self.0.inventory().segments.get(&blob).cloned()
     }
 
     fn offer(
@@ -391,7 +373,6 @@ impl Drop for Offered {
         if *guards == 0 {
             inventory.offers.remove(&self.blob);
             inventory.changed.remove(&self.blob);
-            inventory.segments.remove(&self.blob);
             shared.session.withdraw(self.blob);
             inventory.doomed.insert(self.blob);
             drop(stored);
@@ -400,12 +381,9 @@ impl Drop for Offered {
     }
 }
 
-/// Serves chunks from segments, files in place and the store. Fetched chunks go to the store.
+/// Serves chunks from files in place and the store. Fetched chunks go to the store.
 impl ChunkStore for Holdings {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
-        if let Some((manifest, _)) = self.segment(blob) {
-            return Ok(Some(manifest));
-        }
         for file in self.files(blob) {
             match file.manifest() {
                 // A file that was changed may have been hashed again in the meantime.
@@ -436,21 +414,13 @@ impl ChunkStore for Holdings {
     }
 
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
-        match self
-            .segment(blob)
-            .map(|(manifest, _)| all_chunks(&manifest))
-            .or_else(|| self.all_of_file(blob))
-        {
+        match self.all_of_file(blob) {
             Some(chunks) => Ok(chunks),
             None => ChunkStore::present(&self.0.store, blob),
         }
     }
 
     fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
-        if let Some((manifest, bytes)) = self.segment(blob) {
-            let part = |range: Range<u64>| bytes.slice(range.start as usize..range.end as usize);
-            return Ok(manifest.range_of(chunk).map(part).map_or(Found::Absent, Found::Whole));
-        }
         for file in self.files(blob) {
             let read = file.manifest().and_then(|manifest| file.read_chunk(&manifest, chunk));
             match read {

@@ -323,8 +323,8 @@ impl Shell {
 
     fn link(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::Up { peer, coordinator, version, out } => {
-                self.reporting.link_up(peer, version);
+            LinkEvent::Up { peer, coordinator, out } => {
+                self.reporting.link_up(peer);
                 self.out.insert(peer, out);
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
@@ -417,10 +417,6 @@ impl Shell {
                     self.dial(relay, LinkOrder { job, worker, is_relayed: true })
                 }
                 Action::Answer { link, message } => self.direct.answer(link, message),
-                Action::Serve { batch, first, manifest, bytes } => {
-                    self.serve(batch, first, manifest, bytes)
-                }
-                Action::StopServing { batch, first } => self.direct.stop_serving(batch, first),
                 Action::Holders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.order(FetchOrder::Holders { blob, holders });

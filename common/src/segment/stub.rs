@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{DONE, Segment, SegmentBuilder};
 use crate::blob::BlobRef;
 use crate::codec;
-use crate::id::AttemptId;
+use crate::id::{AttemptId, BlobId};
 use crate::range::TaskRange;
 
 /// The codec byte of a stub.
@@ -30,10 +30,15 @@ pub struct Stub {
 /// Identifies the real segment, which the client has in either case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// Arguments. The client also offers them as this blob, for workers of an earlier release.
+    /// Arguments. Nobody reads the blob: it is part of the released layout.
     Arguments(BlobRef),
     /// Outcomes that this attempt has delivered.
     Outcomes(AttemptId),
+}
+
+impl Origin {
+    /// The origin of new stubs of arguments.
+    pub const ARGUMENTS: Self = Self::Arguments(BlobRef { id: BlobId([0; _]), bytes: 0 });
 }
 
 impl Stub {

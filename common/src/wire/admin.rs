@@ -17,8 +17,8 @@ use crate::wire::history::{Excerpt, Live, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
-use crate::wire::report::{REPORTS_VERSION, Report};
-use crate::wire::usage::{RunningTasks, USAGE_VERSION, Usage};
+use crate::wire::report::Report;
+use crate::wire::usage::{RunningTasks, Usage};
 
 /// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -99,23 +99,8 @@ pub enum Question {
     Dismiss,
 }
 
-/// The first protocol with [`Question::Demand`] and [`Question::Dismiss`].
-pub const POOLS_VERSION: u16 = 17;
-
 /// The first bytes of a batch's id, by which people name it.
 pub type BatchPrefix = [u8; 4];
-
-impl Question {
-    /// Whether a coordinator that speaks protocol `version` can read it.
-    pub const fn is_known_in(&self, version: u16) -> bool {
-        match self {
-            Self::Batches(_) | Self::CancelTasks(..) => version >= REPORTS_VERSION,
-            Self::Usage | Self::Tasks { .. } => version >= USAGE_VERSION,
-            Self::Demand(_) | Self::Dismiss => version >= POOLS_VERSION,
-            _ => true,
-        }
-    }
-}
 
 /// A membership change: adds a coordinator, removes one, or replaces one with another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,11 +203,10 @@ impl Summarised {
 }
 
 impl Answer {
-    /// The answer as it goes over a link of protocol `version`. The encoding of a summary has no room for its report.
+    /// The answer as it goes over a link. The encoding of a summary has no room for its report.
     #[must_use]
-    pub fn sent(self, version: u16) -> Self {
+    pub fn sent(self) -> Self {
         let mut answer = match self {
-            answer if version < REPORTS_VERSION => return answer,
             Self::Summaries(all) => Summarised::Summaries(all),
             Self::Live(live) => Summarised::Live(live),
             Self::History(excerpt) => Summarised::History(excerpt),
@@ -507,20 +491,12 @@ mod tests {
     use crate::wire::report::Exit;
 
     #[test]
-    fn job_listing_omits_exit_status_and_task_total_for_peers_with_an_older_protocol() {
-        let listing = |report| {
-            let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
-            Answer::Summaries(Summaries { jobs, more: 0 })
-        };
-        let encoded = |answer: Answer| {
-            let mut bytes = Vec::new();
-            codec::encode(&answer, &mut bytes).unwrap();
-            bytes
-        };
-        let answer =
-            listing(Report { total: Some(7), exit: Some(Exit::Interrupted), ..Report::default() });
-        let new = encoded(answer.clone().sent(REPORTS_VERSION));
-        assert_eq!(codec::decode::<Answer>(&new).unwrap().received(), answer);
-        assert_eq!(encoded(answer.sent(REPORTS_VERSION - 1)), encoded(listing(Report::default())));
+    fn job_listing_keeps_exit_status_and_task_total_on_a_link() {
+        let report = Report { total: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
+        let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
+        let answer = Answer::Summaries(Summaries { jobs, more: 0 });
+        let mut bytes = Vec::new();
+        codec::encode(&answer.clone().sent(), &mut bytes).unwrap();
+        assert_eq!(codec::decode::<Answer>(&bytes).unwrap().received(), answer);
     }
 }

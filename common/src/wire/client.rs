@@ -199,11 +199,11 @@ pub enum FromClient {
     /// The answer to [`ToClient::WantArguments`].
     Arguments(WorkerId, Arguments),
     /// How many tasks the program has called and knows that it will call; `None` while it reads calls from a source of unknown
-    /// length. Resent after each attach. From protocol [`REPORTS_VERSION`](super::report::REPORTS_VERSION) on, as is `Exit`.
+    /// length. Resent after each attach.
     Expect(Option<u64>),
     /// How the program ends. Sent right before `Detach`, if the program knows.
     Exit(Exit),
-    /// For this worker, or for all. From protocol [`TREES_VERSION`](super::tree::TREES_VERSION) on.
+    /// For this worker, or for all.
     Tree(Option<WorkerId>, FromProgram),
 }
 

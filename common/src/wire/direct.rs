@@ -13,7 +13,7 @@ use crate::bulk::{Bulk, Carries};
 use crate::id::{AttemptId, BatchId, JobId};
 use crate::range::TaskRange;
 
-/// The first protocol that has direct links and stubs.
+/// The first protocol of the log that has stubs. A stored log may be older until its leader raises it.
 pub const DIRECT_VERSION: u16 = 17;
 
 /// Asks for the arguments of tasks that have one stub.

@@ -50,13 +50,10 @@ pub const VERSION: u16 = 13;
 /// The first version whose workers know [`FromExecutor::Reserve`].
 pub const RESERVE_VERSION: u16 = 13;
 
-/// The first version whose workers know [`BlobRequest::Result`].
-pub const RESULT_VERSION: u16 = 12;
+/// The oldest supported version of a worker: that of the last release.
+pub const OLDEST_WORKER_VERSION: u16 = 12;
 
-/// The first version whose workers honour [`Isolation`](crate::settings::Isolation).
-pub const ISOLATION_VERSION: u16 = 11;
-
-/// The oldest supported version.
+/// The oldest supported version of an executor. Detached jobs store their executables, so this does not follow the releases.
 pub const OLDEST_VERSION: u16 = 10;
 
 /// The environment variable that tells an executor where its worker is: `PID:PATH`, the worker's process id and socket.

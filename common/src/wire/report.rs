@@ -9,9 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::usage::Used;
 
-/// The protocol from which links carry reports, and what they are made of.
-pub const REPORTS_VERSION: u16 = 17;
-
 /// What a job's [summary](super::history::Summary) cannot know from the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {

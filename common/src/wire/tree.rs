@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::blob::BlobRef;
 use crate::id::{PackId, TreeId};
 
-/// The first protocol that has these messages.
-pub const TREES_VERSION: u16 = 17;
-
 /// Stands for a tree's listing, which names its packs.
 pub const LISTING: PackId = PackId([0; 16]);
 

@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{AttemptId, JobId, TaskId, WorkerId};
 
-/// The first protocol that has questions about usage and stacks.
-pub const USAGE_VERSION: u16 = 17;
-
 /// Most tasks in a list. With their calls and stacks they fill two thirds of a message.
 pub const TASKS_SHOWN_MAX: usize = 128;
 

@@ -124,7 +124,7 @@ pub enum FromWorker {
     /// Follows a heartbeat if there is anything to say. Only for a leader that has sent [`ToWorker::Jobs`]: earlier ones do
     /// not know it. Never resent.
     Measured(Measurements),
-    /// For the program of this job. From protocol [`TREES_VERSION`](super::tree::TREES_VERSION) on.
+    /// For the program of this job.
     Tree(JobId, ToProgram),
 }
 
@@ -429,16 +429,16 @@ pub enum ToWorker {
     Revoked(Vec<Revoked>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
-    /// The jobs that exist: after registration, and whenever one ends. From protocol [`JOBS_VERSION`] on.
+    /// The jobs that exist: after registration, and whenever one ends.
     Jobs(Vec<JobId>),
     /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
     AllowDirect,
-    /// The job's client will open no direct link: the job is detached, or the client is away or of an earlier release.
+    /// The job's client will open no direct link: the job is detached, the client is away, or the worker has no address.
     NoLink { job: JobId },
     /// The client's answer to [`FromWorker::WantArguments`].
     Arguments(Arguments),
     /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none, or reaches neither
-    /// holder, asks for them with [`FromWorker::WantProgram`]. From protocol [`PROGRAM_HOLDERS_VERSION`] on.
+    /// holder, asks for them with [`FromWorker::WantProgram`].
     ProgramHolders {
         program: ProgramId,
         /// A worker that has the program, or is fetching it from front to back.
@@ -448,19 +448,11 @@ pub enum ToWorker {
     },
     /// The [`FromClient::Tree`](super::client::FromClient::Tree) of this job's program.
     Tree(JobId, FromProgram),
-    /// Take the stacks of this job's running tasks. They come with the next measurements. From protocol
-    /// [`USAGE_VERSION`](super::usage::USAGE_VERSION) on.
+    /// Take the stacks of this job's running tasks. They come with the next measurements.
     TakeStacks(JobId),
-    /// The cluster ends: a worker with an idle timeout leaves at once. From protocol
-    /// [`POOLS_VERSION`](super::admin::POOLS_VERSION) on.
+    /// The cluster ends: a worker with an idle timeout leaves at once.
     Dismiss,
 }
-
-/// The first protocol that has [`ToWorker::ProgramHolders`].
-pub const PROGRAM_HOLDERS_VERSION: u16 = 17;
-
-/// The first protocol that has [`ToWorker::Jobs`].
-pub const JOBS_VERSION: u16 = 17;
 
 /// In [`Order::Retract`]: all unstarted tasks, even of a range of fixed length.
 pub const ALL_TASKS: u32 = u32::MAX;

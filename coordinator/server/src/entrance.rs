@@ -8,7 +8,7 @@ use allhands_common::bulk::Carries;
 use allhands_common::caching::CacheKey;
 use allhands_common::chain::chain;
 use allhands_common::codec;
-use allhands_common::frame::{Message, PROTOCOL_VERSION};
+use allhands_common::frame::Message;
 use allhands_common::id::LogIndex;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{self, Down, Event};
@@ -32,16 +32,6 @@ pub enum Transport<Out, In> {
     Link(Box<Link<Out, In>>),
     /// Within the embedded cluster.
     Channel(Channel<Out, In>),
-}
-
-impl<Out: Message, In: Message> Transport<Out, In> {
-    /// The protocol that both ends speak.
-    fn version(&self) -> u16 {
-        match self {
-            Self::Link(link) => link.version(),
-            Self::Channel(_) => PROTOCOL_VERSION,
-        }
-    }
 }
 
 impl<Out, In> From<Link<Out, In>> for Transport<Out, In> {
@@ -70,11 +60,8 @@ impl ServerHandle {
 
     /// Serves a client until its link ends.
     pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
-        let version = link.version();
         let convert = |link, event| match event {
-            Event::Up { out, .. } => {
-                LinkEvent::ClientUp { link, owner: owner.clone(), version, out }
-            }
+            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
             Event::Received(message) => LinkEvent::Client { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };
@@ -83,11 +70,8 @@ impl ServerHandle {
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
-        let version = link.version();
         let convert = |link, event| match event {
-            Event::Up { out, .. } => {
-                LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
-            }
+            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
             Event::Received(message) => LinkEvent::Worker { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };

@@ -291,8 +291,6 @@ impl World {
             Action::End { batch, end } => self.call_ends(number, batch, end)?,
             Action::Dial { job, worker } => self.dial(number, job, &worker),
             Action::Answer { link, message } => self.answer_worker(link, message),
-            Action::Serve { manifest, bytes, .. } => self.links.serve(&manifest, bytes),
-            Action::StopServing { batch, first } => self.check_unneeded(number, batch, first)?,
             Action::Given(given) => self.client_is_given(number, given)?,
             Action::Renamed(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
@@ -470,19 +468,13 @@ impl World {
         self.attach_answered(number)
     }
 
-    /// Checks that no task needs the argument segment that begins at `first`.
-    fn check_unneeded(&mut self, number: usize, id: BatchId, first: u32) -> Result<(), Violation> {
-        let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
-        let mut ends = batch.plan.appends.iter().scan(0, |end, tasks| {
-            *end += tasks;
-            Some(*end)
-        });
-        let range = TaskRange::new(first, ends.find(|end| *end > first).unwrap_or(first));
-        match batch.over || batch.is_finished() || batch.done.covers(range) {
-            true => Ok(()),
-            false => {
-                Err(broken("arguments stay until their tasks end", format!("{range} of {id}")))
-            }
+    /// Checks that no caller waits for these tasks, whose arguments an executor lacks.
+    pub(crate) fn check_unneeded(&self, id: BatchId, range: TaskRange) -> Result<(), Violation> {
+        let mut batches = self.clients.iter().flat_map(|client| &client.batches);
+        let is_awaited = |it: &Batch| !(it.over || it.is_finished() || it.done.covers(range));
+        match batches.find(|batch| batch.id == id).is_some_and(is_awaited) {
+            true => Err(broken("arguments stay until their tasks end", format!("{range} of {id}"))),
+            false => Ok(()),
         }
     }
 

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_agent::{AgentEvent, ClientEvent, JobClient};
-use allhands_common::blob::Manifest;
-use allhands_common::id::{AttemptId, BatchId, BlobId, JobId, Term, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, JobId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::role::Role;
 use allhands_common::segment::Segment;
@@ -31,8 +30,6 @@ const BREAKS: u32 = 15;
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     all: Vec<Link>,
-    /// Argument segments that clients have offered as blobs.
-    arguments: BTreeMap<BlobId, Bytes>,
     /// Outcome segments that workers have sent, by attempt and first task.
     outcomes: BTreeMap<(AttemptId, u32), Bytes>,
 }
@@ -67,20 +64,16 @@ pub(crate) fn padding(batch: BatchId) -> &'static [u8] {
 }
 
 impl Links {
-    /// The bytes that a segment of the tasks `range` stands for, if it is a stub.
+    /// The outcomes that a segment of the tasks `range` stands for, if it is a stub.
     pub(crate) fn resolve(&self, range: TaskRange, bytes: &Bytes) -> Result<Bytes, Violation> {
         let Some((stub, _)) = Stub::read(bytes) else { return Ok(bytes.clone()) };
         let real = match stub.origin {
-            Origin::Arguments(blob) => self.arguments.get(&blob.id),
+            Origin::Arguments(_) => None,
             Origin::Outcomes(attempt) => self.outcomes.get(&(attempt, stub.first)),
         };
         let rows = TaskRange::new(range.start - stub.first, range.end - stub.first);
         let slice = real.and_then(|real| Segment::parse(real.clone()).ok()?.slice(rows).ok());
         slice.ok_or_else(|| broken("a stub stands for bytes", format!("{stub:?} for {range}")))
-    }
-
-    pub(crate) fn serve(&mut self, manifest: &Manifest, bytes: Bytes) {
-        self.arguments.insert(manifest.id(), bytes);
     }
 }
 

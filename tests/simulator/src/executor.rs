@@ -93,7 +93,8 @@ pub(crate) enum Made {
 #[derive(Debug)]
 struct Loaded {
     load: Load,
-    arguments: Vec<(u32, Segment)>,
+    /// `None` for a stub. A real executor fails its tasks; here they run, since their outcomes no longer count.
+    arguments: Vec<(u32, Option<Segment>)>,
     next: u32,
     limit: u32,
     /// Ended and not flushed.
@@ -145,10 +146,12 @@ impl Executor {
 }
 
 impl Loaded {
+    /// The first argument of a task, unless it has only a stub.
     fn strings(&self, index: u32) -> Option<Vec<u8>> {
-        let (first, segment) = self.arguments.iter().rfind(|(first, _)| *first <= index)?;
+        let at = self.arguments.iter().rfind(|(first, _)| *first <= index);
+        let Some((first, segment)) = at else { return Some(Vec::new()) };
         let mut strings = [&[][..]; ARITY_MAX];
-        segment.row(index - first, &mut strings)?;
+        segment.as_ref()?.row(index - first, &mut strings);
         Some(strings[0].to_vec())
     }
 
@@ -275,6 +278,18 @@ impl World {
         id: ExecutorId,
         load: Load,
     ) -> Result<(), Violation> {
+        let (mut arguments, mut first) = (Vec::new(), load.range.start);
+        for bytes in &load.segments {
+            let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
+            let tasks = segment.tasks();
+            let is_stub = Stub::of(&segment).is_some();
+            if is_stub {
+                self.stats.count("tasks whose arguments the client has dropped");
+                self.check_unneeded(load.shared.batch, TaskRange::new(first, first + tasks))?;
+            }
+            arguments.push((first, (!is_stub).then_some(segment)));
+            first += tasks;
+        }
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return Ok(()) };
         if executor.loads.len() >= PIECES_MAX || !executor.ready {
             let what = format!("executor {id} of worker {}", number + 1);
@@ -282,17 +297,6 @@ impl World {
                 rule: "an executor has a slot for each load, once ready",
                 what,
             });
-        }
-        let (mut arguments, mut first) = (Vec::new(), load.range.start);
-        for bytes in &load.segments {
-            let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
-            let tasks = segment.tasks();
-            if Stub::of(&segment).is_some() {
-                self.stats.count("arguments fetched by executors");
-            }
-            let real = self.links.resolve(TaskRange::new(first, first + tasks), bytes)?;
-            arguments.push((first, Segment::parse(real).unwrap_or(segment)));
-            first += tasks;
         }
         let (next, limit) = (load.range.start, load.range.end);
         if load.chained {
@@ -323,8 +327,9 @@ impl World {
             let index = loaded.next;
             loaded.next += 1;
             let (batch, attempt) = (loaded.load.shared.batch, loaded.load.attempt);
-            let strings = loaded.strings(index).unwrap_or_default();
-            if strings.get(..8) != Some(&argument(batch, index).to_le_bytes()[..]) {
+            if let Some(strings) = loaded.strings(index)
+                && strings.get(..8) != Some(&argument(batch, index).to_le_bytes()[..])
+            {
                 let what = format!("task {batch}:{index} got {strings:?}");
                 return Err(Violation { rule: "a task gets its own argument", what });
             }

@@ -120,13 +120,10 @@ impl World {
             }
             Action::Welcome { worker } => {
                 self.send_worker(term, worker, ToWorker::Registered { term });
-                // The second worker plays one of an earlier release.
-                if worker != WorkerId(2) {
-                    let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
-                    let jobs = replica.state.jobs.keys().copied().collect();
-                    self.send_worker(term, worker, ToWorker::Jobs(jobs));
-                    self.send_worker(term, worker, ToWorker::AllowDirect);
-                }
+                let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
+                let jobs = replica.state.jobs.keys().copied().collect();
+                self.send_worker(term, worker, ToWorker::Jobs(jobs));
+                self.send_worker(term, worker, ToWorker::AllowDirect);
             }
             Action::Holders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });

@@ -63,7 +63,6 @@ fn simulated_cluster_keeps_its_invariants_and_is_deterministic_for_every_seed() 
         "fault: direct links that do not come up",
         "arguments sent over direct links",
         "arguments passed on by the leader",
-        "arguments fetched by executors",
         "outcomes received over direct links",
         "rounds",
         "tasks that were delayed",

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use allhands::Cluster;
 use allhands::prelude::*;
-use allhands_common::frame::OLDEST_VERSION;
 
 use crate::batch::{cluster, connect};
 use crate::firewall::{block_relay, restart, restart_as, silent};
@@ -91,16 +90,6 @@ pub(crate) fn a_worker_that_reaches_only_the_leader_gets_its_arguments() {
     let (dev, (_socket, address)) = (with_workers("2"), silent());
     let _coordinator = block_relay(&dev, &address);
     let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
-    run_on_both_workers(&dev);
-}
-
-/// Its executors fetch the arguments as blobs.
-pub(crate) fn a_worker_of_the_last_release_gets_its_arguments() {
-    let dev = with_workers("2");
-    let _worker = restart_as(&dev, "worker-1", |mut command| {
-        command.env("ALLHANDS_TEST_PROTOCOL", OLDEST_VERSION.to_string());
-        command
-    });
     run_on_both_workers(&dev);
 }
 

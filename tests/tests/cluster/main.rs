@@ -127,7 +127,6 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         direct::large_task_data_bypasses_the_replicated_log,
         direct::coordinator_relays_task_data_for_an_unreachable_worker,
         direct::a_worker_that_reaches_only_the_leader_gets_its_arguments,
-        direct::a_worker_of_the_last_release_gets_its_arguments,
         direct::task_data_sent_directly_to_workers_survives_worker_and_leader_loss,
         results::large_results_are_downloaded_from_workers,
         results::long_results_survive_leader_loss,

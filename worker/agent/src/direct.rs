@@ -19,7 +19,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
 use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
 
-use super::holdings::Owed;
+use super::holdings::{Attempt, Owed};
 use super::{Agent, AgentAction};
 
 /// How often a client that has not dialled is asked again.
@@ -151,17 +151,19 @@ impl Agent {
     /// Makes a new attempt wait for its arguments, if they are with the client.
     pub(crate) fn fetch_arguments(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.get(&id) else { return };
-        if attempt.stubs().next().is_some()
+        let stubs: Vec<_> = attempt.stubs().collect();
+        if !stubs.is_empty()
             && let Some(link) = self.link_of(attempt.batch)
         {
             link.arguments.insert(id, Asked::NotYet);
             if let Some(attempt) = self.attempts.get_mut(&id) {
-                attempt.is_fetching = true;
+                attempt.fetching = stubs;
             }
         }
     }
 
-    /// Puts arguments in place of their stub. If the client no longer has them, the executors get the stubs, and fail.
+    /// Puts arguments in place of their stub. If the client no longer has them, their tasks have ended elsewhere: the
+    /// executors get that stub, and fail at once. The other stubs of the attempt are still waited for.
     pub(crate) fn take_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&wanted.attempt);
         let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)
@@ -170,25 +172,25 @@ impl Agent {
         };
         let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
         let Some((_, stub)) = at.filter(|(_, segment)| Stub::of(segment).is_some()) else { return };
-        match Segment::parse(segment.bytes) {
-            Ok(real) if real.tasks() == stub.tasks() => {
-                *stub = real;
-                let lacks_more = attempt.stubs().next().is_some();
-                attempt.is_fetching &= lacks_more;
-            }
-            _ => attempt.is_fetching = false,
+        if let Ok(real) = Segment::parse(segment.bytes)
+            && real.tasks() == stub.tasks()
+        {
+            *stub = real;
         }
+        attempt.fetching.retain(|range| range.start != wanted.range.start);
     }
 
     /// The requests for the arguments that an attempt still lacks.
     fn wanted_by(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
-        self.attempts.get(&attempt).into_iter().flat_map(move |attempt_state| {
-            attempt_state.stubs().map(move |range| WantArguments {
-                attempt,
-                batch: attempt_state.batch,
-                range,
-            })
-        })
+        self.attempts.get(&attempt).into_iter().flat_map(
+            move |Attempt { batch, fetching, .. }| {
+                fetching.iter().map(move |range| WantArguments {
+                    attempt,
+                    batch: *batch,
+                    range: *range,
+                })
+            },
+        )
     }
 
     /// Queues the long runs of values in `owed` for their client, and reports the rest: the leader reads errors.
@@ -255,8 +257,9 @@ impl Agent {
         let mut links = core::mem::take(&mut self.direct.links);
         for (client, link) in links.iter_mut() {
             link.awaited_until.take_if(|until| *until <= now);
-            link.arguments
-                .retain(|id, _| self.attempts.get(id).is_some_and(|attempt| attempt.is_fetching));
+            link.arguments.retain(|id, _| {
+                self.attempts.get(id).is_some_and(|attempt| !attempt.fetching.is_empty())
+            });
             if link.is_up {
                 self.send_requests(client, link, out);
             } else if link.has_work() {

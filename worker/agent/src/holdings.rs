@@ -48,8 +48,8 @@ pub(crate) struct Attempt {
     pub(crate) open: RangeSet,
     /// Argument segments, each with the index of its first task.
     pub(crate) arguments: Vec<(u32, Segment)>,
-    /// Whether it waits for the arguments that its stubs stand for.
-    pub(crate) is_fetching: bool,
+    /// The tasks of each stub whose arguments it still waits for.
+    pub(crate) fetching: Vec<TaskRange>,
     pub(crate) threads: u16,
     pub(crate) alone: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.

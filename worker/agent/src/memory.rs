@@ -26,7 +26,7 @@ const RESERVE_BYTES_MAX: u64 = 2 << 30;
 /// A task is not blamed for running out of memory if earlier ones have left more than this share of it in its process.
 const LEAK_SHARE: u64 = 16;
 
-/// Functions whose need is remembered. A leader of an earlier release never says that a job is over.
+/// Functions whose need is remembered.
 const FUNCTIONS_MAX: usize = 256;
 
 /// What a worker knows of its memory.

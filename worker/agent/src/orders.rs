@@ -179,7 +179,7 @@ impl Agent {
                 range,
                 open,
                 arguments,
-                is_fetching: false,
+                fetching: Vec::new(),
                 threads,
                 alone,
                 chained,

@@ -89,9 +89,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     _ = rustix::process::setrlimit(Resource::Core, none);
     raise_oom_score();
     open_files::take_back();
-    if let Err(why) = surroundings::install() {
-        exit_with(REFUSES, why);
-    }
+    surroundings::install();
     program::set(program);
     stacks::answer(&socket, Some(stacks::describe));
     match link::connect(&socket).and_then(|link| run(link, worker)) {

@@ -9,8 +9,8 @@ use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
 use allhands_common::settings::{ISOLATION, Isolation, MANY_THREADS};
 use allhands_common::wire::executor::{
-    FromExecutor, HEADER_BYTES, ISOLATION_VERSION, OLDEST_VERSION, RESERVE_VERSION, ToExecutor,
-    VERSION, read_frame, read_header, write_frame,
+    FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, RESERVE_VERSION, ToExecutor, VERSION,
+    read_frame, read_header, write_frame,
 };
 use allhands_os::cell::{Cell, SLOTS};
 use allhands_os::passing;
@@ -55,10 +55,10 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let Some(ToExecutor::Welcome { version, worker, lanes }) = reader.next()? else {
         return Err(io::Error::other("the handshake got no reply: see the worker's log"));
     };
-    if version < OLDEST_VERSION {
+    if version < OLDEST_WORKER_VERSION {
         let words = format!(
             "the worker speaks protocol version {version}, but this program needs at least \
-             {OLDEST_VERSION}: upgrade the worker"
+             {OLDEST_WORKER_VERSION}: upgrade the worker"
         );
         return Err(io::Error::other(words));
     }
@@ -78,10 +78,9 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         );
         return Err(io::Error::other(words));
     }
-    blob_socket::open(blob_fd, version);
+    blob_socket::open(blob_fd);
     let isolation = std::env::var(ISOLATION).ok().and_then(|value| Isolation::parse(&value));
-    // An earlier worker would offer the same task again and again.
-    let is_exclusive = isolation == Some(Isolation::Task) && version >= ISOLATION_VERSION;
+    let is_exclusive = isolation == Some(Isolation::Task);
     let may_reserve = version >= RESERVE_VERSION;
     let lacks_threads =
         lanes as usize > SLOTS && cell.slots() == SLOTS && std::env::var_os(MANY_THREADS).is_some();

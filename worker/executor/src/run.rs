@@ -16,7 +16,6 @@ mod notes;
 mod rate_limit;
 mod seats;
 mod stalls;
-mod stubs;
 pub mod tasks;
 pub(crate) mod threads;
 mod waiters;

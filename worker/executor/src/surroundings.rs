@@ -121,17 +121,8 @@ fn level() -> LevelFilter {
 }
 
 /// Applies the program's working directory and log level to this executor, where possible.
-///
-/// # Errors
-/// The program has listed files, and the worker's release does not bring any.
-pub fn install() -> Result<(), &'static str> {
+pub fn install() {
     let root = std::env::var_os(root_variable(FILES_TREE));
-    if root.is_none() && std::env::var_os(FILES_TREE).is_some() {
-        return Err(
-            "cannot bring the program's files to a worker that runs allhands 0.1.0: upgrade the \
-             worker",
-        );
-    }
     let in_hex = || hex::decode(&std::env::var(DIRECTORY_HEX).ok()?).map(OsString::from_vec);
     if let Some(directory) = std::env::var_os(DIRECTORY).or_else(in_hex) {
         let mut path = root.unwrap_or_default();
@@ -145,7 +136,6 @@ pub fn install() -> Result<(), &'static str> {
     {
         log::set_max_level(level);
     }
-    Ok(())
 }
 
 /// Sends what tasks log to the program, as `Context::log` does.

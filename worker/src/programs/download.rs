@@ -2,7 +2,7 @@
 //!
 //! The manifest comes from the leader. Chunks that an earlier program here has are copied. The others come from a holder that
 //! the leader names, and are passed on to further workers as they arrive. What no holder delivers comes from the leader, piece
-//! by piece: a leader of protocol 16 names none, and a firewall may admit nothing but the link to it.
+//! by piece: a firewall may admit nothing but the link to it.
 
 use std::io;
 use std::path::PathBuf;

@@ -179,11 +179,9 @@ impl Model {
                 | Action::Slots(_)
                 | Action::Workers(_)
                 | Action::Notes(_) => {}
-                Action::Dial { .. }
-                | Action::DialRelay { .. }
-                | Action::Answer { .. }
-                | Action::Serve { .. }
-                | Action::StopServing { .. } => unreachable!("direct links are not allowed"),
+                Action::Dial { .. } | Action::DialRelay { .. } | Action::Answer { .. } => {
+                    unreachable!("direct links are not allowed")
+                }
                 Action::NoWorkers => unreachable!("there are two slots"),
                 Action::SendProgram { .. } => unreachable!("nobody asks for the program"),
                 Action::Wanted { .. } | Action::Hold { .. } => {

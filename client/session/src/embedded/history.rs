@@ -11,7 +11,6 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
-use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
 use allhands_common::wire::admin::{Answer, Question};
@@ -153,7 +152,7 @@ async fn answer(mut stream: UnixStream, server: ServerHandle) -> Option<()> {
     (&mut stream).take(QUESTION_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
     let answer = ask(&server, codec::decode(&bytes).ok()?).await?;
     bytes.clear();
-    codec::encode(&answer.sent(PROTOCOL_VERSION), &mut bytes).ok()?;
+    codec::encode(&answer.sent(), &mut bytes).ok()?;
     stream.write_all(&bytes).await.ok()
 }
 

@@ -1,28 +1,22 @@
-//! Connects the client with its direct links, and offers the arguments that it keeps.
+//! Connects the client with its direct links.
 
 use std::collections::BTreeMap;
 
-use allhands_common::blob::Manifest;
 use allhands_common::chain::chain;
-use allhands_common::id::BatchId;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
 use allhands_protocol::{Event, WorkerEvent, WorkerLink};
-use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::Shell;
 use crate::data_plane::DialOrder;
 use crate::direct::{DirectEvent, LinkOrder};
-use crate::holdings::Offered;
 
 /// What the loop holds for direct links.
 #[derive(Debug, Default)]
 pub(super) struct Direct {
     /// The send queue of each link. It has at most one answer for each of the worker's requests.
     out: BTreeMap<WorkerLink, UnboundedSender<ClientToWorker>>,
-    /// Argument segments that are offered as blobs, by batch and first task.
-    offered: BTreeMap<(BatchId, u32), Offered>,
 }
 
 impl Direct {
@@ -31,10 +25,6 @@ impl Direct {
             // A closed link is reported by its own event.
             _ = out.send(message);
         }
-    }
-
-    pub(super) fn stop_serving(&mut self, batch: BatchId, first: u32) {
-        self.offered.remove(&(batch, first));
     }
 }
 
@@ -64,23 +54,6 @@ impl Shell {
                 tracing::warn!(error = chain(&error), "cannot open a direct connection to a worker")
             }
             Some(Ok(_)) | None => self.session.order_dial(DialOrder { node, link: Some(link) }),
-        }
-    }
-
-    pub(super) fn serve(&mut self, batch: BatchId, first: u32, manifest: Manifest, bytes: Bytes) {
-        // A link exists, so the data plane has started.
-        let Some(Ok(holdings)) = self.data.data_plane().map(|plane| plane.holdings()) else {
-            return;
-        };
-        match holdings.add_segment(manifest, bytes) {
-            Ok(offered) => _ = self.direct.offered.insert((batch, first), offered),
-            Err(error) => {
-                let error = chain(&error);
-                tracing::warn!(
-                    error,
-                    "cannot store task arguments for workers that run an older release of allhands"
-                );
-            }
         }
     }
 }

@@ -1,13 +1,12 @@
 //! Tells a leader that keeps a history what the program [plans](crate::plan), and how it ends.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use allhands_common::id::Term;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::history::TEXT_BYTES_MAX;
-use allhands_common::wire::report::{Exit, REPORTS_VERSION};
+use allhands_common::wire::report::Exit;
 use allhands_common::wire::tree::FromProgram;
 use allhands_protocol::Peer;
 
@@ -18,8 +17,6 @@ const EVERY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Reporting {
-    /// The links that carry reports.
-    peers: BTreeSet<Peer>,
     /// The last plan that was sent, and to which leader.
     told: Option<((Peer, Term), Option<u64>)>,
     next_look: Option<Instant>,
@@ -28,9 +25,7 @@ pub(super) struct Reporting {
 }
 
 impl Reporting {
-    pub(super) fn link_up(&mut self, peer: Peer, version: u16) {
-        self.peers.remove(&peer);
-        self.peers.extend((version >= REPORTS_VERSION).then_some(peer));
+    pub(super) fn link_up(&mut self, peer: Peer) {
         self.told.take_if(|((to, _), _)| *to == peer);
     }
 
@@ -40,9 +35,9 @@ impl Reporting {
 }
 
 impl Shell {
-    /// Sends a tree's stamp to all workers. A leader that reads reports knows trees too.
+    /// Sends a tree's stamp to all workers.
     pub(super) fn probe(&self, stamp: String) {
-        if let Some((leader, _)) = self.data.data_plane().and_then(|_| self.reader_of_reports()) {
+        if let Some((leader, _)) = self.data.data_plane().and_then(|_| self.client.leader()) {
             self.send(leader, FromClient::Tree(None, FromProgram::Probe { stamp }));
         }
     }
@@ -69,11 +64,11 @@ impl Shell {
         }
     }
 
-    /// The leader, if it can read reports and has a history.
+    /// The leader, if it has a history.
     fn reader_of_reports(&self) -> Option<(Peer, Term)> {
         if self.session.has_own_history.get() != Some(&true) {
             self.data.data_plane()?;
         }
-        self.client.leader().filter(|(peer, _)| self.reporting.peers.contains(peer))
+        self.client.leader()
     }
 }

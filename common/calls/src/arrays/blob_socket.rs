@@ -9,7 +9,7 @@ use std::io::{self, IoSlice, PipeWriter, Write as _};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Once, OnceLock};
 use std::thread;
 
@@ -17,8 +17,7 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, RESULT_VERSION, Reply, STORE_VARIABLE,
-    WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, STORE_VARIABLE, WRITERS_MAX,
 };
 use allhands_os::own_threads;
 use allhands_os::passing;
@@ -34,12 +33,8 @@ use crate::arrays::cache;
 /// The executor's end of the blob socket.
 static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
 
-/// Whether the worker knows [`BlobRequest::Result`].
-static KNOWS_RESULTS: AtomicBool = AtomicBool::new(false);
-
 /// Sets the socket for all requests of this process.
-pub fn open(socket: OwnedFd, worker_version: u16) {
-    KNOWS_RESULTS.store(worker_version >= RESULT_VERSION, Ordering::Relaxed);
+pub fn open(socket: OwnedFd) {
     _ = SOCKET.set(socket);
 }
 
@@ -120,7 +115,7 @@ pub fn deposit(task: Begun, array: &[u8]) -> Result<BlobRef, Cause> {
 /// # Errors
 /// As [`deposit`].
 pub fn deposit_result(task: Begun, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
-    hand_over(task, pieces, KNOWS_RESULTS.load(Ordering::Relaxed))
+    hand_over(task, pieces, true)
 }
 
 fn hand_over(task: Begun, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {

@@ -19,15 +19,14 @@ impl Shell {
 
     /// Tells a client that it may use direct links, if it may.
     pub(super) fn allow_client(&self, link: LinkId) {
-        let client = self.links.clients.get(&link).filter(|_| self.allows_direct());
-        if client.is_some_and(|client| client.version >= DIRECT_VERSION) {
+        if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
         }
     }
 
     /// Likewise for a registered worker.
     pub(super) fn allow_worker(&self, worker: WorkerId) {
-        if self.allows_direct() && self.dialable(worker).is_some() {
+        if self.allows_direct() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
         }
     }
@@ -40,7 +39,7 @@ impl Shell {
 
     /// The address of a registered worker that accepts direct links.
     fn dialable(&self, worker: WorkerId) -> Option<&Holder> {
-        self.links.of_worker(worker).filter(|link| link.version >= DIRECT_VERSION)?.holder.as_ref()
+        self.links.of_worker(worker)?.holder.as_ref()
     }
 
     /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
@@ -48,7 +47,7 @@ impl Shell {
         let attached = self.state.jobs.get(&job).filter(|job| job.detached.is_none());
         let link = attached.and_then(|job| self.links.sessions.get(&job.session));
         let client = link.and_then(|link| self.links.clients.get(link));
-        match (client.filter(|client| client.version >= DIRECT_VERSION), self.dialable(worker)) {
+        match (client, self.dialable(worker)) {
             (Some(client), Some(worker)) => {
                 _ = client.out.send(ToClient::Dial(Some(worker.clone())))
             }
@@ -82,8 +81,7 @@ impl Shell {
 
     /// Passes the answer back, if it comes from that client.
     pub(super) fn pass_arguments(&self, from: SessionId, worker: WorkerId, arguments: Arguments) {
-        if self.session_of(arguments.wanted.batch) == Some(from) && self.dialable(worker).is_some()
-        {
+        if self.session_of(arguments.wanted.batch) == Some(from) {
             self.links.send_to_worker(worker, ToWorker::Arguments(arguments));
         }
     }

@@ -15,7 +15,7 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, owner, version, out } => {
+            LinkEvent::ClientUp { link, owner, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
@@ -25,7 +25,6 @@ impl Shell {
                 let all_hits = Arc::default();
                 let new = ConnectedClient {
                     owner,
-                    version,
                     out,
                     attach: None,
                     session: None,
@@ -34,7 +33,7 @@ impl Shell {
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, node, version, out } => {
+            LinkEvent::WorkerUp { link, node, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
@@ -43,7 +42,6 @@ impl Shell {
                 }
                 let new = ConnectedWorker {
                     node,
-                    version,
                     out,
                     holder: None,
                     held: Vec::new(),

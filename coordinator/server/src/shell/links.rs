@@ -5,11 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
-use allhands_common::wire::admin::POOLS_VERSION;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::data::Holder;
-use allhands_common::wire::usage::USAGE_VERSION;
-use allhands_common::wire::worker::{FromWorker, Held, JOBS_VERSION, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Held, ToWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// Identifies a link in this process. Ids ascend in the order of connection.
@@ -21,8 +19,6 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in its certificate.
     pub(crate) owner: String,
-    /// The protocol of the link.
-    pub(crate) version: u16,
     /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
     /// requests that the client may have in flight.
     pub(crate) out: UnboundedSender<ToClient>,
@@ -41,8 +37,6 @@ pub(crate) struct ConnectedClient {
 pub(crate) struct ConnectedWorker {
     /// The name in its certificate.
     pub(crate) node: String,
-    /// The protocol of the link.
-    pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
     /// Where other workers can dial it, once it has registered an address.
@@ -93,7 +87,7 @@ impl LinkTable {
         }
     }
 
-    /// Tells registered workers which jobs exist, if their release has that message.
+    /// Tells registered workers which jobs exist.
     pub(crate) fn send_jobs<'a>(
         &self,
         workers: impl IntoIterator<Item = WorkerId>,
@@ -101,23 +95,23 @@ impl LinkTable {
     ) {
         let links =
             workers.into_iter().filter_map(|id| self.workers.get(self.registered.get(&id)?));
-        for link in links.filter(|link| link.version >= JOBS_VERSION) {
+        for link in links {
             let _ = link.out.send(ToWorker::Jobs(jobs.clone().copied().collect()));
         }
     }
 
-    /// Asks registered workers for the stacks of a job's tasks, if their release has that message.
+    /// Asks registered workers for the stacks of a job's tasks.
     pub(crate) fn take_stacks(&self, job: JobId) {
         let links = self.registered.values().filter_map(|link| self.workers.get(link));
-        for link in links.filter(|link| link.version >= USAGE_VERSION) {
+        for link in links {
             let _ = link.out.send(ToWorker::TakeStacks(job));
         }
     }
 
-    /// Tells workers that the cluster ends, if their release has that message.
+    /// Tells workers that the cluster ends.
     pub(crate) fn dismiss(&mut self) {
         self.are_dismissed = true;
-        for link in self.workers.values().filter(|link| link.version >= POOLS_VERSION) {
+        for link in self.workers.values() {
             let _ = link.out.send(ToWorker::Dismiss);
         }
     }

@@ -2,31 +2,21 @@
 
 use allhands_common::id::{JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
-use allhands_common::wire::tree::{FromProgram, TREES_VERSION, ToProgram};
+use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::ToWorker;
 
 use super::Shell;
 
 impl Shell {
-    /// The registered workers whose release knows trees.
-    fn tree_workers(&self) -> impl Iterator<Item = WorkerId> {
-        let knows = |id: &WorkerId| self.knows_trees(*id);
-        self.links.registered.keys().copied().filter(knows)
-    }
-
-    fn knows_trees(&self, worker: WorkerId) -> bool {
-        self.links.of_worker(worker).is_some_and(|link| link.version >= TREES_VERSION)
-    }
-
     /// Passes a worker's message to the program of `job`.
     pub(super) fn tell_program(&self, worker: WorkerId, job: JobId, mut message: ToProgram) {
         let job_state = self.state.jobs.get(&job).filter(|job| !job.was_attached());
         let link = job_state.and_then(|job| self.links.sessions.get(&job.session));
         let client = link.and_then(|link| self.links.clients.get(link));
         if let ToProgram::Probed { workers, .. } = &mut message {
-            *workers = u32::try_from(self.tree_workers().count()).unwrap_or(u32::MAX);
+            *workers = u32::try_from(self.links.registered.len()).unwrap_or(u32::MAX);
         }
-        match (client.filter(|client| client.version >= TREES_VERSION), message) {
+        match (client, message) {
             (Some(client), message) => _ = client.out.send(ToClient::Tree(worker, message)),
             // The program of an attached job comes back, or the job ends.
             (None, ToProgram::Want { tree, .. })
@@ -52,9 +42,8 @@ impl Shell {
         let send =
             |worker| self.links.send_to_worker(worker, ToWorker::Tree(*job, message.clone()));
         match to {
-            Some(worker) if self.knows_trees(worker) => send(worker),
-            Some(_) => {}
-            None => self.tree_workers().for_each(send),
+            Some(worker) => send(worker),
+            None => self.links.registered.keys().copied().for_each(send),
         }
     }
 }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 
 use crate::support::*;
 
+mod arguments;
 mod cancels;
 mod isolation;
 

@@ -12,7 +12,6 @@ use allhands_common::execution::Earlier;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
-use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment,
 };
@@ -25,7 +24,6 @@ use super::call::{self, Completion, Functions, Identity};
 use super::fill::GivenOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
-use super::stubs;
 use super::tasks::Current;
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome, Urgency};
@@ -272,9 +270,8 @@ impl Load {
         crate::stacks::enter(&executor.cell, lane, rustix::thread::gettid);
         let mut worked = LoadExit::Exhausted;
         let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
-        // A lock must not be held while other lanes need it, or while arguments are fetched.
-        let has_stubs = || self.segments.iter().any(|(_, segment)| Stub::of(segment).is_some());
-        match self.range.len() >= MANY_TASKS && !executor.is_several() && !has_stubs() {
+        // A lock must not be held while other lanes need it.
+        match self.range.len() >= MANY_TASKS && !executor.is_several() {
             true => program::run_many(tasks),
             false => tasks(),
         }
@@ -308,19 +305,12 @@ impl Load {
             };
             current.begin(index);
             let started = several.then(Instant::now);
-            let fetched = Stub::of(segment).map(|stub| stubs::fetch(stub, self.task(index).index));
             let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
             is_prepared = unprepared.is_none();
-            let arguments = match &fetched {
-                _ if let Some(cause) = &unprepared => Err(&**cause),
-                None => Ok((segment, index - tasks.start)),
-                Some(Ok((segment, row))) => Ok((segment, *row)),
-                Some(Err(cause)) => Err(cause),
-            };
+            let (row, codec) = (index - tasks.start, segment.codec());
             let (functions, identity) = (&self.batch.functions, self.identity);
-            let codec = arguments.map_or(0, |(segment, _)| segment.codec());
-            let ended = match arguments {
-                Ok((segment, row)) => {
+            let ended = match unprepared {
+                None => {
                     describes = describes && self.describe(current.begun(), segment, row, executor);
                     match call::as_future(functions, segment, row) {
                         None => call::run(
@@ -340,7 +330,7 @@ impl Load {
                         }
                     }
                 }
-                Err(cause) => call::fail(identity, cause.clone(), out, &mut names),
+                Some(cause) => call::fail(identity, *cause, out, &mut names),
             };
             self.die_with_subprocess(executor);
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);

@@ -1,7 +1,7 @@
 //! Answers workers that ask for a stored program.
 //!
 //! The manifest comes with the holders of the chunks: a worker that has asked earlier ([`Tree`](super::tree::Tree)), and the
-//! relay. Only workers that reach neither, or speak protocol 16, ask for chunks here.
+//! relay. Only workers that reach neither ask for chunks here.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use allhands_common::id::WorkerId;
 use allhands_common::program::{Piece, ProgramId};
-use allhands_common::wire::worker::{PROGRAM_HOLDERS_VERSION, ToWorker};
+use allhands_common::wire::worker::ToWorker;
 use allhands_store::program;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
@@ -45,8 +45,7 @@ impl Shell {
             return;
         };
         let Piece::Chunk(chunk) = piece else {
-            if link.version >= PROGRAM_HOLDERS_VERSION && manifest.bytes() > SHORT_PROGRAM_BYTES_MAX
-            {
+            if manifest.bytes() > SHORT_PROGRAM_BYTES_MAX {
                 self.name_holders(worker, id);
             }
             let message = answer(id, piece, program::encoded(&manifest));

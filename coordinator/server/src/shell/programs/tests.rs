@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use allhands_common::blob::CHUNK_BYTES;
-use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::{CoordinatorId, LogIndex, RequestId, SessionId};
 use allhands_common::program::Platform;
 use allhands_common::role::Role;
@@ -82,19 +81,11 @@ fn rig_in(dir: TempDir) -> Rig {
         let (out, owner) = (out.clone(), String::new());
         let all_hits = Arc::default();
         let (attach, term) = (None, None);
-        let link = ConnectedClient {
-            owner,
-            version: 17,
-            out,
-            attach,
-            session: Some(session),
-            term,
-            all_hits,
-        };
+        let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }
-    let worker = register(&mut shell, WORKER, PROTOCOL_VERSION);
+    let worker = register(&mut shell, WORKER);
     Rig { shell, client, worker, dir }
 }
 
@@ -103,11 +94,11 @@ fn holder(worker: WorkerId) -> Holder {
     Holder { node, addresses: Vec::new() }
 }
 
-fn register(shell: &mut Shell, id: WorkerId, version: u16) -> UnboundedReceiver<ToWorker> {
+fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let (out, heard) = unbounded_channel();
     let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
     let (held, register, term) = (Vec::new(), None, None);
-    let link = ConnectedWorker { node, version, out, holder, held, register, worker, term };
+    let link = ConnectedWorker { node, out, holder, held, register, worker, term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered.insert(id, LinkId(100 + id.0));
     heard
@@ -382,10 +373,10 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
 }
 
 #[tokio::test]
-async fn worker_is_told_to_fetch_the_program_from_a_peer_unless_its_protocol_is_too_old() {
+async fn worker_is_told_to_fetch_the_program_from_a_peer() {
     let (mut rig, id) = with_long_program().await;
-    let first_answer = |rig: &mut Rig, worker, version| {
-        let mut heard = register(&mut rig.shell, WorkerId(worker), version);
+    let first_answer = |rig: &mut Rig, worker| {
+        let mut heard = register(&mut rig.shell, WorkerId(worker));
         rig.shell.serve_program(WorkerId(worker), id, Piece::Manifest);
         heard.try_recv().unwrap()
     };
@@ -393,12 +384,11 @@ async fn worker_is_told_to_fetch_the_program_from_a_peer_unless_its_protocol_is_
         let worker = worker.map(|id| holder(WorkerId(id)));
         ToWorker::ProgramHolders { program: id, worker, relay: None }
     };
-    assert!(matches!(first_answer(&mut rig, 9, 16), ToWorker::ProgramPiece { .. }));
     for (worker, above) in [(10, None), (11, Some(10)), (12, Some(10)), (13, Some(11))] {
-        assert_eq!(first_answer(&mut rig, worker, PROTOCOL_VERSION), named(above));
+        assert_eq!(first_answer(&mut rig, worker), named(above));
     }
     rig.shell.links.registered.remove(&WorkerId(11));
-    assert_eq!(first_answer(&mut rig, 14, PROTOCOL_VERSION), named(Some(10)));
+    assert_eq!(first_answer(&mut rig, 14), named(Some(10)));
 }
 
 #[tokio::test]
