@@ -29,6 +29,7 @@ pub mod limit;
 pub mod names;
 #[cfg(feature = "net")]
 pub mod net;
+pub mod options;
 pub mod paged;
 pub mod planted;
 pub mod policy;
@@ -37,7 +38,6 @@ pub mod range;
 pub mod resources;
 pub mod role;
 pub mod segment;
-pub mod settings;
 pub mod sorted;
 pub mod time;
 pub mod trust;

@@ -23,7 +23,7 @@ use allhands_agent::{AgentConfig, Spawn};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
-use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable, root_variable};
+use allhands_common::options::{FILES_TREE, PYTHON_TREE, listing_variable, root_variable};
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;

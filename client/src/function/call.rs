@@ -19,8 +19,8 @@ use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
+use allhands_common::options::{CACHE_STEP, CacheStep};
 use allhands_common::policy::{BatchSpec, Policy};
-use allhands_common::settings::{CACHE_STEP, CacheStep};
 
 use crate::cluster::Cluster;
 use crate::error::NotInExecutable;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use allhands_calls::arrays::handles::NamedArray;
 use allhands_calls::inbox::CallNumber;
+use allhands_common::options::{FILES_TREE, MANY_THREADS};
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
-use allhands_common::settings::{FILES_TREE, MANY_THREADS};
 use allhands_executor as executor;
 use allhands_session::data_plane::trees;
 

@@ -75,7 +75,7 @@ pub enum Action {
         /// The tasks that get its outcome.
         with: Vec<TaskId>,
     },
-    /// End a task with its first argument as its value ([`CacheStep`](allhands_common::settings::CacheStep)).
+    /// End a task with its first argument as its value ([`CacheStep`](allhands_common::options::CacheStep)).
     Echo {
         task: TaskId,
         /// Whether the value goes into the cache: a [`Command::Finish`] in place of a [`Command::Recall`].

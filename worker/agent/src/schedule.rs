@@ -5,9 +5,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
+use allhands_common::options::{CACHE_STEP, Isolation};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
-use allhands_common::settings::{CACHE_STEP, Isolation};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{RangeEnd, Shared};
 

@@ -17,8 +17,8 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
+use allhands_common::options::INITIALIZER;
 use allhands_common::segment::{ARITY_MAX, Segment};
-use allhands_common::settings::INITIALIZER;
 use allhands_os::hex;
 use bytes::Bytes;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
-use allhands_common::settings::{ISOLATION, Isolation, MANY_THREADS};
+use allhands_common::options::{ISOLATION, Isolation, MANY_THREADS};
 use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, RESERVE_VERSION, ToExecutor, VERSION,
     read_frame, read_header, write_frame,

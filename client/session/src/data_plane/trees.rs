@@ -16,7 +16,7 @@ use allhands_calls::error::{Error, chain};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId, WorkerId};
-use allhands_common::settings::{FILES_TREE, PYTHON_TREE, listing_variable};
+use allhands_common::options::{FILES_TREE, PYTHON_TREE, listing_variable};
 use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
 use allhands_os::machine;
 use allhands_store::tree::{pack, stamp};

@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 
 use allhands_common::caching::{CacheKey, CacheSelection};
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::options::CacheStep;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::settings::CacheStep;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 

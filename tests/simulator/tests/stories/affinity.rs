@@ -1,8 +1,8 @@
 //! Calls that must find what earlier ones have left on their worker.
 
 use allhands_common::id::JobId;
+use allhands_common::options::AFFINITY;
 use allhands_common::policy::Policy;
-use allhands_common::settings::AFFINITY;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::Order;
 use allhands_scheduler::Action;

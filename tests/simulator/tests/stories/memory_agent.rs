@@ -3,8 +3,8 @@
 use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent, ExecutorSample, Sample};
 use allhands_common::failure::Cause;
 use allhands_common::id::{ExecutorId, JobId, Term};
+use allhands_common::options::{AFFINITY, ISOLATION};
 use allhands_common::policy::{BatchSpec, Policy};
-use allhands_common::settings::{AFFINITY, ISOLATION};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
 use bytes::Bytes;

@@ -11,11 +11,11 @@ use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::Earlier;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
+use allhands_common::options::INITIALIZER;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment,
 };
-use allhands_common::settings::INITIALIZER;
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use allhands_store::spool;
 use bytes::Bytes;

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::WorkerId;
-use allhands_common::settings::Isolation;
+use allhands_common::options::Isolation;
 use allhands_common::time::Instant;
 
 use super::Candidate;

@@ -2,8 +2,8 @@
 //! among the workers and never exceeded.
 
 use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::options::pieces_max;
 use allhands_common::policy::Prefer;
-use allhands_common::settings::pieces_max;
 
 use crate::dispatch::backlog::cap::CallUsage;
 use crate::dispatch::handlers::Placer;

@@ -10,7 +10,7 @@ use core::time::Duration;
 
 use allhands_common::caching::CacheKey;
 use allhands_common::id::{JobId, TaskId};
-use allhands_common::settings::CacheStep;
+use allhands_common::options::CacheStep;
 use allhands_common::time::Instant;
 
 use super::{Computation, SingleFlight, parent_of};

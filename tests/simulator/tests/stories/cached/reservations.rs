@@ -1,7 +1,7 @@
 //! Cached calls that their callers compute.
 
 use allhands_common::id::AttemptId;
-use allhands_common::settings::{CACHE_STEP, CacheStep};
+use allhands_common::options::{CACHE_STEP, CacheStep};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Tasks that have a process to themselves: those of an interpreter, and those whose threads call.
 
-use allhands_common::settings::ISOLATION;
+use allhands_common::options::ISOLATION;
 
 use super::*;
 
