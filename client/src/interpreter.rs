@@ -13,7 +13,7 @@ use allhands_calls::promise::named;
 use allhands_common::codec;
 use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
-use allhands_common::options::CACHE_STEP;
+use allhands_common::options::BatchOptions;
 use allhands_executor::program::{Callable, Program};
 use allhands_session::program::{JOB_NAME, SCRIPT};
 use allhands_session::thread;
@@ -161,20 +161,20 @@ impl Settings {
         env: Vec<(String, String)>,
         call: Option<CallNumber>,
     ) -> Result<Self> {
-        let of_single = Arc::new(ParallelOptions::new(&policy, &env, call.clone()));
+        let of_single = Arc::new(ParallelOptions::new(&policy, env.clone().into(), call.clone()));
         let mut options = Options::of(policy);
         (options.env, options.call) = (env, call);
         options.check(None).map_err(|reason| RunError::new(reason, Finished::default()))?;
         Ok(Self { options, of_single })
     }
 
-    /// These settings with one more variable.
-    ///
-    /// # Errors
-    /// As [`Settings::new`].
-    pub fn with(&self, variable: (String, String)) -> Result<Self> {
-        let Options { policy, env, call, .. } = self.options.clone();
-        Self::new(policy, env.into_iter().chain([variable]).collect(), call)
+    /// These settings for single calls that are this step of a cached call.
+    #[must_use]
+    pub fn for_step(&self, step: CacheStep) -> Self {
+        let options = BatchOptions { cache_step: Some(step), ..self.of_single.options.clone() };
+        let of_single =
+            ParallelOptions::new(&self.options.policy, options, self.options.call.clone());
+        Self { options: self.options.clone(), of_single: Arc::new(of_single) }
     }
 
     /// Opens a run. With a `name` it can be taken up again, for `keep`. The interpreter stores long arguments itself.
@@ -232,11 +232,6 @@ pub fn batch() -> Option<[u8; 16]> {
 /// The time that a message takes to the leader of `cluster` and back.
 pub fn round_trip(cluster: &Cluster) -> Duration {
     cluster.session().round_trip()
-}
-
-/// The variable that makes a call this step.
-pub fn variable_of(step: CacheStep) -> (String, String) {
-    (CACHE_STEP.into(), step.value())
 }
 
 /// Equal for handles on the same bytes, if these were stored or opened in the same way.

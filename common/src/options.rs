@@ -1,49 +1,60 @@
-//! Settings of a batch that travel among its environment variables.
+//! The options of a batch beyond its [`Policy`](crate::policy::Policy), whose released layout cannot grow.
 //!
-//! A [`BatchSpec`] is part of the released log and cannot grow. An earlier release sees ordinary variables, and runs the tasks.
+//! Everybody reads and writes the fields of [`BatchOptions`]. Only [`variables`] knows how they are encoded.
 
-use alloc::format;
+pub mod variables;
+
 use alloc::string::String;
 
+use serde::{Deserialize, Serialize};
+
+use crate::blob::BlobRef;
 use crate::limit::{PIECES_MAX, WIDE_PIECES_MAX};
-use crate::policy::BatchSpec;
+use variables::Variables;
 
-/// The variable that holds a batch's [`Isolation`].
-pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
-
-/// The variable that holds a batch's [`CacheStep`].
-pub const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
-
-/// The variable that holds a batch's [affinity](BatchSpec::affinity), in hexadecimal.
-pub const AFFINITY: &str = "ALLHANDS_AFFINITY";
-
-/// The variable by which a program says that its executors can have a wide cell, for many threads.
-pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
-
-/// The variable that holds the function that prepares an executor, with its arguments.
-pub const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
-
-/// The variable that names the [tree](crate::wire::tree) of the program's Python environment.
-pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
-
-/// The variable that names the tree of the files that the program has listed.
-pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
-
-/// The variable that has the blob of a tree's listing, for a job that does without its program.
-pub fn listing_variable(tree: &str) -> String {
-    format!("{tree}_LISTING")
+/// What a batch asks of the leader, of workers and of executors. A new option is a field here, and a line each way in
+/// [`variables`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Variables", into = "Variables")]
+pub struct BatchOptions {
+    /// Extra environment variables of its executors. Nobody on the way reads them.
+    pub env: Variables,
+    /// `None`: its executors serve any job of the program, and run other tasks while one waits.
+    pub isolation: Option<Isolation>,
+    /// The calls of one job with equal numbers go to the same worker, and so find what the earlier ones have left there.
+    pub affinity: Option<u64>,
+    /// See [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
+    pub cache_step: Option<CacheStep>,
+    /// Whether its executors can have a wide cell, for many threads.
+    pub has_many_threads: bool,
+    pub trees: Trees,
 }
 
-/// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
-pub fn root_variable(tree: &str) -> String {
-    format!("{tree}_ROOT")
+impl BatchOptions {
+    /// The most pieces of an executor with so many threads. Calls that arrive one by one are a piece each, and may all have to
+    /// run at once.
+    pub const fn pieces_max(&self, threads: u32) -> usize {
+        let is_wide = self.has_many_threads && threads as usize > PIECES_MAX;
+        if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
+    }
 }
 
-/// The most pieces of an executor with these variables and threads. Calls that arrive one by one are a piece each, and may all
-/// have to run at once.
-pub fn pieces_max(env: &[(String, String)], threads: u32) -> usize {
-    let is_wide = threads as usize > PIECES_MAX && env.iter().any(|(name, _)| name == MANY_THREADS);
-    if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
+/// The [trees](crate::wire::tree) that the executors of a batch need.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Trees {
+    /// The program's Python environment.
+    pub python: Tree,
+    /// The files that the program has listed.
+    pub files: Tree,
+}
+
+/// How a worker finds a tree.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tree {
+    /// Its id, and the marks by which a worker tells whether it sees the same files. `None` if the batch has no such tree.
+    pub stamp: Option<String>,
+    /// The blob of its listing, for a job that does without its program.
+    pub listing: Option<BlobRef>,
 }
 
 /// What an executor's tasks have in common, beside their program. An interpreter's globals belong to the whole process.
@@ -55,17 +66,6 @@ pub enum Isolation {
     Job,
     /// They are of one job, and none starts while another waits.
     Task,
-}
-
-impl Isolation {
-    /// Reads the value of [`ISOLATION`].
-    pub fn parse(value: &str) -> Option<Self> {
-        match value {
-            "job" => Some(Self::Job),
-            "task" => Some(Self::Task),
-            _ => None,
-        }
-    }
 }
 
 /// A step of a cached call that its caller computes. Each step is a task with the call's key.
@@ -86,68 +86,11 @@ pub enum CacheStep {
 }
 
 impl CacheStep {
-    /// The value of [`CACHE_STEP`].
-    pub fn value(self) -> String {
-        match self {
-            Self::Find => "find".into(),
-            Self::Reserve => "reserve".into(),
-            Self::Release => "release".into(),
-            Self::Store { task_us } => format!("store {task_us}"),
-            Self::Upload { task_us } => format!("upload {task_us}"),
-        }
-    }
-
-    fn parse(value: &str) -> Option<Self> {
-        match value.split_once(' ').unwrap_or((value, "")) {
-            ("find", _) => Some(Self::Find),
-            ("reserve", _) => Some(Self::Reserve),
-            ("release", _) => Some(Self::Release),
-            ("store", us) => Some(Self::Store { task_us: us.parse().ok()? }),
-            ("upload", us) => Some(Self::Upload { task_us: us.parse().ok()? }),
-            _ => None,
-        }
-    }
-
     /// How long the caller took to compute the result that this step caches.
     pub const fn task_us(self) -> Option<u32> {
         match self {
             Self::Store { task_us } | Self::Upload { task_us } => Some(task_us),
             Self::Find | Self::Reserve | Self::Release => None,
         }
-    }
-}
-
-impl BatchSpec {
-    /// `None`: its executors serve any job of the program, and run other tasks while one waits.
-    pub fn isolation(&self) -> Option<Isolation> {
-        Isolation::parse(self.variable(ISOLATION)?)
-    }
-
-    /// `None`: its tasks are computed by workers.
-    pub fn cache_step(&self) -> Option<CacheStep> {
-        self.policy.caching.as_ref()?;
-        CacheStep::parse(self.variable(CACHE_STEP)?)
-    }
-
-    /// The calls of one job with equal numbers go to the same worker, and so find what the earlier ones have left there.
-    pub fn affinity(&self) -> Option<u64> {
-        u64::from_str_radix(self.variable(AFFINITY)?, 16).ok()
-    }
-
-    fn variable(&self, wanted: &str) -> Option<&str> {
-        self.env.iter().rfind(|(name, _)| name == wanted).map(|(_, value)| value.as_str())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::CacheStep::{self, Find, Release, Reserve, Store, Upload};
-
-    #[test]
-    fn cache_operation_round_trips_as_text() {
-        for step in [Find, Reserve, Release, Store { task_us: 7 }, Upload { task_us: u32::MAX }] {
-            assert_eq!(CacheStep::parse(&step.value()), Some(step));
-        }
-        assert_eq!(CacheStep::parse("store"), None);
     }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::caching::Caching;
 use crate::function::FunctionName;
 use crate::id::TaskId;
+use crate::options::{BatchOptions, CacheStep};
 use crate::resources::Resources;
 
 /// Longest name of a group. Equals the displayed length of a batch's name.
@@ -192,11 +193,15 @@ pub struct BatchSpec {
     pub functions: Vec<Function>,
     /// How to run them.
     pub policy: Policy,
-    /// Extra environment variables of its executors.
-    pub env: Vec<(String, String)>,
+    pub options: BatchOptions,
 }
 
 impl BatchSpec {
+    /// The step of a cached call that each task is. `None`: the tasks are computed by workers.
+    pub fn cache_step(&self) -> Option<CacheStep> {
+        self.policy.caching.as_ref().and(self.options.cache_step)
+    }
+
     /// The function's label, or the call's name if the batch has several functions. Truncated for display.
     pub fn label(&self) -> &str {
         let label = match self.functions.as_slice() {

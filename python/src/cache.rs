@@ -88,7 +88,7 @@ impl Results {
         key: String,
     ) -> PyResult<Execution> {
         let submit = || {
-            let settings = options.settings.with(interpreter::variable_of(step))?;
+            let settings = options.settings.for_step(step);
             let call = self.call(outcome, key, &settings);
             match step {
                 CacheStep::Find | CacheStep::Reserve => call.submit(),
@@ -100,7 +100,7 @@ impl Results {
     }
 }
 
-/// The answer after a miss. A leader of an earlier release has a worker return it, and caches no error.
+/// The answer after a miss.
 fn missing() -> Outcome {
     Err(Raised { text: "not in the cache".into(), retry: false, parcel: Parcel::default() })
 }

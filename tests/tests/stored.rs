@@ -82,7 +82,7 @@ async fn stored_programs_run_as_they_should() {
         owner: owner.clone(),
         threads,
         cpus,
-        env,
+        options: env.into(),
         gpus: Vec::new(),
         gpus_in_all: 0,
         job: None,
@@ -104,7 +104,7 @@ async fn stored_programs_run_as_they_should() {
         name: "look".into(),
         functions: vec![function],
         policy: Policy::default(),
-        env: Vec::new(),
+        options: Default::default(),
     };
     let (batch, job, context) = (BatchId([1; 16]), JobId(1), Bulk::default());
     let load = Load {

@@ -23,7 +23,8 @@ use allhands_agent::{AgentConfig, Spawn};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
-use allhands_common::options::{FILES_TREE, PYTHON_TREE, listing_variable, root_variable};
+use allhands_common::options;
+use allhands_common::options::variables::{FILES_TREE, PYTHON_TREE, root_variable};
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;
@@ -142,12 +143,14 @@ impl Trees {
     /// Why the executor cannot start.
     pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<Vec<Lease>, Cause> {
         let mut leases = Vec::new();
-        for (variable, what) in [(PYTHON_TREE, "Python environment"), (FILES_TREE, "files")] {
-            let Some(stamp) = value(spawn, variable).map(str::to_owned) else { continue };
+        let options::Trees { python, files } = spawn.options.trees.clone();
+        let all = [(python, PYTHON_TREE, "Python environment"), (files, FILES_TREE, "files")];
+        for (options::Tree { stamp, listing }, variable, what) in all {
+            let Some(stamp) = stamp else { continue };
             let tree = stamp::tree(&stamp).unwrap_or_default();
             let lease = self.lease(digest(&(&spawn.owner, tree)));
             let place = self
-                .once(&lease, (spawn.first_job, tree), self.place(spawn, variable, tree, stamp))
+                .once(&lease, (spawn.first_job, tree), self.place(spawn, listing, tree, stamp))
                 .await;
             leases.push(lease);
             let (program, worker) = (&spawn.program.name, &self.worker);
@@ -156,11 +159,11 @@ impl Trees {
             match place {
                 Ok(Place { tree, libraries }) => {
                     let root = tree.map(|tree| tree.root().display().to_string());
-                    spawn.env.push((root_variable(variable), root.unwrap_or_default()));
-                    spawn.env.push((format!("{variable}_LIBRARIES"), libraries));
+                    spawn.options.env.push((root_variable(variable), root.unwrap_or_default()));
+                    spawn.options.env.push((format!("{variable}_LIBRARIES"), libraries));
                 }
                 Err(TreeError::Unfit(cause)) if variable == PYTHON_TREE => {
-                    spawn.env.push((format!("{variable}_ERROR"), say(cause)));
+                    spawn.options.env.push((format!("{variable}_ERROR"), say(cause)));
                 }
                 Err(TreeError::Unsent(cause)) => return Err(Cause::Unlent { message: say(cause) }),
                 Err(error) => return Err(Cause::Program { message: say(error.to_string()) }),
@@ -202,7 +205,7 @@ impl Trees {
     async fn place(
         &self,
         spawn: &Spawn,
-        variable: &str,
+        kept: Option<BlobRef>,
         tree: TreeId,
         stamp: String,
     ) -> Result<Place, TreeError> {
@@ -210,10 +213,6 @@ impl Trees {
         if blocking(move || stamp::is_shared(&stamp, user)).await {
             return Ok(Place::default());
         }
-        let kept = value(spawn, &listing_variable(variable)).and_then(|text| {
-            let (id, bytes) = text.split_once(' ')?;
-            Some(BlobRef { id: id.parse().ok()?, bytes: bytes.parse().ok()? })
-        });
         let mut download = Download::new(self, spawn, tree);
         let listing = Arc::new(download.listing(kept).await?);
         // With the owner, so that no user's program can put files into another's tree. Only `user` may read it.
@@ -274,10 +273,6 @@ impl Trees {
         }
         Ok(())
     }
-}
-
-fn value<'a>(spawn: &'a Spawn, variable: &str) -> Option<&'a str> {
-    spawn.env.iter().rfind(|(name, _)| name == variable).map(|(_, value)| value.as_str())
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

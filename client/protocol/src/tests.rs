@@ -51,7 +51,7 @@ fn spec() -> BatchSpec {
         name: "b".into(),
         functions: Vec::new(),
         policy: Policy::default(),
-        env: Vec::new(),
+        options: Default::default(),
     }
 }
 

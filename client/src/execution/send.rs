@@ -87,10 +87,13 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     };
     let plane = cluster.and_then(|cluster| cluster.data().data_plane());
     let base = call.patch().and_then(|patch| patch.base.as_deref());
-    let listings = plane.zip(base).map(|(plane, base)| plane.persist_trees(&base.env));
-    let listings = listings.transpose()?.unwrap_or_default();
-    let spec =
-        || call.spec(name, [surroundings::environment(plane.is_some()), listings.clone()].concat());
+    let mut trees = base.map(|base| base.options.trees.clone()).unwrap_or_default();
+    plane.map_or(Ok(()), |plane| plane.persist_trees(&mut trees))?;
+    let spec = || {
+        let mut spec = call.spec(name, surroundings::environment(plane.is_some()));
+        spec.options.trees.clone_from(&trees);
+        spec
+    };
     let taken = caller_of(cluster).submit(submission, &spec);
     taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
 }

@@ -19,7 +19,7 @@ use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
-use allhands_common::options::{CACHE_STEP, CacheStep};
+use allhands_common::options::{BatchOptions, CacheStep};
 use allhands_common::policy::{BatchSpec, Policy};
 
 use crate::cluster::Cluster;
@@ -218,10 +218,10 @@ impl Call {
     pub(crate) fn lookup(&self) -> Option<Self> {
         let mut lookup = Self::of(entry::of_return(), Arguments::written(self.codec(), &[]).ok()?);
         lookup.set_digest(self.arguments.key()?);
-        let env = [(CACHE_STEP.to_owned(), CacheStep::Find.value())];
+        let options = BatchOptions { cache_step: Some(CacheStep::Find), ..BatchOptions::default() };
         let patch = lookup.patch_mut();
         patch.cached = self.cached().cloned().map(Arc::new);
-        patch.base = Some(Arc::new(ParallelOptions::new(&Policy::default(), &env, None)));
+        patch.base = Some(Arc::new(ParallelOptions::new(&Policy::default(), options, None)));
         Some(lookup)
     }
 
@@ -298,15 +298,16 @@ impl Call {
         self.entry.name()
     }
 
-    /// The batch of a call that is submitted alone, with the variables `env`.
-    pub(crate) fn spec(&self, name: FunctionName, mut env: Vec<(String, String)>) -> BatchSpec {
+    /// The batch of a call that is submitted alone, with the variables `env` before its own.
+    pub(crate) fn spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
         let base = self.patch().and_then(|patch| patch.base.as_deref());
         let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());
-        env.extend(base.into_iter().flat_map(|base| base.env.iter().cloned()));
+        let mut options = base.map_or_else(BatchOptions::default, |base| base.options.clone());
+        options.env.splice(..0, env);
         self.apply_policy(&mut policy);
         let label = self.entry.label();
         let functions = vec![described(self.entry, name, label.clone())];
-        BatchSpec { name: label, functions, policy, env }
+        BatchSpec { name: label, functions, policy, options }
     }
 
     /// Formats the arguments for an error message.

@@ -122,10 +122,11 @@ impl Run {
             if let Some(Doubt::Unchecked(mut call)) = doubts.remove(&index)
                 && !fits
             {
-                let (policy, env) = (&batch.defaults.policy, &batch.defaults.env);
+                let (policy, options) = (&batch.defaults.policy, batch.defaults.options.clone());
                 let policy = Policy { fail_after: None, errors_count: false, ..policy.clone() };
                 let number = Some(self.inbox.call_number());
-                call.patch_mut().base = Some(Arc::new(ParallelOptions::new(&policy, env, number)));
+                call.patch_mut().base =
+                    Some(Arc::new(ParallelOptions::new(&policy, options, number)));
                 doubts.insert(index, Doubt::Repeated(compute_again(*call, self.backend.cluster())));
             }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use allhands_calls::arrays::handles::NamedArray;
 use allhands_calls::inbox::CallNumber;
-use allhands_common::options::{FILES_TREE, MANY_THREADS};
+use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
@@ -87,27 +87,25 @@ impl Options {
         Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::of(policy) }
     }
 
-    /// The variables of tasks on `cluster`, with those that name the files and the initializer. Adds the arrays that the tasks
-    /// need for that to `named`, which must be kept until they have ended.
-    pub(super) fn variables(
+    /// The options of batches on `cluster`, with the files and the initializer. Adds the arrays that the tasks need for that to
+    /// `named`, which must be kept until they have ended.
+    pub(super) fn of_batches(
         &self,
         cluster: Option<&Cluster>,
         named: &mut Vec<NamedArray>,
-    ) -> crate::Result<Vec<(String, String)>> {
-        let mut env = self.env.clone();
+    ) -> crate::Result<BatchOptions> {
+        let mut options = BatchOptions::from(self.env.clone());
         if !self.files.is_empty()
             && let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane())
         {
-            env.push((FILES_TREE.to_owned(), trees::files(&self.files)?));
-            env.extend(plane.persist_trees(&env)?);
+            options.trees.files.stamp = Some(trees::files(&self.files)?);
+            plane.persist_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
-            env.push(initializer.variable(cluster, named)?);
+            options.env.push(initializer.variable(cluster, named)?);
         }
-        if self.has_many_threads {
-            env.push((MANY_THREADS.to_owned(), "1".to_owned()));
-        }
-        Ok(env)
+        options.has_many_threads |= self.has_many_threads;
+        Ok(options)
     }
 
     /// A digest of the initializer's name and arguments, if there is one. The results of tasks depend on it.

@@ -16,6 +16,7 @@ use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
 use allhands_calls::promise::named::NamedExecution;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
 use allhands_common::id::WorkerId;
+use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::surroundings;
@@ -87,7 +88,7 @@ pub(super) struct Plan<'a> {
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
     pub(super) policy: Policy,
-    pub(super) env: Vec<(String, String)>,
+    pub(super) options: BatchOptions,
     name: Option<String>,
     pub(super) shared: MapContext,
 }
@@ -166,11 +167,11 @@ impl Run {
         }
         let mut cached = CachedCalls::of(options);
         let mut own =
-            options.variables(backend.cluster(), &mut shared.named).map_err(unreadable)?;
-        own.extend(cached.variable().map_err(unreadable)?);
-        let env = surroundings::environment(elsewhere).into_iter().chain(own).collect();
+            options.of_batches(backend.cluster(), &mut shared.named).map_err(unreadable)?;
+        own.env.extend(cached.variable().map_err(unreadable)?);
+        own.env.splice(..0, surroundings::environment(elsewhere));
         let name = options.name.clone();
-        let defaults = Arc::new(PartDefaults { policy, env, name, shared });
+        let defaults = Arc::new(PartDefaults { policy, options: own, name, shared });
         let mut planned = backend.cluster().map(|cluster| cluster.session().plan());
         planned.iter_mut().for_each(|planned| planned.set(None));
         Ok(Self {
@@ -398,7 +399,7 @@ impl Run {
             name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.shared.label(entry)),
             functions: vec![function()],
             policy: Policy { deadline_ms, ..policy.clone() },
-            env: self.defaults.env.clone(),
+            options: self.defaults.options.clone(),
         };
         let bytes = spec_bytes(&spec);
         if bytes > SPEC_BYTES_MAX {

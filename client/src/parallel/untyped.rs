@@ -94,9 +94,9 @@ impl UntypedRun {
         written.map_err(|source| fail(Reason::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base);
         let plane = self.outcomes.run.backend.data().and_then(Data::data_plane);
-        let listings = plane.map(|plane| plane.persist_trees(&env)).transpose();
-        let listings = listings.map_err(|error| fail(Reason::Cluster(error.into())))?;
-        defaults.env.extend(env.into_iter().chain(listings.unwrap_or_default()));
+        defaults.options.extend(env);
+        let persisted = plane.map(|plane| plane.persist_trees(&mut defaults.options.trees));
+        persisted.transpose().map_err(|error| fail(Reason::Cluster(error.into())))?;
         defaults.shared = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }

@@ -99,7 +99,7 @@ fn spec(name: FunctionName, delay_ms: Option<u64>) -> BatchSpec {
         name: "texts".into(),
         functions: vec![Function { name, label, returns, shape: 0 }],
         policy: Policy { delay_ms, ..Policy::default() },
-        env: Vec::new(),
+        options: Default::default(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! How a worker gets a *tree*, a set of the program's files, such as its Python environment.
 //!
-//! A variable of the batch names the tree. The program makes blobs of it only when a worker asks, so a shared file system
+//! An [option](crate::options::Tree) of the batch names the tree. The program makes blobs of it only when a worker asks, so a shared file system
 //! costs nothing. The leader passes the messages on and keeps no record: a worker repeats its question until it has all.
 
 use alloc::string::String;
@@ -32,6 +32,6 @@ pub enum FromProgram {
     Failed { tree: TreeId, cause: String },
     /// The program cannot be asked. The leader says this, or the worker's own loop.
     Unreachable { tree: TreeId, cause: String },
-    /// Asks whether the worker sees the program's own files. `stamp` is the value of the tree's variable.
+    /// Asks whether the worker sees the program's own files.
     Probe { stamp: String },
 }

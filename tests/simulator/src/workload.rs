@@ -126,7 +126,7 @@ impl Plan {
                     shape: 0,
                 }],
                 policy,
-                env: if rng.chance(100) { vec![("A".into(), "b".into())] } else { Vec::new() },
+                options: Vec::from_iter(rng.chance(100).then(|| ("A".into(), "b".into()))).into(),
             },
             unwanted,
             unwanted_after: rng.skewed(0..u64::from(tasks) + 1) as u32,

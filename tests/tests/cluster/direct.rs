@@ -6,7 +6,7 @@ use allhands::Cluster;
 use allhands::prelude::*;
 
 use crate::batch::{cluster, connect};
-use crate::firewall::{block_relay, restart, restart_as, silent};
+use crate::firewall::{block_relay, restart, silent};
 use crate::support::{Dev, eventually, kill_9};
 
 /// Bytes of each argument, and of each result.

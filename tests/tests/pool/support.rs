@@ -108,7 +108,7 @@ impl Rig {
             owner,
             threads,
             cpus: 1,
-            env,
+            options: env.into(),
             gpus: Vec::new(),
             gpus_in_all: 0,
             job: None,
@@ -234,7 +234,7 @@ pub(crate) fn calls_with<R>(calls: impl IntoIterator<Item = Delayed<R>>, policy:
     }
     let mut builder = builder.unwrap();
     let tasks = builder.tasks();
-    let spec = BatchSpec { name: "test".into(), functions, policy, env: Vec::new() };
+    let spec = BatchSpec { name: "test".into(), functions, policy, options: Default::default() };
     Calls { shared: Arc::new(shared(spec)), segment: builder.finish(), tasks }
 }
 

@@ -8,7 +8,7 @@ use core::time::Duration;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, ExecutorId, JobId};
-use allhands_common::options::{AFFINITY, pieces_max};
+use allhands_common::options::{BatchOptions, Isolation};
 use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
@@ -120,19 +120,22 @@ pub(crate) struct ExecutorKind {
     pub(crate) owner: String,
     pub(crate) threads: u16,
     pub(crate) cpus: u32,
-    pub(crate) env: Vec<(String, String)>,
+    pub(crate) options: BatchOptions,
     /// How many GPUs each of its tasks asks for.
     pub(crate) gpus: u32,
     /// The only job that it serves, if its tasks are isolated.
     pub(crate) job: Option<JobId>,
-    /// Whether a blocked task has the process to itself.
-    pub(crate) is_exclusive: bool,
 }
 
 impl ExecutorKind {
+    /// Whether a blocked task has the process to itself.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.options.isolation == Some(Isolation::Task)
+    }
+
     /// How many pieces such an executor holds.
     pub(crate) fn pieces_max(&self) -> usize {
-        pieces_max(&self.env, self.threads.into())
+        self.options.pieces_max(self.threads.into())
     }
 }
 
@@ -213,13 +216,12 @@ impl Executor {
 
     /// Whether its program expects what earlier tasks have left in it.
     pub(crate) fn keeps_state(&self) -> bool {
-        let has_affinity = || self.kind.env.iter().any(|(name, _)| name == AFFINITY);
-        self.kind.job.is_some() && !self.has_lost_job && has_affinity()
+        self.kind.job.is_some() && !self.has_lost_job && self.kind.options.affinity.is_some()
     }
 
     /// Whether a task that has blocked keeps other tasks out of it.
     pub(crate) fn is_reserved(&self) -> bool {
-        self.kind.is_exclusive && !self.suspended.is_empty() || self.reserved_by.is_some()
+        self.kind.is_exclusive() && !self.suspended.is_empty() || self.reserved_by.is_some()
     }
 
     /// When it is stopped, if it gets no work and may be `idle` for so long.

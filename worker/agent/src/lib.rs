@@ -42,6 +42,7 @@ use allhands_common::execution::{Awaited, Dependency, Earlier, Given};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
+use allhands_common::options::BatchOptions;
 use allhands_common::planted::planted;
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
@@ -245,7 +246,7 @@ pub enum Share {
 pub struct Spawn {
     pub executor: ExecutorId,
     pub program: Program,
-    /// The job that it is started for. That job's program has the trees that `env` names.
+    /// The job that it is started for. That job's program has the trees that `options` name.
     pub first_job: JobId,
     /// The identity whose tasks it runs.
     pub owner: String,
@@ -253,8 +254,8 @@ pub struct Spawn {
     pub threads: u16,
     /// Processors that it may use: the limit for thread pools within it.
     pub cpus: u32,
-    /// Environment variables, in addition to those that the worker sets.
-    pub env: Vec<(String, String)>,
+    /// They become environment variables, in addition to those that the worker sets.
+    pub options: BatchOptions,
     /// Indices of the GPUs that it sees. Empty if its tasks ask for none.
     pub gpus: Vec<u32>,
     /// How many GPUs the worker has announced.

@@ -5,7 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
-use allhands_common::options::{CACHE_STEP, Isolation};
+use allhands_common::options::BatchOptions;
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
@@ -169,20 +169,17 @@ impl Agent {
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
-        let isolation = shared.spec.isolation();
-        let mut env = shared.spec.env.clone();
-        env.retain(|(name, _)| name != CACHE_STEP);
+        let mut options = BatchOptions { cache_step: None, ..shared.spec.options.clone() };
         // The calls of a task name the same variables in another order.
-        env.sort_by(|(one, _), (other, _)| one.cmp(other));
+        options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {
             program: shared.program.id,
             owner: shared.owner.clone(),
             threads,
             cpus,
-            env,
             gpus: gpus::count(&policy.resources),
-            job: isolation.map(|_| shared.job),
-            is_exclusive: isolation == Some(Isolation::Task),
+            job: options.isolation.map(|_| shared.job),
+            options,
         };
         Some((kind, Resources { cpus, ..policy.resources.clone() }))
     }
@@ -253,7 +250,7 @@ impl Agent {
             owner: kind.owner.clone(),
             threads: kind.threads,
             cpus: kind.cpus,
-            env: kind.env.clone(),
+            options: kind.options.clone(),
             gpus: gpus.clone(),
             gpus_in_all: gpus::count(&self.config.resources),
             job: kind.job,

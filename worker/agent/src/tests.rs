@@ -101,7 +101,7 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
         name: "b".into(),
         functions: Vec::new(),
         policy: Policy::default(),
-        env: Vec::new(),
+        options: Default::default(),
     };
     let shared = Shared {
         batch: BATCH,

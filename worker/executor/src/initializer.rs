@@ -17,13 +17,15 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
-use allhands_common::options::INITIALIZER;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_os::hex;
 use bytes::Bytes;
 
 use crate::program::{self, CallStatus, Codec};
 use crate::{last_error, panics};
+
+/// The variable that holds the function that prepares an executor, with its arguments.
+pub(crate) const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
 
 /// How it ended last, and for which batch. Other tasks wait for this lock while it runs.
 static ENDED: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);

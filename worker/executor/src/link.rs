@@ -7,7 +7,8 @@ use std::path::Path;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
-use allhands_common::options::{ISOLATION, Isolation, MANY_THREADS};
+use allhands_common::options::Isolation;
+use allhands_common::options::variables::{self, ISOLATION, MANY_THREADS};
 use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, RESERVE_VERSION, ToExecutor, VERSION,
     read_frame, read_header, write_frame,
@@ -79,7 +80,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         return Err(io::Error::other(words));
     }
     blob_socket::open(blob_fd);
-    let isolation = std::env::var(ISOLATION).ok().and_then(|value| Isolation::parse(&value));
+    let isolation = std::env::var(ISOLATION).ok().and_then(|value| variables::isolation(&value));
     let is_exclusive = isolation == Some(Isolation::Task);
     let may_reserve = version >= RESERVE_VERSION;
     let lacks_threads =

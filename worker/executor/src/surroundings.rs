@@ -8,7 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use allhands_common::options::{FILES_TREE, root_variable};
+use allhands_common::options::variables::{FILES_TREE, root_variable};
 use allhands_common::wire::note::{ECHO, Level, Line};
 use allhands_os::moment::{self, Moment};
 use allhands_os::{command_line, hex};

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_agent::Spawn;
+use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_os::{moment, open_files};
 use allhands_store::spool;
@@ -43,7 +44,7 @@ const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
-    let setting = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
+    let setting = spawn.options.env.iter().find(|(name, _)| name == START_VARIABLE);
     let seconds = setting.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
     seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))
 }
@@ -134,7 +135,7 @@ impl PoolConfig {
                 }
                 match &own.environment {
                     Environment::Inherited => {
-                        is_restored = moment::restore(&spawn.env, &mut command)
+                        is_restored = moment::restore(&spawn.options.env, &mut command)
                     }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());
@@ -165,7 +166,7 @@ impl PoolConfig {
             // Only the worker may notify systemd.
             .env_remove("NOTIFY_SOCKET")
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
-            .envs(spawn.env.iter().map(|(name, value)| (name, value)))
+            .envs(Variables::from(spawn.options.clone()))
             .env(SOCKET_VARIABLE, announced(socket))
             .env(STORE_VARIABLE, self.blobs.dir())
             .process_group(0)

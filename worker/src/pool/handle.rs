@@ -10,7 +10,6 @@ use allhands_common::bulk::Bulk;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::PIECES_MAX;
-use allhands_common::options::pieces_max;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::executor::{self, Begun, ToExecutor};
 use allhands_os::cell::CellError;
@@ -85,7 +84,7 @@ pub(super) enum KillReason {
 
 impl ExecutorHandle {
     pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
-        let cell = match pieces_max(&spawn.env, spawn.threads.into()) {
+        let cell = match spawn.options.pieces_max(spawn.threads.into()) {
             PIECES_MAX => allhands_os::cell::Cell::create()?,
             _ => allhands_os::cell::Cell::create_wide()?,
         };
@@ -132,7 +131,7 @@ impl ExecutorHandle {
                 idempotent: shared.spec.policy.idempotent,
                 context: shared.context.clone(),
                 kept: shared.kept,
-                env: shared.spec.env.clone(),
+                env: shared.spec.options.clone().into(),
                 recorded: self.has_history && shared.spec.policy.record,
             }));
         }

@@ -213,7 +213,7 @@ impl Supervisor {
         };
         self.handle.process.set(Some(id));
         self.config.hand_over(spawn, &output);
-        match self.watch((id, output), echo::is_wanted(&spawn.env)) {
+        match self.watch((id, output), echo::is_wanted(&spawn.options.env)) {
             Ok((exit, tail, stderr)) => Ok((listener, Process { child, exit, tail, stderr })),
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would stay a zombie.

@@ -19,6 +19,8 @@ use std::time::Duration;
 
 use allhands_agent::Spawn;
 use allhands_common::id::ExecutorId;
+use allhands_common::options::BatchOptions;
+use allhands_common::options::variables::Variables;
 use allhands_os::passing;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
@@ -75,7 +77,7 @@ pub(super) type Fork = (Pid, [OwnedFd; 2]);
 impl Templates {
     /// `None` if the program cannot be a template.
     pub(super) fn of(&mut self, spawn: &Spawn) -> Option<Kin> {
-        spawn.env.iter().find(|(name, _)| name == VARIABLE)?;
+        spawn.options.env.iter().find(|(name, _)| name == VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
         let kind = kind_of(spawn);
         let existing = self.0.iter().find(|(other, _)| *other == kind);
@@ -88,17 +90,17 @@ impl Templates {
     }
 }
 
-type Variables = Vec<(String, String)>;
-
 /// The variables that an executor gets after the fork, and those that its template has.
 fn variables(spawn: &Spawn) -> (Variables, Variables) {
-    let list = spawn.env.iter().find(|(name, _)| name == VARIABLE).map_or("", |(_, list)| list);
-    spawn.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
+    let list =
+        spawn.options.env.iter().find(|(name, _)| name == VARIABLE).map_or("", |(_, list)| list);
+    spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 
 /// What an executor has in common with its template.
 pub(super) fn kind_of(spawn: &Spawn) -> Spawn {
-    Spawn { executor: ExecutorId(0), env: variables(spawn).1, ..spawn.clone() }
+    let options = BatchOptions { env: variables(spawn).1, ..spawn.options.clone() };
+    Spawn { executor: ExecutorId(0), options, ..spawn.clone() }
 }
 
 impl Template {

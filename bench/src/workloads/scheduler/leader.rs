@@ -80,7 +80,8 @@ impl<W: World> Leader<W> {
             shape: 0,
         }];
         let policy = Policy { batch_size, ..Policy::default() };
-        let spec = BatchSpec { name: "noop".into(), functions, policy, env: Vec::new() };
+        let spec =
+            BatchSpec { name: "noop".into(), functions, policy, options: Default::default() };
 
         let open = FromClient::OpenBatch {
             batch,

@@ -16,7 +16,7 @@ use allhands_calls::error::{Error, chain};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId, WorkerId};
-use allhands_common::options::{FILES_TREE, PYTHON_TREE, listing_variable};
+use allhands_common::options;
 use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
 use allhands_os::machine;
 use allhands_store::tree::{pack, stamp};
@@ -139,30 +139,26 @@ impl DataPlane {
         })
     }
 
-    /// In a detached job, has workers keep the trees that `env` names. Returns the variables by which they find them.
+    /// In a detached job, has workers keep these trees, and notes the listings by which they find them.
     ///
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.
-    pub fn persist_trees(&self, env: &[(String, String)]) -> Result<Vec<(String, String)>, Error> {
-        let mut variables = Vec::new();
+    pub fn persist_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
         if !self.session().purpose().opens_detached() {
-            return Ok(variables);
+            return Ok(());
         }
-        for (name, stamp) in
-            env.iter().filter(|(name, _)| name == PYTHON_TREE || name == FILES_TREE)
-        {
+        for options::Tree { stamp, listing } in [&mut trees.python, &mut trees.files] {
+            let Some(stamp) = stamp else { continue };
             let Some(served) = stamp::tree(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;
             };
-            let listing = served.persisted.get_or_init(|| match served.is_shared(self, stamp) {
+            let persisted = served.persisted.get_or_init(|| match served.is_shared(self, stamp) {
                 true => Ok(None),
                 false => served.persist(self).map(Some),
             });
-            if let Some(BlobRef { id, bytes }) = listing.clone().map_err(Error::files)? {
-                variables.push((listing_variable(name), format!("{id} {bytes}")));
-            }
+            *listing = persisted.clone().map_err(Error::files)?;
         }
-        Ok(variables)
+        Ok(())
     }
 }
 

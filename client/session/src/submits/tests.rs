@@ -14,7 +14,7 @@ pub(crate) fn spec() -> BatchSpec {
         name: "b".into(),
         functions: Vec::new(),
         policy: Default::default(),
-        env: Vec::new(),
+        options: Default::default(),
     }
 }
 

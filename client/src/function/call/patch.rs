@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use allhands_calls::inbox::CallNumber;
 use allhands_common::function::FunctionName;
+use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_BYTES_MAX, Policy};
 use allhands_common::resources::Resources;
 
@@ -39,7 +40,7 @@ pub(crate) struct Patch {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ParallelOptions {
     pub(crate) policy: Policy,
-    pub(crate) env: Vec<(String, String)>,
+    pub(crate) options: BatchOptions,
     pub(crate) call: Option<CallNumber>,
     /// What goes into the keys of cached calls.
     pub(crate) given: Option<Given>,
@@ -47,11 +48,11 @@ pub(crate) struct ParallelOptions {
 
 impl ParallelOptions {
     /// Submitted calls share batches that stay open, so a batch has neither a deadline nor a range to fill.
-    pub(crate) fn new(policy: &Policy, env: &[(String, String)], call: Option<CallNumber>) -> Self {
+    pub(crate) fn new(policy: &Policy, options: BatchOptions, call: Option<CallNumber>) -> Self {
         let task_deadline_ms = policy.deadline_ms;
         let policy =
             Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
-        Self { policy, env: env.to_vec(), call, given: None }
+        Self { policy, options, call, given: None }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Calls of a reduction that have `memo` or `defer`. The cluster merges only submitted calls, so each is submitted alone, and a
 //! call that passes its result on takes its place.
 
+use allhands_common::options::BatchOptions;
 use std::sync::Arc;
 
 use crate::cluster::Cluster;
@@ -28,7 +29,7 @@ pub(super) fn pass_on<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> 
 pub(super) struct Merged {
     pass_on: PassOn,
     options: Options,
-    env: Vec<(String, String)>,
+    of_batches: BatchOptions,
     /// The options of submitted calls, once there is one: it may take reading files.
     base: Option<Arc<ParallelOptions>>,
     /// Why a call could not be submitted. The source has ended there.
@@ -40,13 +41,19 @@ impl Merged {
     pub(super) fn new(pass_on: PassOn, run: &Run, options: &Options) -> Self {
         let mut options = options.clone();
         options.cluster = run.backend.cluster().cloned();
-        Self { pass_on, options, env: run.defaults().env.clone(), base: None, refused: None }
+        Self {
+            pass_on,
+            options,
+            of_batches: run.defaults().options.clone(),
+            base: None,
+            refused: None,
+        }
     }
 
     fn submit(&mut self, mut call: Call) -> Result<Call> {
         let Options { policy, env, files, call: number, cluster, .. } = &self.options;
         if self.base.is_none() {
-            let base = ParallelOptions::new(policy, &self.env, number.clone());
+            let base = ParallelOptions::new(policy, self.of_batches.clone(), number.clone());
             let given = Given::of(env, files, self.options.initializer_digest())?;
             self.base = Some(Arc::new(ParallelOptions { given, ..base }));
         }

@@ -21,7 +21,7 @@ fn outbox() -> Outbox {
         name: "b".into(),
         functions: Vec::new(),
         policy: Policy::default(),
-        env: Vec::new(),
+        options: Default::default(),
     };
     Outbox::new(spec, Bytes::new(), Arc::new(Inbox::new(rules, Default::default())), 0)
 }

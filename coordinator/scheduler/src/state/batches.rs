@@ -168,7 +168,7 @@ mod tests {
             name: "".into(),
             functions: Vec::new(),
             policy: Policy::default(),
-            env: Vec::new(),
+            options: Default::default(),
         });
         Batch {
             job: JobId(0),

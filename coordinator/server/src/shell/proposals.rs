@@ -201,10 +201,10 @@ fn head_bytes(command: &Command) -> usize {
 /// Upper bound on the size of a command that carries `spec`.
 fn spec_bytes(spec: &BatchSpec) -> usize {
     let functions: usize = spec.functions.iter().map(|f| 16 + f.label.len()).sum();
-    let env: usize = spec.env.iter().map(|(name, value)| 8 + name.len() + value.len()).sum();
+    let options = spec.options.bytes_max();
     let custom = spec.policy.resources.custom.keys().map(|name| 8 + name.len());
     let group = spec.policy.group.as_ref().map_or(0, String::len);
-    SPEC_BYTES + group + spec.name.len() + functions + env + custom.sum::<usize>()
+    SPEC_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()
 }
 
 /// Encodes an entry for the log: length of the head, head, bulk.
@@ -341,7 +341,7 @@ mod tests {
                 name: "call".into(),
                 functions: Vec::new(),
                 policy: Policy::default(),
-                env: vec![("X".into(), "x".repeat(env))],
+                options: vec![("X".into(), "x".repeat(env))].into(),
             }
             .into(),
             context: Bytes::from(vec![7; context]).into(),

@@ -1,7 +1,6 @@
 //! Calls that must find what earlier ones have left on their worker.
 
 use allhands_common::id::JobId;
-use allhands_common::options::AFFINITY;
 use allhands_common::policy::Policy;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::Order;
@@ -15,7 +14,7 @@ fn submit_with_affinity(leader: &mut Leader, sequence: u32) -> Vec<Action> {
         sequence,
         call: sequence,
         job: JobId(0),
-        spec: spec_with(Policy::default(), AFFINITY, "7f").into(),
+        spec: spec_with(Policy::default(), |it| it.affinity = Some(0x7f)).into(),
         context: bytes::Bytes::new().into(),
         tasks: 1,
         segment: arguments(range(0, 1)).into(),

@@ -3,6 +3,7 @@
 use allhands_common::execution::Earlier;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, RequestId, SessionId, TaskId, Term};
+use allhands_common::options::Isolation;
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
@@ -348,7 +349,7 @@ fn leader_starts_tasks_more_slowly_while_many_blocked_tasks_each_occupy_a_proces
     let mut leader = Leader::with_workers(1, 1);
     let parent = task(0, 0);
     let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;
-    let spec = spec_with(Policy::default(), allhands_common::options::ISOLATION, "task");
+    let spec = spec_with(Policy::default(), |it| it.isolation = Some(Isolation::Task));
     let isolated =
         |number| ChildCall { spec: spec.clone().into(), ..call(parent, running, number) };
     let mut given = given_out(&leader.call(1, (1..=20).map(isolated).collect()));

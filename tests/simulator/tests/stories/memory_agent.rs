@@ -3,7 +3,7 @@
 use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent, ExecutorSample, Sample};
 use allhands_common::failure::Cause;
 use allhands_common::id::{ExecutorId, JobId, Term};
-use allhands_common::options::{AFFINITY, ISOLATION};
+use allhands_common::options::Isolation;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
@@ -214,8 +214,9 @@ fn task_is_not_blamed_for_memory_that_earlier_tasks_leaked() {
 
 #[test]
 fn idle_executor_that_holds_state_is_stopped_only_as_a_last_resort_to_free_memory() {
-    let env = vec![(AFFINITY.into(), "1".into()), (ISOLATION.into(), "task".into())];
-    let mut host = Host::of(BatchSpec { env, ..spec(Policy::default()) });
+    let mut host = Host::of(spec_with(Policy::default(), |it| {
+        (it.affinity, it.isolation) = (Some(1), Some(Isolation::Task))
+    }));
     (0..3).for_each(|index| _ = host.run(index));
     host.worker.run_one(host.now);
     host.now.0 += 3_600_000_000;

@@ -27,7 +27,7 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
         job: JobId(0),
         owner: "ann".into(),
         program: program(),
-        spec: spec_with(Policy::default(), "JOB", "0").into(),
+        spec: spec_with(Policy::default(), |it| it.env.push(("JOB".into(), "0".into()))).into(),
         context: Bytes::new().into(),
         kept,
     };

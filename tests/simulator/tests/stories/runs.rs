@@ -241,7 +241,7 @@ fn batches_with_large_shared_data_fit_the_message_limit() {
             sequence,
             call: sequence,
             job: JobId(0),
-            spec: BatchSpec { env, ..spec(Policy::default()) }.into(),
+            spec: BatchSpec { options: env.into(), ..spec(Policy::default()) }.into(),
             context: Bytes::from(context).into(),
             tasks: 1,
             segment: segment.finish().into(),

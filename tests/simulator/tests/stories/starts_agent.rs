@@ -90,7 +90,7 @@ impl Machine {
             job: JobId(job.into()),
             owner: if job == OF_BOB { "bob" } else { "ann" }.into(),
             program: program(),
-            spec: spec_with(policy, "JOB", &job.to_string()).into(),
+            spec: spec_with(policy, |it| it.env.push(("JOB".into(), job.to_string()))).into(),
             context: Bytes::new().into(),
             kept: false,
         };

@@ -11,7 +11,6 @@ use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::Earlier;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
-use allhands_common::options::INITIALIZER;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment,
@@ -371,9 +370,11 @@ impl Load {
             );
         }
         let failed =
-            self.env().iter().rfind(|(name, _)| name == INITIALIZER).and_then(|(_, value)| {
-                current.untimed(executor, || initializer::run(value, self.batch.id).err())
-            });
+            self.env().iter().rfind(|(name, _)| name == initializer::INITIALIZER).and_then(
+                |(_, value)| {
+                    current.untimed(executor, || initializer::run(value, self.batch.id).err())
+                },
+            );
         last_error::want(self.says_errors());
         executor.is_prepared.fetch_or(failed.is_none(), Ordering::Release);
         failed.map(Box::new)

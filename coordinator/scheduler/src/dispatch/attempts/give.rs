@@ -258,9 +258,8 @@ fn end_within_given(state: &State, batch: &Batch, range: TaskRange, most: u64) -
 /// Approximate encoded size of a specification.
 fn head_bytes(spec: &BatchSpec) -> usize {
     let functions = spec.functions.iter().map(|function| 32 + function.label.len());
-    let env = spec.env.iter().map(|(name, value)| 16 + name.len() + value.len());
     let custom = spec.policy.resources.custom.keys().map(|name| 16 + name.len());
-    512 + spec.name.len() + functions.chain(env).chain(custom).sum::<usize>()
+    512 + spec.name.len() + spec.options.bytes_max() + functions.chain(custom).sum::<usize>()
 }
 
 /// What a range occupies on a worker with `total`. A process occupies what one task needs. Threads occupy all slots, because

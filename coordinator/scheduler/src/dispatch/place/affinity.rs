@@ -1,4 +1,4 @@
-//! Keeps calls with the same [affinity](allhands_common::policy::BatchSpec::affinity) on one worker, for as long as that can
+//! Keeps calls with the same [affinity](allhands_common::options::BatchOptions::affinity) on one worker, for as long as that can
 //! run them. A new leader chooses anew.
 
 use allhands_common::id::{BatchId, JobId, WorkerId};
@@ -36,8 +36,8 @@ impl Affinities {
     }
 }
 
-/// Calls of tasks inherit the variable, and have no affinity.
+/// Calls of tasks inherit the option, but are placed freely.
 pub(super) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
     let batch = state.batches.get(&batch).filter(|batch| batch.depth() == 0)?;
-    Some((batch.job, batch.spec.affinity()?))
+    Some((batch.job, batch.spec.options.affinity?))
 }

@@ -50,7 +50,7 @@ impl Placer<'_> {
     /// Until when a worker gets no task like those of `batch`, if it has a crowd of them.
     fn paused_until(&self, batch: &Batch, id: WorkerId) -> Option<Instant> {
         let worker = self.workers.get(&id)?;
-        if !self.graph.has_blocked() || batch.spec.isolation() != Some(Isolation::Task) {
+        if !self.graph.has_blocked() || batch.spec.options.isolation != Some(Isolation::Task) {
             return None;
         }
         let is_alike = |other: &Batch| {

@@ -2,7 +2,6 @@
 //! among the workers and never exceeded.
 
 use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::options::pieces_max;
 use allhands_common::policy::Prefer;
 
 use crate::dispatch::backlog::cap::CallUsage;
@@ -90,7 +89,7 @@ impl Placer<'_> {
         }
         let Class { need, program, .. } = self.workers.class(class)?;
         let is_full = |worker: &Worker, threads: u32| {
-            let most = pieces_max(&batch.spec.env, threads);
+            let most = batch.spec.options.pieces_max(threads);
             let may_take = worker.usable()
                 && worker.suits(need, program)
                 && worker.has_room_in(need, None, most as u32);

@@ -18,7 +18,7 @@ fn opened() -> Vec<Command> {
         name: "b".into(),
         functions: Vec::new(),
         policy: Policy::default(),
-        env: Vec::new(),
+        options: Default::default(),
     };
     vec![
         Command::OpenSession { session: CLIENT, owner: "me".into() },

@@ -1,7 +1,7 @@
 //! Cached calls that their callers compute.
 
 use allhands_common::id::AttemptId;
-use allhands_common::options::{CACHE_STEP, CacheStep};
+use allhands_common::options::CacheStep;
 
 use super::*;
 
@@ -24,7 +24,7 @@ impl Callers {
     fn step(&mut self, caller: u32, step: CacheStep) -> (TaskId, Vec<Action>) {
         self.steps += 1;
         let (parent, attempt) = (task(caller, 0), self.attempts[caller as usize]);
-        let spec = spec_with(cached(), CACHE_STEP, &step.value()).into();
+        let spec = spec_with(cached(), |it| it.cache_step = Some(step)).into();
         self.leader.call(1, vec![ChildCall { spec, ..call(parent, attempt, self.steps) }]);
         let step = child(parent, self.steps);
         (step, self.miss(step))

@@ -1,13 +1,13 @@
 //! Tasks that have a process to themselves: those of an interpreter, and those whose threads call.
 
-use allhands_common::options::ISOLATION;
+use allhands_common::options::Isolation;
 
 use super::*;
 
 /// Like [`working`], with isolated tasks.
 fn isolated() -> TestWorker {
     let Order::Batch(mut shared) = shared(0, Policy::default()) else { unreachable!() };
-    shared.spec = spec_with(Policy::default(), ISOLATION, "task").into();
+    shared.spec = spec_with(Policy::default(), |it| it.isolation = Some(Isolation::Task)).into();
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
     order(&mut worker, 1, 1, vec![Order::Batch(shared), run(0, 0, range(0, 4))]);

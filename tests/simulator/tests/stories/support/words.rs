@@ -3,6 +3,7 @@
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::function::FunctionName;
 use allhands_common::id::{AttemptId, BatchId, BootId, ClusterId, SessionId, Term, WorkerId};
+use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Function, Policy};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
@@ -38,12 +39,14 @@ pub(crate) fn program() -> Program {
 pub(crate) fn spec(policy: Policy) -> BatchSpec {
     let name = FunctionName { module: 0, offset: 64 };
     let functions = vec![Function { name, label: "f".into(), returns: "u64".into(), shape: 0 }];
-    BatchSpec { name: "call".into(), functions, policy, env: Vec::new() }
+    BatchSpec { name: "call".into(), functions, policy, options: Default::default() }
 }
 
-/// A specification with one variable.
-pub(crate) fn spec_with(policy: Policy, name: &str, value: &str) -> BatchSpec {
-    BatchSpec { env: vec![(name.into(), value.into())], ..spec(policy) }
+/// A specification with the options that `set` sets.
+pub(crate) fn spec_with(policy: Policy, set: impl FnOnce(&mut BatchOptions)) -> BatchSpec {
+    let mut spec = spec(policy);
+    set(&mut spec.options);
+    spec
 }
 
 /// Arguments of the tasks of `range`: each its own index.

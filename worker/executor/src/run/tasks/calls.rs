@@ -8,6 +8,7 @@ use allhands_calls::writer::Cut;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BatchId;
 use allhands_common::limit::BLOCKED_ON_MAX;
+use allhands_common::options::variables::Variables;
 use allhands_common::policy::BatchSpec;
 use allhands_common::wire::executor::{FromExecutor, Submitted};
 use bytes::Bytes;
@@ -87,7 +88,8 @@ impl Called {
         // A segment encodes its own length.
         hasher.update(&self.cut.segment);
         hasher.update(&self.context);
-        for (name, value) in self.spec.env.iter().filter(|_| with_variables) {
+        let options = with_variables.then(|| self.spec.options.clone());
+        for (name, value) in options.into_iter().flat_map(Variables::from) {
             hasher.update(name.as_bytes()).update(b"=").update(value.as_bytes()).update(&[0]);
         }
         *hasher.finalize().as_bytes()
@@ -131,11 +133,11 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
     let Called { call, mut spec, context, cut, arrays } = called;
     let Cut { tasks, segment, dependencies, .. } = cut;
     let call = call.unwrap_or_else(|| call_number(batch));
-    let is_set = |name: &String| spec.env.iter().any(|(other, _)| other == name);
+    let own = Variables::from(spec.options.clone());
+    let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
     let theirs =
         load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
-    let env: Vec<_> = theirs.cloned().collect();
-    spec.env.extend(env);
+    spec.options.extend(theirs.cloned());
     let (context, segment) = (context.into(), segment.into());
     let submitted =
         Submitted { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };

@@ -11,13 +11,13 @@ const BATCH: BatchId = BatchId([1; 16]);
 
 fn batch(job: u64) -> Batch {
     let policy = Policy::default();
-    let (name, functions, env) = ("call".into(), Vec::new(), Vec::new());
+    let (name, functions, options) = ("call".into(), Vec::new(), Default::default());
     Batch {
         job: JobId(job),
         sequence: 0,
         call: 0,
         tasks: 100,
-        spec: BatchSpec { name, functions, policy, env }.into(),
+        spec: BatchSpec { name, functions, policy, options }.into(),
         opened: ClusterTime(0),
         arguments: SmallVec::new(),
         sealed: true,

@@ -1,0 +1,213 @@
+//! The encoding of [`BatchOptions`]: a list of names and values, which is also the environment of an executor.
+//!
+//! The log, snapshots and messages have had this list since the first release, and stored executables read it. A release that
+//! does not know a name stores it and passes it on, so a new option needs no new protocol.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::{BatchOptions, CacheStep, Isolation, Trees};
+use crate::blob::BlobRef;
+
+/// Names and values. Of two with one name, the later counts.
+pub type Variables = Vec<(String, String)>;
+
+pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
+pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
+pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
+pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
+const PYTHON_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
+const FILES_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
+const AFFINITY: &str = "ALLHANDS_AFFINITY";
+const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
+
+/// Most bytes of all options together, without `env` and the text of stamps.
+const FIXED_BYTES_MAX: usize = 512;
+
+/// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
+pub fn root_variable(tree: &str) -> String {
+    format!("{tree}_ROOT")
+}
+
+impl BatchOptions {
+    /// An upper bound on the length of the encoding.
+    pub fn bytes_max(&self) -> usize {
+        let env = self.env.iter().map(|(name, value)| 16 + name.len() + value.len());
+        let stamps = self.trees.python.stamp.iter().chain(&self.trees.files.stamp).map(String::len);
+        FIXED_BYTES_MAX + env.chain(stamps).sum::<usize>()
+    }
+
+    /// Sets the option of this name. Returns `false` if there is none, or if the value is none of its values.
+    fn read(&mut self, name: &str, value: &str) -> bool {
+        fn set<T>(option: &mut Option<T>, value: Option<T>) -> bool {
+            *option = value;
+            option.is_some()
+        }
+        match name {
+            ISOLATION => set(&mut self.isolation, isolation(value)),
+            AFFINITY => set(&mut self.affinity, u64::from_str_radix(value, 16).ok()),
+            CACHE_STEP => set(&mut self.cache_step, cache_step(value)),
+            PYTHON_TREE => set(&mut self.trees.python.stamp, Some(value.into())),
+            FILES_TREE => set(&mut self.trees.files.stamp, Some(value.into())),
+            PYTHON_LISTING => set(&mut self.trees.python.listing, listing(value)),
+            FILES_LISTING => set(&mut self.trees.files.listing, listing(value)),
+            MANY_THREADS => {
+                self.has_many_threads = true;
+                true
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Extend<(String, String)> for BatchOptions {
+    fn extend<All: IntoIterator<Item = (String, String)>>(&mut self, variables: All) {
+        for (name, value) in variables {
+            if !self.read(&name, &value) {
+                self.env.push((name, value));
+            }
+        }
+    }
+}
+
+impl From<Variables> for BatchOptions {
+    fn from(variables: Variables) -> Self {
+        let mut options = Self::default();
+        options.extend(variables);
+        options
+    }
+}
+
+impl From<BatchOptions> for Variables {
+    fn from(options: BatchOptions) -> Self {
+        let BatchOptions { mut env, isolation, affinity, cache_step, has_many_threads, trees } =
+            options;
+        let Trees { python, files } = trees;
+        let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
+        let all = [
+            (ISOLATION, isolation.map(|isolation| isolation_text(isolation).into())),
+            (AFFINITY, affinity.map(|number| format!("{number:016x}"))),
+            (CACHE_STEP, cache_step.map(cache_step_text)),
+            (PYTHON_TREE, python.stamp),
+            (FILES_TREE, files.stamp),
+            (PYTHON_LISTING, python.listing.map(listing)),
+            (FILES_LISTING, files.listing.map(listing)),
+            (MANY_THREADS, has_many_threads.then(|| "1".into())),
+        ];
+        env.extend(
+            all.into_iter()
+                .filter_map(|(name, value)| Some((name, value?)))
+                .map(|(name, value)| (name.into(), value)),
+        );
+        env
+    }
+}
+
+/// Reads the value of [`ISOLATION`].
+pub fn isolation(value: &str) -> Option<Isolation> {
+    [Isolation::Job, Isolation::Task].into_iter().find(|one| isolation_text(*one) == value)
+}
+
+const fn isolation_text(isolation: Isolation) -> &'static str {
+    match isolation {
+        Isolation::Job => "job",
+        Isolation::Task => "task",
+    }
+}
+
+fn cache_step(value: &str) -> Option<CacheStep> {
+    match value.split_once(' ').unwrap_or((value, "")) {
+        ("find", _) => Some(CacheStep::Find),
+        ("reserve", _) => Some(CacheStep::Reserve),
+        ("release", _) => Some(CacheStep::Release),
+        ("store", us) => Some(CacheStep::Store { task_us: us.parse().ok()? }),
+        ("upload", us) => Some(CacheStep::Upload { task_us: us.parse().ok()? }),
+        _ => None,
+    }
+}
+
+fn cache_step_text(step: CacheStep) -> String {
+    match step {
+        CacheStep::Find => "find".into(),
+        CacheStep::Reserve => "reserve".into(),
+        CacheStep::Release => "release".into(),
+        CacheStep::Store { task_us } => format!("store {task_us}"),
+        CacheStep::Upload { task_us } => format!("upload {task_us}"),
+    }
+}
+
+fn listing(value: &str) -> Option<BlobRef> {
+    let (id, bytes) = value.split_once(' ')?;
+    Some(BlobRef { id: id.parse().ok()?, bytes: bytes.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+    use crate::id::BlobId;
+    use crate::options::Tree;
+
+    fn variables(all: &[(&str, &str)]) -> Variables {
+        all.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
+    }
+
+    fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        codec::encode(value, &mut bytes).unwrap();
+        bytes
+    }
+
+    /// These names and values are in released logs, and released workers read them.
+    #[test]
+    fn options_are_encoded_as_the_released_variables() {
+        let listing = BlobRef { id: BlobId([0xab; _]), bytes: u64::MAX };
+        let listing_text = format!("{} 18446744073709551615", "ab".repeat(listing.id.0.len()));
+        let released = encoded(&variables(&[
+            ("OWN", "1"),
+            ("ALLHANDS_ISOLATION", "task"),
+            ("ALLHANDS_AFFINITY", "000000000000007f"),
+            ("ALLHANDS_CACHE_STEP", "upload 4294967295"),
+            ("ALLHANDS_PYTHON_TREE", "a"),
+            ("ALLHANDS_FILES_TREE", "b"),
+            ("ALLHANDS_PYTHON_TREE_LISTING", &listing_text),
+            ("ALLHANDS_FILES_TREE_LISTING", &listing_text),
+            ("ALLHANDS_MANY_THREADS", "1"),
+        ]));
+        let tree = |stamp: &str| Tree { stamp: Some(stamp.into()), listing: Some(listing) };
+        let options = BatchOptions {
+            env: variables(&[("OWN", "1")]),
+            isolation: Some(Isolation::Task),
+            affinity: Some(0x7f),
+            cache_step: Some(CacheStep::Upload { task_us: u32::MAX }),
+            has_many_threads: true,
+            trees: Trees { python: tree("a"), files: tree("b") },
+        };
+        assert_eq!(encoded(&options), released);
+        assert_eq!(codec::decode::<BatchOptions>(&released).unwrap(), options);
+        assert!(released.len() <= options.bytes_max());
+    }
+
+    #[test]
+    fn each_cache_step_keeps_its_released_text() {
+        for text in ["find", "reserve", "release", "store 7", "upload 8"] {
+            assert_eq!(cache_step(text).map(cache_step_text).as_deref(), Some(text));
+        }
+    }
+
+    #[test]
+    fn what_a_later_release_has_written_is_passed_on() {
+        let later =
+            variables(&[("ALLHANDS_NEW", "1"), (ISOLATION, "thread"), (CACHE_STEP, "store")]);
+        let options = BatchOptions::from(later.clone());
+        assert_eq!(options, BatchOptions { env: later.clone(), ..BatchOptions::default() });
+        assert_eq!(Variables::from(options), later);
+    }
+
+    #[test]
+    fn later_of_two_values_counts() {
+        let options = BatchOptions::from(variables(&[(ISOLATION, "task"), (ISOLATION, "job")]));
+        assert_eq!(options.isolation, Some(Isolation::Job));
+    }
+}
