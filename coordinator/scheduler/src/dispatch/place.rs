@@ -1,326 +1,120 @@
-//! Data locality: tasks that map blobs go to a worker that has the bytes, unless waiting for it costs more than moving them.
+//! Which worker gets the next range of a batch.
 //!
-//! The least loaded worker with room (`roomy`) gets a task unless another worker, the *holder*, has more of its data. In
-//! that case the task goes to:
+//! [`pump`] takes batches in turn, and [`Dispatcher::place`] applies these rules to each. A rule is a file.
 //!
-//! | the holder | `roomy` is idle | `roomy` is busy |
+//! | step | rule | what it says |
 //! |---|---|---|
-//! | is idle | the holder | the holder |
-//! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
-//! | finishes later, or at an unknown time | `roomy` | the holder, or waits |
+//! | rank | [`load`] | the least loaded worker with room comes first |
+//! | | [`locality`] | unless another has the tasks' data, and is worth waiting for |
+//! | | [`unlent`] | unless that one has failed to get the data before |
+//! | filter | [`crowds`] | not a worker with many waiting processes of the same function |
+//! | | [`memory`] | not a worker that lacks the memory which the tasks were measured to need |
+//! | pin | [`affinity`] | the worker that earlier calls of the same affinity went to |
+//! | | [`threads`] | a worker that runs the call already, if `n_jobs` leaves no threads for another |
 //!
-//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the
-//! transfer would take. Links are not measured: all are assumed to carry [`MOVED_BYTES_PER_S`].
+//! The first worker of the ranking that passes all filters gets the range, unless a pin names another. That is usually the very
+//! first, so a range costs the same in a cluster of any size.
 //!
-//! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
-//! A partial holder without observations, as after a change of leader, is assumed to have half.
+//! [`shares`] says whose turn it is, [`size`] how long the range is, and [`limits`] when a task may begin. [`balance`] moves
+//! tasks afterwards, and [`unplaceable`] ends those that no worker can run.
 
 pub(super) mod affinity;
 pub(super) mod balance;
 mod crowds;
 pub(super) mod limits;
+mod load;
+mod locality;
 pub(super) mod memory;
-pub(super) mod pump;
+mod pump;
 pub(super) mod shares;
 pub(super) mod size;
 pub(super) mod threads;
+mod unlent;
 pub(super) mod unplaceable;
 
-use core::time::Duration;
-
-use allhands_common::blob::CHUNK_BYTES;
-use allhands_common::id::{AttemptId, BatchId, JobId, WorkerId};
-use allhands_common::policy::Prefer;
+use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::range::TaskRange;
-use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
 use super::Dispatcher;
-use super::attempts::Attempt;
-use super::blobs::needs::MappedChunks;
 use super::handlers::Placer;
 use super::workers::Worker;
 use super::workers::classes::{Class, ClassId};
 use crate::State;
-
-/// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
-const MOVED_BYTES_PER_S: u64 = 256 << 20;
-
-/// Maximum number of pending pieces examined for one range. Each takes some microseconds.
-const PIECES_LOOKED_AT_MAX: usize = 64;
-
-/// Pieces that one range may be made of.
-const PIECES_OF_RANGE_MAX: usize = 64;
-
-/// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
-const HOLDERS_LOOKED_AT_MAX: usize = 8;
-
-/// Maximum number of attempts from which a worker's remaining run time is estimated.
-const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
-
-/// The next batch of the queue, with a worker that has room for it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Candidate {
-    class: ClassId,
-    batch: BatchId,
-    job: JobId,
-    /// The least loaded worker with room.
-    roomy: WorkerId,
-    /// Whether the batch's pending tasks make a short range.
-    short: bool,
-}
-
-/// Where the next tasks of a batch go.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Choice {
-    /// To this worker, cut from this range.
-    Give(WorkerId, TaskRange),
-    /// To no worker for now. The choice is repeated by the given time, if any.
-    Wait(Option<Instant>),
-}
+use threads::Assignment;
 
 /// The range of all possible tasks.
 pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
+/// The batch whose turn it is.
+#[derive(Debug, Clone, Copy)]
+struct Candidate {
+    class: ClassId,
+    batch: BatchId,
+    job: JobId,
+    /// Whether the batch's pending tasks make a short range.
+    short: bool,
+}
+
+/// A rule's refusal for now. Every event repeats the question, and so does this time, if there is one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Wait(Option<Instant>);
+
+/// A worker, and the tasks from which its range is cut.
+type Choice = Result<(WorkerId, TaskRange), Wait>;
+
+/// Whether a worker may get the range. A filter is made once for a range, and asked about one worker after the other.
+trait Filter: Fn(WorkerId) -> Result<(), Wait> {}
+
+impl<F: Fn(WorkerId) -> Result<(), Wait>> Filter for F {}
+
 impl Dispatcher {
-    /// Chooses the worker for the next tasks of a batch.
-    fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
-        let Candidate { batch: id, roomy, .. } = candidate;
-        if !self.blobs.needs.has(id) {
-            return Choice::Give(roomy, ANY);
-        }
-        let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
-            return Choice::Give(roomy, ANY);
-        };
-        // Such a call's threads are divided among the workers, which overrides locality.
-        if policy.prefer == Prefer::Threads && policy.n_jobs != -1 {
-            return Choice::Give(roomy, ANY);
-        }
-        let fixed = policy.batch_size;
-        self.backlog.activate(&mut self.workers, state, id);
-        let (choice, looked_to) = self.placer(now, state).look(candidate, fixed);
-        if let Some(index) = looked_to {
-            self.blobs.needs.set_look_from(id, index);
-        }
-        let waits = matches!(choice, Choice::Wait(Some(_)));
-        let since = self.blobs.needs.waits_since(id).unwrap_or(now);
-        self.blobs.needs.set_waits_since(id, waits.then_some(since));
-        choice
+    /// Places the next range of a batch. `roomy` is the least loaded worker with room for it.
+    fn place(
+        &mut self,
+        now: Instant,
+        state: &State,
+        candidate: Candidate,
+        roomy: WorkerId,
+    ) -> Result<(Assignment, TaskRange), Wait> {
+        let (first, within) = self.near_data(now, state, candidate, roomy)?;
+        let placer = self.placer(now, state);
+        let (first, within) = placer.avoid_unlent(candidate, first, within);
+
+        let worker = placer.first_fit(
+            candidate,
+            first,
+            &[&placer.without_crowd(candidate), &placer.with_memory(candidate)],
+        )?;
+
+        let worker = self.affinities.pin(state, &self.workers, candidate, worker)?;
+        let Candidate { class, batch, .. } = candidate;
+        let assignment = self.placer(now, state).assignment(class, batch, worker);
+        Ok((assignment.ok_or(Wait(None))?, within))
     }
 }
 
 impl Placer<'_> {
-    /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
-    fn look(&self, candidate: Candidate, fixed: Option<u32>) -> (Choice, Option<u32>) {
-        let Candidate { class: class_id, batch: id, job, roomy, short } = candidate;
-        let to_roomy = (Choice::Give(roomy, ANY), None);
-        let Some(class) = self.workers.class(class_id) else { return to_roomy };
-        let Some(active) = self.backlog.get(&id) else { return to_roomy };
-        let roomy_is_idle = self
-            .workers
-            .get(&roomy)
-            .is_some_and(|worker_state| worker_state.is_idle_for(&class.need, Some(job)));
-        let since = self.blobs.needs.waits_since(id);
-        let first = active.pending.first().map(|first| first.start);
-        let mut busy_for = SortedMap::new();
-        let (mut moved, mut late_at, mut looked_to) = (None, None, None);
-        let ranges = self.blobs.needs.in_turn(id, &active.pending);
-        let pieces = ranges.flat_map(|range| {
-            self.blobs.needs.pieces(id, range).map(move |(piece, parts)| (piece, parts, range.end))
-        });
-        for (number, (piece, parts, end)) in pieces.enumerate() {
-            if number == PIECES_LOOKED_AT_MAX {
-                looked_to = Some(piece.start);
-                break;
-            }
-            // A range of fixed length is placed by its first task, wherever the data of the others is.
-            let begins = match fixed {
-                Some(size) if Some(piece.start) != first => whole_range(piece, end, size),
-                Some(_) | None => Some(piece.start),
-            };
-            let Some(start) = begins else { continue };
-            let all = TaskRange::new(start, end);
-            let give = |worker| {
-                let alike = || self.extend(class, id, piece, parts, all, worker);
-                (Choice::Give(worker, if fixed.is_some() { all } else { alike() }), None)
-            };
-            let holder = self.holder(class, roomy, parts);
-            let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != roomy) else {
-                return give(roomy);
-            };
-            if worker_state.is_idle_for(&class.need, Some(job)) {
-                return give(holder);
-            }
-            let travels = self.lacks(roomy, parts) - self.lacks(holder, parts);
-            let travel = travel_time(travels);
-            let is_late = since.is_some_and(|since| since + travel <= self.now);
-            let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
-            if roomy_is_idle && (is_late || busy.is_none_or(|busy| busy > travel)) {
-                moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
-            } else if worker_state.has_room(&class.need, Some(job), short) {
-                return give(holder);
-            } else if roomy_is_idle {
-                let at = since.unwrap_or(self.now) + travel;
-                late_at = Some(late_at.map_or(at, |late_at: Instant| late_at.min(at)));
-            }
-        }
-        match moved {
-            Some(tasks) => (Choice::Give(roomy, tasks), looked_to),
-            None => (Choice::Wait(late_at), looked_to),
-        }
-    }
-
-    /// The worker with most of a task's chunks. `roomy` wins ties.
-    fn holder(&self, class: &Class, roomy: WorkerId, parts: &[MappedChunks]) -> WorkerId {
-        let (mut best, mut lacking) = (roomy, self.lacks(roomy, parts));
-        let least_loaded = class.below(u32::MAX).take(HOLDERS_LOOKED_AT_MAX);
-        let holders = parts.iter().flat_map(|part| self.blobs.holders(part.blob, part.chunks));
-        for worker in least_loaded.chain(holders.take(HOLDERS_LOOKED_AT_MAX)) {
-            if lacking == 0 {
-                break;
-            }
-            if worker != best
-                && self
-                    .workers
-                    .get(&worker)
-                    .is_some_and(|worker_state| is_able(class, worker_state))
-            {
-                let lacks = self.lacks(worker, parts);
-                if lacks < lacking {
-                    (best, lacking) = (worker, lacks);
-                }
-            }
-        }
-        best
-    }
-
-    /// Extends `piece` within `all` by the following pieces that suit `worker` in the same way.
-    fn extend(
-        &self,
-        class: &Class,
-        id: BatchId,
-        piece: TaskRange,
-        parts: &[MappedChunks],
-        all: TaskRange,
-        worker: WorkerId,
-    ) -> TaskRange {
-        let has_all = self.lacks(worker, parts) == 0;
-        let behind = self.blobs.needs.pieces(id, TaskRange::new(piece.end, all.end));
-        let alike = behind.take(PIECES_OF_RANGE_MAX).take_while(|(_, parts)| {
-            let lacks_none = self.lacks(worker, parts) == 0;
-            has_all == lacks_none && (has_all || self.holder(class, worker, parts) == worker)
-        });
-        TaskRange::new(piece.start, alike.last().map_or(piece.end, |(last, _)| last.end))
-    }
-
-    /// Number of chunks that would have to be sent to a worker.
-    fn lacks(&self, worker: WorkerId, parts: &[MappedChunks]) -> u32 {
-        let lacks = |part: &MappedChunks| {
-            let has = self.blobs.has(worker, &part.blob, part.chunks);
-            part.chunks.len().saturating_sub(has)
-        };
-        parts.iter().map(lacks).fold(0, u32::saturating_add)
-    }
-
-    /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
-    fn busy_for(&self, id: WorkerId) -> Option<Duration> {
-        let worker = self.workers.get(&id)?;
-        let mut sum_ns = 0u64;
-        for attempt in worker.attempts.iter().take(ATTEMPTS_LOOKED_AT_MAX) {
-            let Some(attempt) = self.attempts.get(attempt).filter(|one| !one.open.is_empty())
-            else {
-                continue;
-            };
-            let batch = self.state.batches.get(&attempt.batch)?;
-            let task_ns = self.backlog.cost(self.state, attempt.batch, batch).task_ns?;
-            let all_ns = task_ns.saturating_mul(attempt.open.len().into());
-            sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(attempt.need.cpus.into()));
-        }
-        Some(Duration::from_nanos(sum_ns / u64::from(worker.total.cpus.max(1))))
-    }
-
-    /// Redirects a choice whose first task's data `worker` could not provide before, if another worker has room.
-    fn avoid(
+    /// `first` if it passes all filters, or else the least loaded worker with room that does. If none does, the shortest wait.
+    fn first_fit(
         &self,
         candidate: Candidate,
-        worker: WorkerId,
-        within: TaskRange,
-    ) -> (WorkerId, TaskRange) {
-        let Candidate { class, batch: id, job, short, .. } = candidate;
-        let same = (worker, within);
-        if !self.blobs.needs.has_unlent() {
-            return same;
-        }
-        let pending = self.backlog.get(&id).map(|active| &active.pending);
-        let Some(first) = pending.and_then(|pending| pending.intersection(within).next()) else {
-            return same;
+        first: WorkerId,
+        filters: &[&dyn Filter],
+    ) -> Result<WorkerId, Wait> {
+        let mut soonest = None;
+        let mut fits = |worker: &WorkerId| {
+            let refusal = filters.iter().find_map(|filter| filter(*worker).err());
+            soonest = soonest.into_iter().chain(refusal.and_then(|Wait(until)| until)).min();
+            refusal.is_none()
         };
-        let Some(index) = self.blobs.needs.first_unlent(id, first, worker) else { return same };
-        if index > first.start {
-            // End the range before that task.
-            return (worker, TaskRange::new(first.start, index));
+        if fits(&first) {
+            return Ok(first);
         }
-        let other = self.workers.class(class).and_then(|class| {
-            let others = class.below(Worker::full_load(short)).filter(|id| *id != worker);
-            let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, job, short);
-            others.take(HOLDERS_LOOKED_AT_MAX).find(has_room)
-        });
-        (other.unwrap_or(worker), TaskRange::new(index, index + 1))
+        self.workers.with_room(candidate).find(fits).ok_or(Wait(soonest))
     }
-
-    /// How much longer `other` would fetch the data of an attempt's last task than the attempt's own worker.
-    fn extra_travel(&self, attempt: &Attempt, other: WorkerId) -> Duration {
-        let last = attempt.open.iter().next_back().filter(|_| self.blobs.needs.has(attempt.batch));
-        let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
-        let piece = last.and_then(|last| self.blobs.needs.pieces(attempt.batch, last).next());
-        travel_time(piece.map_or(0, |(_, parts)| {
-            self.lacks(other, parts).saturating_sub(self.lacks(attempt.worker, parts))
-        }))
-    }
-
-    /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
-    /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
-    fn worth_moving(&self, id: AttemptId, idle: WorkerId) -> Retractable {
-        let Some(attempt) = self.attempts.get(&id) else { return Retractable::Any };
-        let travel = self.extra_travel(attempt, idle);
-        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= self.now)
-        {
-            return Retractable::Any;
-        }
-        let Some(busy) = self.busy_for(attempt.worker) else { return Retractable::Any };
-        let open = attempt.open.len().max(1);
-        let gain = busy.saturating_sub(travel).as_nanos() * u128::from(open) / 2;
-        match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {
-            0 => Retractable::Not,
-            tasks => Retractable::AtMost(tasks),
-        }
-    }
-}
-
-/// How many unstarted tasks may be asked back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Retractable {
-    /// The data sets no limit.
-    Any,
-    AtMost(u32),
-    /// None, for now.
-    Not,
 }
 
 fn is_able(class: &Class, worker: &Worker) -> bool {
     worker.usable() && worker.suits(&class.need, &class.program)
-}
-
-/// The start of a complete range of `size` tasks that begins in `piece` and ends by `end`.
-fn whole_range(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
-    let start = piece.start.checked_next_multiple_of(size)?;
-    let is_whole = start.checked_add(size).is_some_and(|behind| behind <= end);
-    (is_whole && start < piece.end).then_some(start)
-}
-
-/// How long chunks are expected to travel.
-fn travel_time(chunks: u32) -> Duration {
-    let bytes = u128::from(chunks) * u128::from(CHUNK_BYTES);
-    let ns = bytes * 1_000_000_000 / u128::from(MOVED_BYTES_PER_S);
-    Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }

@@ -4,7 +4,7 @@
 use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
 
-use super::{Candidate, is_able};
+use super::{Candidate, Wait, is_able};
 use crate::State;
 use crate::dispatch::workers::Workers;
 
@@ -13,22 +13,23 @@ use crate::dispatch::workers::Workers;
 pub(in crate::dispatch) struct Affinities(SortedMap<(JobId, u64), WorkerId>);
 
 impl Affinities {
-    /// The worker of the batch's affinity, or else `chosen`. `None` if that worker has no room now.
-    pub(super) fn place(
+    /// The worker of the batch's affinity, or else `chosen`. The range waits if that worker has no room.
+    pub(super) fn pin(
         &mut self,
         state: &State,
         workers: &Workers,
         candidate: Candidate,
         chosen: WorkerId,
-    ) -> Option<WorkerId> {
-        let Some(key) = affinity(state, candidate.batch) else { return Some(chosen) };
-        let class = workers.class(candidate.class)?;
+    ) -> Result<WorkerId, Wait> {
+        let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
+        let class = workers.class(candidate.class).ok_or(Wait(None))?;
         let own = self.0.entry(key).or_insert_with(|| chosen);
         if !workers.get(own).is_some_and(|worker| is_able(class, worker)) {
             *own = chosen;
         }
         (*own == chosen || workers.has_room(*own, &class.need, candidate.job, candidate.short))
             .then_some(*own)
+            .ok_or(Wait(None))
     }
 
     pub(in crate::dispatch) fn forget(&mut self, job: JobId) {

@@ -8,8 +8,8 @@ use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::Retractable;
 use super::affinity::affinity;
+use super::locality::Retractable;
 use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;

@@ -11,9 +11,8 @@ use allhands_common::id::WorkerId;
 use allhands_common::options::Isolation;
 use allhands_common::time::Instant;
 
-use super::Candidate;
+use super::{Candidate, Filter, Wait};
 use crate::dispatch::handlers::Placer;
-use crate::dispatch::workers::Worker;
 use crate::state::Batch;
 
 /// Waiting tasks for each slot that are no crowd yet.
@@ -23,28 +22,13 @@ const WAITING_PER_SLOT: u32 = 2;
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Placer<'_> {
-    /// `chosen`, or another worker with room if that has a crowd.
-    ///
-    /// # Errors
-    /// All have one. The error is the end of the first pause.
-    pub(super) fn uncrowded(
-        &self,
-        candidate: Candidate,
-        chosen: WorkerId,
-    ) -> Result<WorkerId, Instant> {
-        let Some(batch) = self.state.batches.get(&candidate.batch) else { return Ok(chosen) };
-        let paused = |id| self.paused_until(batch, id).filter(|until| *until > self.now);
-        let Some(mut first) = paused(chosen) else { return Ok(chosen) };
-        let Some(class) = self.workers.class(candidate.class) else { return Err(first) };
-        let has_room =
-            |id: &WorkerId| self.workers.has_room(*id, &class.need, candidate.job, candidate.short);
-        for other in class.below(Worker::full_load(candidate.short)).filter(has_room) {
-            match paused(other) {
-                Some(until) => first = first.min(until),
-                None => return Ok(other),
-            }
+    /// Refuses a worker that has a crowd, until its pause is over.
+    pub(super) fn without_crowd(&self, candidate: Candidate) -> impl Filter {
+        let batch = self.state.batches.get(&candidate.batch);
+        move |worker| match batch.and_then(|batch| self.paused_until(batch, worker)) {
+            Some(until) if until > self.now => Err(Wait(Some(until))),
+            _ => Ok(()),
         }
-        Err(first)
     }
 
     /// Until when a worker gets no task like those of `batch`, if it has a crowd of them.

@@ -9,12 +9,12 @@ use allhands_common::id::{AttemptId, BatchId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
-use super::Candidate;
+use super::{Candidate, Filter, Wait};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::report::Origin;
 use crate::dispatch::handlers::{AttemptHandler, Placer};
+use crate::dispatch::workers::PREFILL;
 use crate::dispatch::workers::classes::ClassId;
-use crate::dispatch::workers::{PREFILL, Worker};
 
 /// How long a measured need holds. Workers repeat it with each heartbeat, unless it has become small.
 const NEED_HOLDS: Duration = Duration::from_secs(10);
@@ -70,17 +70,10 @@ impl AttemptHandler<'_> {
 }
 
 impl Placer<'_> {
-    /// `chosen`, or another worker with room if that one lacks the memory. `None` if all do.
-    pub(super) fn with_memory(&self, candidate: Candidate, chosen: WorkerId) -> Option<WorkerId> {
-        let Candidate { class: class_id, batch, job, short, .. } = candidate;
-        let need = self.memory_need(class_id, batch);
-        if self.has_memory(chosen, batch, need) {
-            return Some(chosen);
-        }
-        let class = self.workers.class(class_id)?;
-        class.below(Worker::full_load(short)).find(|id| {
-            self.workers.has_room(*id, &class.need, job, short) && self.has_memory(*id, batch, need)
-        })
+    /// Refuses a worker that lacks the memory.
+    pub(super) fn with_memory(&self, Candidate { class, batch, .. }: Candidate) -> impl Filter {
+        let need = self.memory_need(class, batch);
+        move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(Wait(None))
     }
 
     /// What the next task of a batch needs: at most what the largest worker has, which gets to try it.

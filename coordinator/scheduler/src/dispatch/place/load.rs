@@ -1,0 +1,47 @@
+//! Ranks by load: the least loaded worker with room comes first.
+
+use allhands_common::id::WorkerId;
+use allhands_common::resources::Resources;
+
+use super::Candidate;
+use crate::dispatch::workers::{Worker, Workers};
+
+/// Number of workers examined before a class counts as full. They are sorted by load, so later ones seldom have room.
+const LOOKED_AT_MAX: usize = 8;
+
+impl Workers {
+    /// The workers with room for the range, least loaded first.
+    pub(super) fn with_room(&self, candidate: Candidate) -> impl Iterator<Item = WorkerId> {
+        let Candidate { class, job, short, .. } = candidate;
+        self.class(class).into_iter().flat_map(move |class| {
+            let has_room = move |id: &WorkerId| self.has_room(*id, &class.need, job, short);
+            class.below(Worker::full_load(short)).filter(has_room)
+        })
+    }
+
+    /// The least loaded worker with room for the range: to run it at once or, with `may_queue`, next. While the job
+    /// is slow to start somewhere, idle warm workers come first.
+    pub(super) fn roomy_worker(&self, candidate: Candidate, may_queue: bool) -> Option<WorkerId> {
+        let Candidate { class: id, job, short, .. } = candidate;
+        if self.is_starting(job)
+            && let Some(warm) = self.idle_and_warm(id, job).next()
+        {
+            return Some(warm);
+        }
+        let class = self.class(id)?;
+        // The least loaded worker has the most free slots, but other resources may be free anywhere.
+        let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
+        let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, short);
+        let roomy = class.below(Worker::full_load(short)).take(looked_at).find(has_room);
+        // The loads by which workers are sorted include lent slots.
+        let is_idle =
+            |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
+        let able = self.lenders().filter(|(_, worker)| worker.suits(&class.need, &class.program));
+        let idle = roomy.filter(is_idle).or_else(|| self.idle_lender(id, job));
+        // Several slots are seldom idle at once, unless a worker has the range to save them for.
+        if !may_queue && class.need.cpus == 1 {
+            return idle;
+        }
+        idle.or(roomy).or_else(|| able.map(|(id, _)| id).find(has_room))
+    }
+}
