@@ -1,10 +1,10 @@
 //! Creates and locks data directories, and writes files in them.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use allhands_os::disk::{Disk as _, RealDisk};
 use allhands_os::lock;
 use anyhow::{Context, bail};
 
@@ -23,13 +23,9 @@ pub(crate) fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create {}", dir.display()))
 }
 
-/// Replaces a file in one step. Only its owner may read it.
+/// Replaces a file durably, in one step. Only its owner may read it.
 pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let new = path.with_added_extension("new");
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
-    file.and_then(|mut file| file.write_all(bytes))
-        .and_then(|()| std::fs::rename(&new, path))
-        .with_context(|| format!("cannot write {}", path.display()))
+    RealDisk.replace(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the error message.

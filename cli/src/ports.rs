@@ -53,10 +53,7 @@ pub(crate) fn free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Cl
 }
 
 fn ephemeral() -> u16 {
-    std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
-        .ok()
-        .and_then(|text| text.split_whitespace().next()?.parse().ok())
-        .unwrap_or(EPHEMERAL)
+    allhands_os::proc::first_ephemeral_port().unwrap_or(EPHEMERAL)
 }
 
 #[cfg(test)]

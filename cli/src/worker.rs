@@ -26,6 +26,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::{local, place, random, renewal};
 use allhands_common::resources::Resources;
+use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
 use allhands_transfer::node;
@@ -169,7 +170,7 @@ fn config(
 /// process that has just changed its user may not follow that link.
 fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
     match as_another {
-        false => Ok("/proc/self/exe".into()),
+        false => Ok(OWN_EXECUTABLE.into()),
         true => std::env::current_exe().context("cannot find the path of this executable"),
     }
 }
@@ -222,10 +223,7 @@ fn worker_id(file: &Path) -> anyhow::Result<WorkerId> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let random = random::bytes().context("cannot get random bytes from the system")?;
             let id = WorkerId(u64::from_le_bytes(random) >> 1);
-            let failed = || format!("cannot write {}", file.display());
-            let new = file.with_extension("new");
-            fs::write(&new, format!("{id}\n")).with_context(failed)?;
-            fs::rename(&new, file).with_context(failed)?;
+            directory::write_private(file, format!("{id}\n").as_bytes())?;
             Ok(id)
         }
         Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),

@@ -6,11 +6,12 @@
 //! IDENTITY/data      the digits and the path of the directory that was used last
 //! ```
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use allhands_common::net::random;
+use allhands_os::disk::{Disk as _, RealDisk};
 
 const INCARNATION: &str = "incarnation";
 /// The file in the identity's folder that names the last directory.
@@ -127,7 +128,7 @@ impl Directory {
             return Ok(());
         }
         // The mark is not essential: admission also asks the other coordinators.
-        if let Err(error) = write(&self.mark, &marked) {
+        if let Err(error) = RealDisk.replace(&self.mark, marked.as_bytes()) {
             tracing::warn!(
                 path = %self.mark.display(), %error,
                 "cannot write the marker file that records which data directory this coordinator uses"
@@ -138,7 +139,7 @@ impl Directory {
 
     fn save(&self) -> io::Result<()> {
         let text = format!("{} {}\n", self.incarnation, self.log.word());
-        write(&self.dir.join(INCARNATION), &text)
+        RealDisk.replace(&self.dir.join(INCARNATION), text.as_bytes())
     }
 }
 
@@ -159,16 +160,6 @@ fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(path)(error)),
     }
-}
-
-/// Replaces a small file atomically and durably.
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 #[cfg(test)]

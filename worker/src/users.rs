@@ -4,13 +4,13 @@
 //! An id is never given to another identity: files in `/tmp` may still belong to it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use allhands_os::disk::{Disk as _, RealDisk};
 use allhands_store::tree::digest;
 use allhands_store::tree::stamp::User;
 
@@ -101,12 +101,7 @@ impl UserIds {
         })?;
         let lines = given.iter().map(|(name, id)| (name.as_str(), *id)).chain([(owner, id)]);
         let lines: Vec<_> = lines.map(|(name, id)| format!("{id} {name}\n")).collect();
-        let new = self.file.with_extension("new");
-        let mut file =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(lines.concat().as_bytes())?;
-        file.sync_all()?;
-        fs::rename(new, &self.file)?;
+        RealDisk.replace(&self.file, lines.concat().as_bytes())?;
         given.insert(owner.to_owned(), id);
         drop(given);
         Ok(id)

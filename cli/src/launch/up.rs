@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use allhands_common::net::place::CLUSTER_VARIABLE;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
+use allhands_os::proc::OWN_EXECUTABLE;
 use anyhow::{Context, anyhow, bail, ensure};
 
 use crate::args::{Arguments, Destination, Up, UpDir};
@@ -78,7 +79,7 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     );
     // Before any host has a file, so that `down` finds them all.
     folder.save()?;
-    let executable = std::fs::read("/proc/self/exe").context("cannot read this executable")?;
+    let executable = std::fs::read(OWN_EXECUTABLE).context("cannot read this executable")?;
     let hash = &blake3::hash(&executable).to_hex()[..16];
     let met = side_by_side(folder.saved.hosts.clone(), |host| {
         meet(folder, &host, &executable, hash)

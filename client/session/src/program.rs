@@ -11,6 +11,7 @@ use std::sync::{LazyLock, Mutex, OnceLock};
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_os::command_line;
+use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::program::{id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -49,7 +50,7 @@ impl Executable {
     pub fn hashed() -> io::Result<Self> {
         let mut file = match SCRIPT.get() {
             Some(script) => file_of(script.text.as_bytes())?,
-            None => File::open("/proc/self/exe")?,
+            None => File::open(OWN_EXECUTABLE)?,
         };
         let mut bytes = Vec::new();
         io::copy(&mut &file, &mut bytes)?;
@@ -75,7 +76,7 @@ impl Executable {
     pub fn named() -> io::Result<Self> {
         use std::os::unix::fs::MetadataExt;
 
-        let file = File::open("/proc/self/exe")?;
+        let file = File::open(OWN_EXECUTABLE)?;
         let data = file.metadata()?;
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 executable in place");
         for number in [data.dev(), data.ino(), data.size()] {
@@ -100,7 +101,7 @@ impl Executable {
 /// The id that a cluster would give this executable, which identifies one build. The file is read once.
 pub fn own_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
-        let file = File::open("/proc/self/exe").ok()?;
+        let file = File::open(OWN_EXECUTABLE).ok()?;
         Some(id_of(&manifest_of(&file).ok()?))
     });
     *ID

@@ -1,10 +1,11 @@
 //! What a thread of this process sleeps on, as the kernel reports it.
 
-use std::fs;
 use std::ops::Range;
 use std::sync::LazyLock;
 
 use rustix::process::Pid;
+
+use crate::proc;
 
 /// A sleep that only another thread of the process can end: it has no time limit, and waits for no file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,38 +33,30 @@ impl Asleep {
 
     /// Whether it waits for a lock in one of the program's statics.
     pub fn is_on_static(self) -> bool {
-        static STATICS: LazyLock<Range<u64>> = LazyLock::new(|| statics().unwrap_or(0..0));
+        static STATICS: LazyLock<Range<u64>> =
+            LazyLock::new(|| proc::own_statics().unwrap_or(0..0));
         matches!(self, Self::Futex(address) if STATICS.contains(&address))
     }
 }
 
 /// Whether all threads of this process are [`Asleep`], except those with these names.
 pub fn are_all(except: &[&str]) -> bool {
-    let Ok(threads) = fs::read_dir("/proc/self/task") else { return false };
-    let ids = threads.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    ids.filter_map(Pid::from_raw).all(|thread| {
+    let Some(threads) = proc::ids("self/task") else { return false };
+    threads.into_iter().filter_map(Pid::from_raw).all(|thread| {
         Asleep::of(thread).is_some()
             || read(thread, "comm").is_some_and(|name| except.contains(&name.trim_end()))
     })
 }
 
 fn read(thread: Pid, file: &str) -> Option<String> {
-    fs::read_to_string(format!("/proc/self/task/{}/{file}", thread.as_raw_pid())).ok()
+    proc::text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
 }
 
 /// Whether `file` is an epoll that watches only what tokio itself registers, under the tokens 0 and 1.
 fn is_idle_epoll(file: u64) -> bool {
-    let text = fs::read_to_string(format!("/proc/self/fdinfo/{file}")).unwrap_or_default();
+    let text = proc::text(&format!("self/fdinfo/{file}")).unwrap_or_default();
     let mut tokens = text.split("data:").skip(1).map(|rest| rest.split_whitespace().next());
     text.contains("tfd:") && tokens.all(|token| matches!(token, Some("0" | "1")))
-}
-
-/// The addresses from the start of the executable's data to the start of the heap.
-fn statics() -> Option<Range<u64>> {
-    let status = fs::read_to_string("/proc/self/stat").ok()?;
-    // These are the fields 45 and 47 of proc(5). The name, which is the second, may contain spaces.
-    let mut fields = status.rsplit_once(") ")?.1.split(' ').skip(42);
-    Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
 }
 
 #[cfg(test)]

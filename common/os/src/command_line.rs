@@ -12,14 +12,13 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::hex;
+use crate::proc::OWN_EXECUTABLE;
 
 /// Holds the command line in hexadecimal, or `@` and the length of the appendix.
 const VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
 /// The longest command line in a variable. A task's single calls cost a coordinator about as much without it.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
-
-const OWN: &str = "/proc/self/exe";
 
 /// The name and the arguments, with a zero byte between them.
 static LINE: OnceLock<Vec<u8>> = OnceLock::new();
@@ -59,11 +58,11 @@ pub fn adopt() -> io::Result<()> {
     };
     let mut words = line.split(|byte| *byte == 0).map(OsStr::from_bytes);
     let name = words.next().unwrap_or_default();
-    Err(Command::new(OWN).arg0(name).args(words).env_remove(VARIABLE).exec())
+    Err(Command::new(OWN_EXECUTABLE).arg0(name).args(words).env_remove(VARIABLE).exec())
 }
 
 fn appended(bytes: u32) -> io::Result<Vec<u8>> {
-    let (mut file, mut line) = (File::open(OWN)?, Vec::new());
+    let (mut file, mut line) = (File::open(OWN_EXECUTABLE)?, Vec::new());
     file.seek(SeekFrom::End(-i64::from(bytes)))?;
     file.read_to_end(&mut line)?;
     Ok(line)

@@ -22,7 +22,7 @@ pub fn of_this_machine() -> Option<Version> {
 
 /// The glibc that this process has mapped, if it is dynamically linked.
 fn mapped() -> Option<PathBuf> {
-    let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
+    let maps = crate::proc::text("self/maps")?;
     maps.lines().find_map(|line| {
         let path = &line[line.find('/')?..];
         path.ends_with("/libc.so.6").then(|| PathBuf::from(path))

@@ -1,5 +1,6 @@
 //! What allhands asks of Linux.
 //!
+//! * [`proc`] reads `/proc`. No other crate does.
 //! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses. [`room`] allocates large
 //!   buffers.
 //! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others, between
@@ -8,7 +9,8 @@
 //!   from those of its tasks, and [`asleep`] what a thread waits for. [`stack`] has an executor write the stack of a task.
 //! * [`command_line`] and [`moment`] bring a program's arguments, variables and directory to its executors, with the help of
 //!   [`hex`]. [`last_words`] prints a panic that aborts.
-//! * [`lock`] locks a directory, and [`file_system`] tells whether other machines may use it.
+//! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
+//!   and [`file_system`] tells whether other machines may use it.
 //! * [`elf`] and [`glibc`] read glibc versions.
 //!
 //! Only `cell.rs`, `children.rs`, `futexes.rs`, `last_words.rs`, `moment.rs`, `room.rs` and `stack.rs` use `unsafe`.
@@ -17,6 +19,7 @@ pub mod asleep;
 pub mod cell;
 pub mod children;
 pub mod command_line;
+pub mod disk;
 pub mod elf;
 pub mod file_system;
 pub mod futexes;
@@ -30,5 +33,6 @@ pub mod open_files;
 pub mod own_threads;
 pub mod passing;
 pub mod priority;
+pub mod proc;
 pub mod room;
 pub mod stack;

@@ -85,7 +85,7 @@ pub fn out_of_memory_kills() -> u64 {
 }
 
 /// The number after `name`, in a file of the kernel that has one on each line.
-pub fn field(text: &str, name: &str) -> Option<u64> {
+pub(crate) fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         words.next().filter(|word| *word == name).and_then(|_| words.next()?.parse().ok())

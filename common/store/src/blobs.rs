@@ -33,7 +33,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use allhands_common::blob::{BlobId, ChunkId, Manifest};
 use allhands_common::id::ClusterId;
 
-use crate::disk::{Disk, DiskFile, RealDisk, is_shortage};
+use allhands_os::disk::{Disk, DiskFile, RealDisk, is_shortage};
 
 mod blob;
 mod body;

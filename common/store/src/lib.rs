@@ -1,7 +1,7 @@
 //! Storage on one machine.
 //!
 //! * [`blobs`] is the chunk store: blobs on disk, verified chunk by chunk and mapped read-only ([`map`]). It reaches
-//!   the file system through [`disk`]. [`pieces`] frames an array that is streamed while it is written.
+//!   the file system through [`disk`](allhands_os::disk). [`pieces`] frames an array that is streamed while it is written.
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and [`tree`] the
 //!   files that they need.
 //! * [`table`] opens key-value tables, and [`scratch`] makes temporary directories.
@@ -11,7 +11,6 @@
 
 pub mod blobs;
 mod buffer;
-pub mod disk;
 pub mod frames;
 pub mod in_place;
 pub mod map;

@@ -23,10 +23,8 @@ use self::remover::Remover;
 const PREFIX: &str = "allhands-";
 
 /// The first digits of the kernel's random boot id.
-static BOOT_ID: LazyLock<String> = LazyLock::new(|| {
-    let drawn = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    drawn.chars().take(8).collect()
-});
+static BOOT_ID: LazyLock<String> =
+    LazyLock::new(|| allhands_os::proc::boot_id().chars().take(8).collect());
 
 /// Longest path of a pool's directory. Leaves room for a socket's name, since a socket's path has at most 107 bytes.
 const PATH_BYTES_MAX: usize = 80;

@@ -13,7 +13,6 @@
 //! segments reappear at start, until [`Segments::retain`] removes those that the snapshot does not name.
 
 mod cache;
-mod disk;
 mod error;
 mod format;
 mod index;
@@ -27,9 +26,9 @@ use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use allhands_common::id::SegmentId;
+use allhands_os::disk::{Access, Disk, RealDisk};
 use bytes::Bytes;
 
-pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::{AppendError, MaintainError, ReadError};
 pub use format::{SegmentHead, SegmentPlace};
 use index::{Index, Location};
@@ -255,7 +254,7 @@ pub fn read_linked(dir: &Path, place: SegmentPlace) -> Result<Bytes, ReadError> 
     let path = format::file_path(dir, place.file);
     let SegmentPlace { head, offset, .. } = place;
     let io = |source| ReadError::Io { id: head.id, path: path.clone(), source };
-    let file = RealDisk.open(&path).map_err(io)?;
+    let file = RealDisk.open(&path, Access::Read).map_err(io)?;
     let mut bytes = vec![0; head.length as usize];
     file.read_at(&mut bytes, offset).map_err(io)?;
     if !head.matches(&bytes) {

@@ -8,6 +8,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use allhands_common::id::ClusterId;
+use allhands_os::disk::{Disk as _, RealDisk};
 use rustix::fs::{FlockOperation, flock};
 
 use super::types::NodeId;
@@ -92,27 +93,21 @@ impl Claim {
                 let used = fs::read_dir(dir).map_err(io)?.any(|entry| {
                     !entry.is_ok_and(|entry| {
                         let name = entry.file_name();
-                        name == LOCK || name == format!("{STAMP}.tmp").as_str()
+                        // An interrupted stamp has an extension.
+                        name == LOCK
+                            || Path::new(&name).file_stem().is_some_and(|stem| stem == STAMP)
                     })
                 });
                 if used {
                     return Err(ClaimError::Unknown { dir: dir.to_owned() });
                 }
-                stamp(dir, &expected).map_err(io)?;
+                let stamp = format!("{FIRST_LINE}\n{expected}\n");
+                RealDisk.replace(&dir.join(STAMP), stamp.as_bytes()).map_err(io)?;
             }
             Err(error) => return Err(io(error)),
         }
         Ok(claim)
     }
-}
-
-fn stamp(dir: &Path, whose: &str) -> io::Result<()> {
-    let temporary = dir.join(format!("{STAMP}.tmp"));
-    let mut file = File::create(&temporary)?;
-    writeln!(file, "{FIRST_LINE}\n{whose}")?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(STAMP))?;
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -100,10 +100,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
 
 /// Makes the kernel's OOM killer prefer this executor to its worker and to the program.
 fn raise_oom_score() {
-    const FILE: &str = "/proc/self/oom_score_adj";
-    let own = std::fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok());
-    // +500 counts as using another half of the machine's memory.
-    _ = std::fs::write(FILE, (own.unwrap_or(0) + 500).min(1000).to_string());
+    allhands_os::proc::raise_oom_score(500);
 }
 
 /// Whether this process is an executor: tasks run in it, and it has no cluster of its own.

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 
-use allhands_os::own_threads;
+use allhands_os::{own_threads, proc};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{
@@ -29,7 +29,7 @@ static STATUS: OnceLock<Option<File>> = OnceLock::new();
 ///
 /// That takes a large process long enough for tasks to see its children die, and its sockets close.
 pub(super) fn is_worker_alive() -> bool {
-    let open = || File::open(format!("/proc/{}/status", WORKER.get()?.as_raw_pid())).ok();
+    let open = || proc::status(WORKER.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];
     let read = STATUS.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
     let status = String::from_utf8_lossy(&status[..read.and_then(Result::ok).unwrap_or(0)]);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use allhands_agent::Spawn;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
+use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{moment, open_files};
 use allhands_store::spool;
 
@@ -32,9 +33,6 @@ const THREAD_VARIABLES: [&str; 10] = [
     "POLARS_MAX_THREADS",
     "TOKIO_WORKER_THREADS",
 ];
-
-/// The executable of this process. The path stays right when a build replaces the file.
-const OWN: &str = "/proc/self/exe";
 
 /// How long a program may take from its start to `init()`.
 const START_MAX: Duration = Duration::from_secs(30);
@@ -82,7 +80,7 @@ impl ExecutorCommand {
     pub fn own(args: impl IntoIterator<Item: Into<OsString>>) -> Self {
         let args = args.into_iter().map(Into::into).collect();
         Self {
-            exe: OWN.into(),
+            exe: OWN_EXECUTABLE.into(),
             args,
             environment: Environment::Inherited,
             has_history: false,
@@ -130,7 +128,7 @@ impl PoolConfig {
             Launch::Own(own) => {
                 let mut command = Command::new(&own.exe);
                 command.args(&own.args);
-                if own.exe == Path::new(OWN) {
+                if own.exe == Path::new(OWN_EXECUTABLE) {
                     command.arg0(std::env::args_os().next().unwrap_or_default());
                 }
                 match &own.environment {

@@ -2,11 +2,11 @@
 //!
 //! They are recognised by the variable that names its socket, which is unique to the executor and inherited by its descendants.
 
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use allhands_common::wire::executor::SOCKET_VARIABLE;
+use allhands_os::proc;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
@@ -15,12 +15,10 @@ pub(super) fn end(socket: &Path) {
     let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
     let (name, path) = (name.concat(), path.concat());
     let is_mark = |variable: &[u8]| variable.starts_with(&name) && variable.ends_with(&path);
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    for process in numbers.filter_map(Pid::from_raw) {
+    for process in proc::processes().into_iter().flatten().filter_map(Pid::from_raw) {
         // Open the pidfd first: the process id may be reused a moment later.
         let Ok(held) = pidfd_open(process, PidfdFlags::empty()) else { continue };
-        let variables = fs::read(format!("/proc/{process}/environ")).unwrap_or_default();
+        let variables = proc::variables(process.as_raw_pid());
         if variables.split(|byte| *byte == 0).any(is_mark) {
             _ = pidfd_send_signal(held, Signal::KILL);
         }

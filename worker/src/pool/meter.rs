@@ -4,13 +4,13 @@
 
 mod computing;
 mod descendants;
-mod process;
 
 use std::time::Duration;
 
 use allhands_agent::{ExecutorSample, Sample};
 use allhands_os::machine::Gauge;
 use allhands_os::priority;
+use allhands_os::proc::{Stat, private_bytes, share_bytes};
 use rustix::process::Pid;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
@@ -18,7 +18,6 @@ use tokio::time::Instant;
 use super::Launch;
 use computing::Computing;
 use descendants::{Descendants, SEARCH_EVERY};
-use process::{Stat, private_bytes, share_bytes};
 
 /// Bounds of the pause between two samples. It is short when the executors could soon fill the memory.
 const PAUSE_MIN: Duration = Duration::from_millis(10);

@@ -22,6 +22,7 @@ use allhands_common::id::ExecutorId;
 use allhands_common::options::BatchOptions;
 use allhands_common::options::variables::Variables;
 use allhands_os::passing;
+use allhands_os::proc::Stat;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -189,6 +190,5 @@ impl Drop for Server {
 }
 
 fn parent_of(process: Pid) -> Option<u32> {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+    Stat::of(process.as_raw_pid())?.parent.try_into().ok()
 }

@@ -1,7 +1,6 @@
 //! Processes that tasks have started and whose parents are gone, as daemons are. The keeper adopts them, and ends them.
 
-use std::fs;
-
+use allhands_os::proc::{self, Stat};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
 };
@@ -29,10 +28,7 @@ pub(super) fn end() {
 }
 
 fn children() -> impl Iterator<Item = Pid> {
-    let own = format!("\nPPid:\t{}\n", std::process::id());
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |entry| {
-        let process = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        let status = fs::read(entry.path().join("status")).ok()?;
-        String::from_utf8_lossy(&status).contains(&own).then_some(process)
-    })
+    let own = getpid().as_raw_pid();
+    let is_child = move |id: &i32| Stat::of(*id).is_some_and(|stat| stat.parent == own);
+    proc::processes().into_iter().flatten().filter(is_child).filter_map(Pid::from_raw)
 }

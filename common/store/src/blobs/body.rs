@@ -19,6 +19,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
+use allhands_os::disk::{Access, Disk, DiskFile, is_shortage};
 
 use super::checksums::{Checksums, Hashed};
 use super::entry;
@@ -26,7 +27,6 @@ use super::error::{ReadError, WriteError};
 use super::layout::Paths;
 use super::verified::Verified;
 use crate::buffer::Buffer;
-use crate::disk::{Access, Disk, DiskFile, is_shortage};
 use crate::mapped;
 use crate::threads;
 

@@ -14,7 +14,7 @@ use std::io;
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, CHUNKS_MAX, ChunkId, Manifest};
 
-use crate::disk::DiskFile;
+use allhands_os::disk::DiskFile;
 
 const MAGIC: [u8; 8] = *b"AHENTRY1";
 const HEADER_BYTES: usize = 32;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use allhands_common::blob::Manifest;
+use allhands_os::proc;
 
 use super::body::{Body, ChunkState};
 use super::error::{ReadError, ReserveError};
@@ -62,7 +63,7 @@ impl Store {
         // Link first, so that nothing is evicted in vain.
         let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
         let linked = self.shared.layout.incoming(number);
-        if let Err(error) = self.shared.disk.link(file, &linked) {
+        if let Err(error) = self.shared.disk.link(&proc::descriptor(file), &linked) {
             tracing::debug!(blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
             return Ok(None);
         }

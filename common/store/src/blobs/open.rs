@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use allhands_common::blob::BlobId;
 use allhands_common::id::ClusterId;
+use allhands_os::disk::{Access, Disk};
 use allhands_os::lock;
 
 use super::body::ChunkState;
@@ -21,7 +22,6 @@ use super::error::OpenStoreError;
 use super::index::Index;
 use super::layout::{self, BlobFile, Layout};
 use super::{Shared, Store, WhenFull};
-use crate::disk::{Access, Disk};
 
 /// The first bytes of a store's stamp; the cluster's id follows.
 const MAGIC: [u8; 8] = *b"AHSTORE1";
@@ -98,7 +98,7 @@ fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), Ope
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             stamp[..8].copy_from_slice(&MAGIC);
             stamp[8..].copy_from_slice(&cluster.0);
-            return write_stamp(disk, layout, &stamp).map_err(|source| OpenStoreError::Io {
+            return disk.replace(&layout.stamp(), &stamp).map_err(|source| OpenStoreError::Io {
                 dir,
                 what: "writing the store's marker file",
                 source,
@@ -113,17 +113,6 @@ fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), Ope
         (true, false) => Err(OpenStoreError::OtherCluster { dir, found, wanted: cluster }),
         (true, true) => Ok(()),
     }
-}
-
-/// Writes to a temporary name first, because a torn stamp would make the store impossible to open.
-fn write_stamp(disk: &dyn Disk, layout: &Layout, stamp: &[u8; STAMP_BYTES]) -> io::Result<()> {
-    let new = layout.root.join("stamp.new");
-    // A crash may have left one.
-    _ = disk.remove(&new);
-    let file = disk.create(&new)?;
-    file.write_at(stamp, 0)?;
-    file.sync()?;
-    disk.rename(&new, &layout.stamp())
 }
 
 /// Returns the valid entries, and removes the store's other files from `blobs/`.

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, CHUNKS_MAX, ChunkId, Manifest};
+use allhands_os::disk::{DiskFile, is_full};
 
 use super::body::ChunkState;
 use super::checksums::{Checksum, Hashed};
@@ -20,7 +21,6 @@ use super::error::{PutError, ReserveError, WriteError};
 use super::index::disk_bytes;
 use super::{Blob, Store};
 use crate::buffer::Buffer;
-use crate::disk::{DiskFile, is_full};
 use crate::threads;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;

@@ -8,13 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, Manifest};
+use allhands_os::disk::{DiskFile, is_full};
 
 use super::body::{Body, ChunkState, EvictedChunks};
 use super::error::{ReserveError, StoreFull};
 use super::index::{Index, Victim, disk_bytes};
 use super::layout::Paths;
 use super::{Blob, Removed, Store, entry};
-use crate::disk::{DiskFile, is_full};
 
 /// Longest wait for room that others are using. Without a limit, two callers that each use what the other needs would
 /// deadlock.

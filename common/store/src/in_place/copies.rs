@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use allhands_os::disk::DiskFile;
 use allhands_os::file_system;
 
 use rustix::process::{Resource, getrlimit};
 
 use super::FileInPlace;
-use crate::disk::DiskFile;
 use crate::scratch::{self, Directory};
 use crate::{map, threads};
 

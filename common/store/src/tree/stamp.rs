@@ -12,6 +12,7 @@ use std::path::Path;
 
 use allhands_common::id::TreeId;
 use allhands_os::file_system;
+use allhands_os::proc::boot_id;
 
 use super::Selection;
 
@@ -23,7 +24,7 @@ pub type User = (u32, u32);
 
 /// Makes the stamp of a tree on this machine.
 pub fn of(tree: TreeId, selection: &Selection) -> String {
-    let mut stamp = format!("{tree} {}", boot());
+    let mut stamp = format!("{tree} {}", boot_id());
     let roots = Some(&selection.roots).filter(|roots| roots.len() <= ROOTS_MAX);
     for (path, _) in roots.into_iter().flatten() {
         let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
@@ -42,7 +43,7 @@ pub fn tree(stamp: &str) -> Option<TreeId> {
 pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
     let is_this_machine =
-        head.split_once(' ').is_some_and(|(_, id)| !id.is_empty() && id == boot());
+        head.split_once(' ').is_some_and(|(_, id)| !id.is_empty() && id == boot_id());
     let is_same = |line: &str| {
         let (inode, rest) = line.split_once(' ')?;
         let (device, path) = rest.split_once(' ')?;
@@ -66,8 +67,4 @@ pub fn may_read(user: Option<User>, path: &Path) -> bool {
     let may = |path: &Path, bit| user == 0 || fs::metadata(path).is_ok_and(|stat| has(stat, bit));
     let may_reach = |path: &Path| path.ancestors().skip(1).all(|folder| may(folder, 1));
     may(path, 4) && may_reach(path) && fs::canonicalize(path).is_ok_and(|path| may_reach(&path))
-}
-
-fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use allhands_common::id::SegmentId;
 use allhands_common::net::random;
 use allhands_common::paged::Paged;
+use allhands_os::disk::Disk;
 use bytes::Bytes;
 
-use super::disk::{Disk, DiskFile};
 use super::error::ReadError;
 use super::format::{self, FILE_HEADER_BYTES, HEADER_BYTES, Salt, SegmentHead, SegmentPlace};
 use super::scan::{OpenSegmentsError, scan};
@@ -43,7 +43,7 @@ impl Location {
 #[derive(Debug, Clone)]
 pub(super) struct Source {
     number: u64,
-    file: Arc<dyn DiskFile>,
+    file: Arc<Tailed>,
     salt: Salt,
 }
 
@@ -123,7 +123,7 @@ impl Source {
 
 #[derive(Debug)]
 struct SegmentFile {
-    file: Arc<dyn DiskFile>,
+    file: Arc<Tailed>,
     salt: Salt,
     length: u64,
     live_bytes: u64,
@@ -163,7 +163,7 @@ impl Index {
                 continue;
             };
             let (salt, length) = (found.salt, found.length);
-            let file: Arc<dyn DiskFile> = Arc::new(Tailed::new(found.file));
+            let file = Arc::new(Tailed::new(found.file));
             // The previous process may have died before it synced the file.
             let entry =
                 SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, moved: false };
@@ -251,7 +251,7 @@ impl Index {
         let failed = |error| (number, error);
         let salt = Salt(random::bytes().map_err(failed)?);
         let file = disk.create(&format::file_path(dir, number)).map_err(failed)?;
-        let file: Arc<dyn DiskFile> = Arc::new(Tailed::new(file));
+        let file = Arc::new(Tailed::new(file));
         file.write_at(&format::file_header(number, salt), 0).map_err(failed)?;
         let length = FILE_HEADER_BYTES as u64;
         self.files.insert(
@@ -326,7 +326,7 @@ impl Index {
     }
 
     /// Takes the files written since the last sync, and whether the directory needs a sync too.
-    pub(super) fn take_unsynced(&mut self) -> (Vec<Arc<dyn DiskFile>>, bool) {
+    pub(super) fn take_unsynced(&mut self) -> (Vec<Arc<Tailed>>, bool) {
         let mut files = Vec::new();
         for file in self.files.values_mut() {
             if std::mem::take(&mut file.unsynced) {

@@ -8,7 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::disk::{Disk, DiskFile};
+use allhands_os::disk::{Access, Disk, DiskFile};
+
 use super::format::{
     self, FILE_HEADER_BYTES, HEADER_BYTES, MAGIC, Salt, SegmentHead, parse_header,
 };
@@ -52,7 +53,7 @@ pub(super) fn scan(
 ) -> Result<Option<Scanned>, OpenSegmentsError> {
     let io = |source| OpenSegmentsError::Io { dir: dir.to_owned(), source };
     let path = format::file_path(dir, number);
-    let file = disk.open(&path).map_err(io)?;
+    let file = disk.open(&path, Access::Write).map_err(io)?;
     let length = file.length().map_err(io)?;
     let mut first = [0; FILE_HEADER_BYTES];
     if length >= FILE_HEADER_BYTES as u64 {
@@ -89,7 +90,7 @@ pub(super) fn scan(
                         to = length,
                         "truncating an incomplete write of task data; the Raft log has the missing data"
                     );
-                    file.truncate(offset).map_err(io)?;
+                    file.set_length(offset).map_err(io)?;
                     break;
                 }
             }

@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::disk::DiskFile;
+use allhands_os::disk::DiskFile;
 
 /// Size of the buffer.
 const TAIL_BYTES: usize = 128 << 10;
@@ -36,6 +36,49 @@ impl Tailed {
             io::Error::other("an earlier use of the file panicked (this is a bug in allhands)")
         })
     }
+
+    pub(super) fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut tail = self.tail()?;
+        if tail.bytes.is_empty() {
+            tail.start = offset;
+        }
+        if offset != tail.end() || tail.bytes.len() + bytes.len() > TAIL_BYTES {
+            tail.flush(&*self.file)?;
+            tail.start = offset;
+        }
+        if bytes.len() > TAIL_BYTES {
+            return self.file.write_at(bytes, offset);
+        }
+        tail.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    pub(super) fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut tail = self.tail()?;
+        let end = offset + bytes.len() as u64;
+        if tail.bytes.is_empty() || end <= tail.start || offset >= tail.end() {
+            drop(tail);
+            return self.file.read_at(bytes, offset);
+        }
+        if offset < tail.start || end > tail.end() {
+            tail.flush(&*self.file)?;
+            drop(tail);
+            return self.file.read_at(bytes, offset);
+        }
+        let from = (offset - tail.start) as usize;
+        bytes.copy_from_slice(&tail.bytes[from..from + bytes.len()]);
+        Ok(())
+    }
+
+    /// Hands buffered writes to the operating system, where they survive this process.
+    pub(super) fn flush(&self) -> io::Result<()> {
+        self.tail()?.flush(&*self.file)
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.flush()?;
+        self.file.sync()
+    }
 }
 
 impl Tail {
@@ -53,65 +96,11 @@ impl Tail {
     }
 }
 
-impl DiskFile for Tailed {
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut tail = self.tail()?;
-        if tail.bytes.is_empty() {
-            tail.start = offset;
-        }
-        if offset != tail.end() || tail.bytes.len() + bytes.len() > TAIL_BYTES {
-            tail.flush(&*self.file)?;
-            tail.start = offset;
-        }
-        if bytes.len() > TAIL_BYTES {
-            return self.file.write_at(bytes, offset);
-        }
-        tail.bytes.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut tail = self.tail()?;
-        let end = offset + bytes.len() as u64;
-        if tail.bytes.is_empty() || end <= tail.start || offset >= tail.end() {
-            drop(tail);
-            return self.file.read_at(bytes, offset);
-        }
-        if offset < tail.start || end > tail.end() {
-            tail.flush(&*self.file)?;
-            drop(tail);
-            return self.file.read_at(bytes, offset);
-        }
-        let from = (offset - tail.start) as usize;
-        bytes.copy_from_slice(&tail.bytes[from..from + bytes.len()]);
-        Ok(())
-    }
-
-    fn flush(&self) -> io::Result<()> {
-        self.tail()?.flush(&*self.file)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.flush()?;
-        self.file.sync()
-    }
-
-    fn truncate(&self, length: u64) -> io::Result<()> {
-        self.flush()?;
-        self.file.truncate(length)
-    }
-
-    fn length(&self) -> io::Result<u64> {
-        self.flush()?;
-        self.file.length()
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use allhands_os::disk::{Disk, RealDisk};
     use proptest::prelude::*;
 
-    use super::super::disk::{Disk, RealDisk};
     use super::*;
 
     proptest! {

@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicI64, Ordering};
+
+use allhands_os::disk::DiskFile;
 
 use tempfile::TempDir;
 
@@ -280,13 +284,25 @@ impl Disk for FailingDisk {
         Ok(Arc::new(FailingFile { file, left: Arc::clone(&self.left) }))
     }
 
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = RealDisk.open(path)?;
+    fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
+        let file = RealDisk.open(path, access)?;
         Ok(Arc::new(FailingFile { file, left: Arc::clone(&self.left) }))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         RealDisk.remove(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        RealDisk.make_directory(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        RealDisk.list(path)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -296,6 +312,12 @@ impl Disk for FailingDisk {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         spend(&self.left)?;
         RealDisk.sync_directory(path)
+    }
+}
+
+impl AsFd for FailingFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
     }
 }
 
@@ -318,8 +340,24 @@ impl DiskFile for FailingFile {
         self.file.sync()
     }
 
-    fn truncate(&self, length: u64) -> io::Result<()> {
-        self.file.truncate(length)
+    fn set_length(&self, bytes: u64) -> io::Result<()> {
+        self.file.set_length(bytes)
+    }
+
+    fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.file.allocate(bytes)
+    }
+
+    fn free(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.file.free(bytes)
+    }
+
+    fn seal(&self) -> io::Result<()> {
+        self.file.seal()
+    }
+
+    fn unseal(&self) -> io::Result<()> {
+        self.file.unseal()
     }
 
     fn length(&self) -> io::Result<u64> {

@@ -4,14 +4,13 @@
 //! milliseconds on a machine with many processes.
 
 use std::collections::BTreeMap;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
+use allhands_os::proc::{Stat, newest_id, processes};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::gettid;
-
-use super::process::Stat;
 
 /// The interval between searches, unless memory is short.
 pub(super) const SEARCH_EVERY: Duration = Duration::from_millis(200);
@@ -51,7 +50,7 @@ impl Descendants {
 
     pub(super) fn search(&mut self, executors: &[i32]) {
         let probed = self.probed;
-        let Some(processes) = self.probe(executors).or_else(all_processes) else {
+        let Some(processes) = self.probe(executors).or_else(processes) else {
             // No descriptor is free. The next search covers these ids too.
             self.probed = probed;
             return;
@@ -94,11 +93,6 @@ impl Descendants {
     }
 }
 
-fn all_processes() -> Option<Vec<i32>> {
-    let entries = fs::read_dir("/proc").ok()?.flatten();
-    Some(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
-}
-
 /// False for the further threads of a process, which `/proc` would describe like the process. `None` if the system cannot tell.
 fn is_process(id: i32) -> Option<bool> {
     match pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()) {
@@ -106,11 +100,6 @@ fn is_process(id: i32) -> Option<bool> {
         Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => Some(false),
         Err(_) => None,
     }
-}
-
-/// The id of the process or thread that was started last.
-fn newest_id() -> Option<i32> {
-    fs::read_to_string("/proc/loadavg").ok()?.split_whitespace().last()?.parse().ok()
 }
 
 fn has_counter() -> bool {

@@ -6,10 +6,11 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
+use allhands_os::disk::{Access, DiskFile};
+
 use super::super::blob::runs;
 use super::{Body, ChunkState, State};
 use crate::buffer::Buffer;
-use crate::disk::{Access, DiskFile};
 
 impl Body {
     /// Copies the intact chunks into a new file, which replaces the old one. The quota does not count both files,

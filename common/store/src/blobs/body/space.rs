@@ -8,13 +8,14 @@ use std::ops::Range;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
+use allhands_os::disk::{Access, DiskFile};
+
 use rustix::fs::fstat;
 
 use super::super::blob::runs;
 use super::super::entry::entry_bytes;
 use super::super::index::in_blocks;
 use super::{Body, ChunkState, State};
-use crate::disk::{Access, DiskFile};
 use crate::mapped;
 
 /// Evicted chunks whose space is not yet freed.

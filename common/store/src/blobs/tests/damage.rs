@@ -5,11 +5,12 @@ use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use allhands_os::disk::Access;
+
 use super::spy::{Spy, SpyDisk, Step, Verdict};
 use super::support::*;
 use crate::blobs::body::RECHECK_AFTER;
 use crate::blobs::*;
-use crate::disk::Access;
 
 /// Fetches whatever is missing until the blob is whole.
 fn heal(blob: &Blob, content: &[u8]) {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::disk::{Access, Disk, DiskFile, RealDisk};
+use allhands_os::disk::{Access, Disk, DiskFile, RealDisk};
 
 /// One step. Files have numbers, which they keep when they are renamed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,9 +118,9 @@ impl Disk for SpyDisk {
         Ok(())
     }
 
-    fn link(&self, file: BorrowedFd<'_>, to: &Path) -> io::Result<()> {
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.ask(Step::Create { file: self.number(to), path: to.to_owned() })?;
-        RealDisk.link(file, to)
+        RealDisk.link(from, to)
     }
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {

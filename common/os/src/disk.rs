@@ -1,4 +1,4 @@
-//! The disk operations of the chunk store, as traits, so that tests can inject failures.
+//! The disk operations of stores and small durable files, as traits, so that tests can inject failures.
 //!
 //! [`RealDisk`] is the file system. Positions are explicit: a file has no cursor that two threads could
 //! share. All calls block.
@@ -7,11 +7,11 @@ use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{AtFlags, CWD, FallocateFlags};
@@ -56,7 +56,7 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
 
 /// A file system.
 pub trait Disk: Debug + Send + Sync {
-    /// Makes a new, empty file.
+    /// Makes a new, empty file that only its owner may read.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens a file that is there.
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>>;
@@ -64,14 +64,35 @@ pub trait Disk: Debug + Send + Sync {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Renames a file, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Makes a hard link to an open file, which must be on this disk and not unlinked.
-    fn link(&self, file: BorrowedFd<'_>, to: &Path) -> io::Result<()>;
+    /// Makes a hard link. `from` may be the [path of a descriptor](crate::proc::descriptor).
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Creates a directory that only its owner may enter, and any missing parents.
     fn make_directory(&self, path: &Path) -> io::Result<()>;
     /// The names in a directory.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Makes the names in a directory durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
+
+    /// Replaces a file durably and in one step: after a crash it has the old bytes or the new. The crash may leave
+    /// [`replacement`] behind.
+    fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let new = replacement(path);
+        _ = self.remove(&new);
+        let file = self.create(&new)?;
+        file.write_at(bytes, 0)?;
+        file.sync()?;
+        self.rename(&new, path)?;
+        match self.sync_directory(&path.with_file_name(".")) {
+            // Some network file systems, on which home directories may be, have no such operation.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            synced => synced,
+        }
+    }
+}
+
+/// Where [`Disk::replace`] writes the new bytes of `path`.
+pub fn replacement(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
 }
 
 /// The file system.
@@ -97,10 +118,8 @@ impl Disk for RealDisk {
         fs::rename(from, to)
     }
 
-    fn link(&self, file: BorrowedFd<'_>, to: &Path) -> io::Result<()> {
-        // Without privileges, `linkat` needs a path and not a descriptor.
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        Ok(rustix::fs::linkat(CWD, path, CWD, to, AtFlags::SYMLINK_FOLLOW)?)
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        Ok(rustix::fs::linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)?)
     }
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {
@@ -189,12 +208,12 @@ fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Resul
 }
 
 /// Whether the disk is full, or the user's disk quota is exceeded.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether the error is a shortage of descriptors or memory, or an interruption, and so no fault of the disk.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
+pub fn is_shortage(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR))
 }
@@ -202,6 +221,18 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_is_replaced_privately_also_after_an_interrupted_try() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("plan.json");
+        fs::write(&path, "old and long").unwrap();
+        fs::write(replacement(&path), "half of another").unwrap();
+        RealDisk.replace(&path, b"new").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(RealDisk.list(folder.path()).unwrap(), ["plan.json"]);
+    }
 
     #[test]
     fn vectored_write_puts_the_second_buffer_right_after_the_first() {

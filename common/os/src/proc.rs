@@ -1,0 +1,123 @@
+//! What `/proc` says about processes and the kernel. An answer is missing if the process has ended, or may not be looked at.
+
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::path::PathBuf;
+
+use rustix::param::{clock_ticks_per_second, page_size};
+
+/// The executable of this process. The path stays right when a build replaces the file.
+pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
+
+/// The text of a file below `/proc`. Names of processes and paths in it need not be UTF-8.
+pub(crate) fn text(file: &str) -> Option<String> {
+    Some(String::from_utf8_lossy(&fs::read(format!("/proc/{file}")).ok()?).into_owned())
+}
+
+/// The ids that a directory below `/proc` lists.
+pub(crate) fn ids(directory: &str) -> Option<Vec<i32>> {
+    let entries = fs::read_dir(format!("/proc/{directory}")).ok()?.flatten();
+    Some(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// The ids of all processes.
+pub fn processes() -> Option<Vec<i32>> {
+    ids("")
+}
+
+/// The id of the process or thread that was started last.
+pub fn newest_id() -> Option<i32> {
+    text("loadavg")?.split_whitespace().last()?.parse().ok()
+}
+
+/// The kernel's random id of this boot, or nothing.
+pub fn boot_id() -> String {
+    text("sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+/// The lowest port that the kernel gives to sockets which ask for any.
+pub fn first_ephemeral_port() -> Option<u16> {
+    text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()
+}
+
+/// A path of an open file, which is a link to its name.
+pub fn descriptor(file: BorrowedFd<'_>) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// The variables with which a process was started, each ended by a zero byte.
+pub fn variables(process: i32) -> Vec<u8> {
+    fs::read(format!("/proc/{process}/environ")).unwrap_or_default()
+}
+
+/// The file `status` of a process. It can be read again and again, and never describes a later process of that id.
+pub fn status(process: i32) -> Option<File> {
+    File::open(format!("/proc/{process}/status")).ok()
+}
+
+/// Makes the kernel kill this process sooner for lack of memory: as if it used so many more thousandths of the machine's.
+pub fn raise_oom_score(by: i32) {
+    let own = text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
+    _ = fs::write("/proc/self/oom_score_adj", (own.unwrap_or(0) + by).min(1000).to_string());
+}
+
+/// The fields of a `stat` file from the one that proc(5) gives this number.
+fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
+    // The process's name is the second, and may contain anything.
+    Some(stat.rsplit_once(") ")?.1.split(' ').skip(number - 3))
+}
+
+/// The addresses from the start of this executable's data to the start of the heap.
+pub(crate) fn own_statics() -> Option<Range<u64>> {
+    let stat = text("self/stat")?;
+    let mut fields = fields_from(&stat, 45)?;
+    Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
+}
+
+/// Some fields of `/proc/PID/stat`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Stat {
+    pub parent: i32,
+    pub group: i32,
+    /// With that of the children which it has waited for.
+    pub cpu_us: u64,
+}
+
+impl Stat {
+    pub fn of(process: i32) -> Option<Self> {
+        Self::parse(&text(&format!("{process}/stat"))?)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut fields = fields_from(text, 4)?;
+        let (parent, group) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let ticks: u64 = fields.skip(8).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
+        Some(Self { parent, group, cpu_us: ticks * 1_000_000 / clock_ticks_per_second() })
+    }
+}
+
+/// The resident memory that is neither a file's nor shared memory.
+pub fn private_bytes(process: i32) -> Option<u64> {
+    let text = text(&format!("{process}/statm"))?;
+    let mut pages = text.split(' ').skip(1).map(|field| field.parse::<u64>().ok());
+    Some(pages.next()??.saturating_sub(pages.next()??) * page_size() as u64)
+}
+
+/// Like [`private_bytes`], with pages divided among the forks that share them. The kernel walks all pages for it.
+pub fn share_bytes(process: i32) -> Option<u64> {
+    let text = text(&format!("{process}/smaps_rollup"))?;
+    Some(crate::machine::field(&text, "Pss_Anon:")? << 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proc_stat_is_parsed_correctly_when_the_process_name_has_parentheses() {
+        let stat = Stat::parse("7 (a) b) S 5 6 6 0 -1 0 1 2 3 4 100 50 30 20 20 0 1").unwrap();
+        let cpu_us = 200 * 1_000_000 / clock_ticks_per_second();
+        assert_eq!(stat, Stat { parent: 5, group: 6, cpu_us });
+    }
+}
