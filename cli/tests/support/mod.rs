@@ -9,13 +9,11 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+pub(crate) use allhands_test_support::{BOUND, eventually};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::Value;
 use tempfile::TempDir;
-
-/// Far more than anything here takes on an idle machine.
-pub(crate) const BOUND: Duration = Duration::from_secs(60);
 
 /// The command, without the environment of whoever runs the tests.
 pub(crate) fn allhands<T: AsRef<OsStr>>(arguments: impl IntoIterator<Item = T>) -> Command {
@@ -50,20 +48,6 @@ pub(crate) fn with_ssh(command: &mut Command, dir: &Path, script: &str) {
         output(Command::new("sh").args(["-c", write, "sh", script]).current_dir(&bin));
     }
     command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
-}
-
-/// Looks until `look` finds something.
-#[track_caller]
-#[expect(clippy::disallowed_methods, reason = "other processes cannot be waited for")]
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(start.elapsed() < BOUND, "not within {BOUND:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Kills a process, and waits for its end. Until then it holds its ports and locks, and cannot be started again.

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use allhands::prelude::*;
 use allhands::{
     Arg, Cause, Failure, Level, TaskId, TaskMessage, Until, as_completed, context, wait,
 };
+use allhands_test_support::eventually;
 
 use crate::tally::{counted, file, tally};
 use futures_util::StreamExt;
@@ -23,15 +24,6 @@ const THREADS_MAX: u64 = 64;
 
 fn one_slot() -> Cluster {
     Cluster::embedded().slots(1).start().unwrap()
-}
-
-#[expect(clippy::disallowed_methods, reason = "a test looks now and then")]
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let since = Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 /// Threads of this process.
@@ -71,7 +63,7 @@ fn thousands_of_async_tasks_wait_without_threads() {
     let gate = cluster.submit(opened::delayed(&open)).unwrap();
     let call = |n| cluster.submit(waits::delayed(&begun, gate.clone(), n)).unwrap();
     let all: Vec<_> = (0..TASKS).map(call).collect();
-    until("all begin, one after the other", || counted(&begun) == TASKS);
+    eventually("all begin, one after the other", || counted(&begun) == TASKS);
     std::fs::write(&open, "").unwrap();
     let mut processes = Vec::new();
     for (n, execution) in (0..TASKS).zip(&all) {
@@ -196,7 +188,7 @@ fn cancelled_task_is_notified_and_others_continue() {
     let all: Vec<_> = (0..10).map(|_| call()).collect();
     let gates = vec![gate.clone(); 100];
     let stubborn = cluster.submit(stubborn::delayed(gates, &begun)).unwrap();
-    until("all begin", || counted(&begun) == 11);
+    eventually("all begin", || counted(&begun) == 11);
     for execution in all[..5].iter() {
         assert!(execution.cancel());
     }
@@ -205,7 +197,7 @@ fn cancelled_task_is_notified_and_others_continue() {
         assert!(matches!(error.cause(), Some(Cause::Cancelled { .. })), "{error}");
     }
     assert!(matches!(stubborn.result().unwrap_err().cause(), Some(Cause::Cancelled { .. })));
-    until("five are told", || counted(&told) == 5);
+    eventually("five are told", || counted(&told) == 5);
     std::fs::write(&open, "").unwrap();
     let mut processes: Vec<u32> = all[5..].iter().map(|left| left.ok().unwrap()).collect();
     processes.dedup();
@@ -235,7 +227,7 @@ fn time_awaiting_other_tasks_does_not_count_toward_timeout() {
         let open = folder.path().join("open");
         let gate = cluster.submit(opened::delayed(&open)).unwrap();
         let timed = cluster.submit(timed::delayed(gate, &begun, ends)).unwrap();
-        until("it begins", || counted(&begun) == 1 || timed.done());
+        eventually("it begins", || counted(&begun) == 1 || timed.done());
         // This one has the slot once the other waits.
         assert_eq!(cluster.submit(add::delayed(1, 2)).unwrap().result().unwrap(), 3);
         std::thread::sleep(Duration::from_millis(500));
@@ -471,7 +463,7 @@ fn async_task_that_kills_its_process_does_not_make_other_tasks_fail() {
     let gate = cluster.submit(opened::delayed(&open)).unwrap();
     let call = |n| cluster.submit(dies::delayed(gate.clone(), &begun, n)).unwrap();
     let all: Vec<_> = (0..20).map(call).collect();
-    until("all begin", || counted(&begun) >= 20);
+    eventually("all begin", || counted(&begun) >= 20);
     std::fs::write(&open, "").unwrap();
     for (n, execution) in (0..).zip(all) {
         match execution.ok() {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use allhands::Failure;
 use allhands::prelude::*;
+use allhands_test_support::within_bound;
 
 /// Set in the process that a test starts: what it is to do.
 const ROLE: &str = "ALLHANDS_TEST_ROLE";
@@ -105,11 +106,8 @@ fn temporary_files_of_a_dead_program_are_removed() {
 }
 
 fn wait_until_empty(folder: &Path) {
-    let begun = Instant::now();
-    while !entries(folder).is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", entries(folder));
-        pause();
-    }
+    within_bound(|| entries(folder).is_empty());
+    assert!(entries(folder).is_empty(), "{:?}", entries(folder));
 }
 
 #[allhands::test]

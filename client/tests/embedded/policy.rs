@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use allhands::prelude::*;
 use allhands::{Cause, Failure, TaskError, TaskErrorKind, context};
+use allhands_test_support::eventually;
 
 use crate::tally::{counted, file, tally};
 use serde::{Deserialize, Serialize};
@@ -221,26 +222,17 @@ fn holds(begun: &Path, open: &Path) -> u64 {
     1
 }
 
-#[expect(clippy::disallowed_methods, reason = "a test looks now and then")]
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let since = std::time::Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < Duration::from_secs(60), "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[allhands::test]
 fn cancelling_a_task_cancels_its_children_unless_they_are_detached() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (folder, begun) = file();
     let open = folder.path().join("open");
     let caller = cluster.submit(calls_two::delayed(&begun, &open)).unwrap();
-    until("both begin", || counted(&begun) == 2);
+    eventually("both begin", || counted(&begun) == 2);
     assert!(caller.cancel());
-    until("one is told", || counted(&begun.with_extension("told")) == 1);
+    eventually("one is told", || counted(&begun.with_extension("told")) == 1);
     std::fs::write(&open, "").unwrap();
-    until("the other ends in its own way", || counted(&begun.with_extension("ended")) == 1);
+    eventually("the other ends in its own way", || counted(&begun.with_extension("ended")) == 1);
 }
 
 #[allhands::task]

@@ -7,6 +7,7 @@ use allhands::prelude::*;
 use allhands::{
     Failure, TaskError, TaskErrorKind, Until, as_completed, select, wait, wait_timeout,
 };
+use allhands_test_support::eventually;
 
 use crate::tally::{counted, file, tally};
 
@@ -18,15 +19,6 @@ const SHORT: Duration = Duration::from_millis(10);
 
 fn one_slot() -> Cluster {
     Cluster::embedded().slots(1).start().unwrap()
-}
-
-#[expect(clippy::disallowed_methods, reason = "a test looks now and then")]
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let since = std::time::Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[allhands::task]
@@ -146,7 +138,7 @@ fn task_resumes_when_its_wait_times_out_even_if_all_cores_are_busy() {
         })
         .collect();
     // Whoever has not begun before has to wait for the slot.
-    until("all wait", || counted(&waiting) == TASKS);
+    eventually("all wait", || counted(&waiting) == TASKS);
     let holder = cluster.submit(holds::delayed(&begun, &open)).unwrap();
     for execution in all {
         // The only slot is taken, and stays so until these have ended.
@@ -263,7 +255,7 @@ fn task_learns_that_its_children_finished_without_blocking_on_them() {
     let left = folder.path().join("left");
     let hears = cluster.submit(hears::delayed(&heard, &left)).unwrap();
     assert_eq!(hears.result_timeout(PATIENCE).unwrap().unwrap(), 0);
-    until("it is told at its end of what goes on", || counted(&left) == 1);
+    eventually("it is told at its end of what goes on", || counted(&left) == 1);
     cluster.cancel("enough");
 }
 

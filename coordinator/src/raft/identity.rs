@@ -4,7 +4,7 @@
 //! Starting with another node's directory would vote twice, so it is refused.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use allhands_common::id::ClusterId;

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use allhands::delayed;
+use allhands_test_support::eventually_async;
 
-use crate::support::{Calls, calls, until, with_pool};
+use crate::support::{Calls, calls, with_pool};
 
 const VICTIM: &str = "ALLHANDS_TEST_VICTIM";
 
@@ -60,12 +61,14 @@ fn is_taken_along(name: &str, call: impl FnOnce(String) -> Calls) {
         let executor = rig.executor(1).await;
         let path = directory.path().to_str().unwrap().to_owned();
         rig.load(executor, 1, &call(path));
-        until("the task has started", || settled(directory.path()).len() == 2).await;
+        eventually_async("the task has started", async || settled(directory.path()).len() == 2)
+            .await;
         let processes = settled(directory.path());
         assert!(processes.iter().all(|process| lives(process)));
         rig.pool.kill(executor);
         rig.death().await;
-        until("all are gone", || !processes.iter().any(|process| lives(process))).await;
+        eventually_async("all are gone", async || !processes.iter().any(|process| lives(process)))
+            .await;
     });
 }
 
@@ -93,12 +96,14 @@ fn kill_9_of_the_worker_leaves_no_process() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        until("the tasks have started", || settled(directory.path()).len() == 6).await;
+        eventually_async("the tasks have started", async || settled(directory.path()).len() == 6)
+            .await;
         let processes = settled(directory.path());
         assert!(processes.iter().all(|process| lives(process)));
         victim.kill().unwrap();
         victim.wait().unwrap();
-        until("all are gone", || !processes.iter().any(|process| lives(process))).await;
+        eventually_async("all are gone", async || !processes.iter().any(|process| lives(process)))
+            .await;
         // Its output is closed by then, too.
         BufReader::new(victim.stdout.take().unwrap()).lines().for_each(drop);
     });

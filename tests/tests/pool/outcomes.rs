@@ -10,6 +10,7 @@ use allhands_common::failure::Cause;
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, FAILED};
+use allhands_test_support::eventually_async;
 
 use crate::support::{
     Death, attempt, calls, calls_with, cause, note, number, until, waits_for, with_pool,
@@ -202,7 +203,7 @@ fn cancelling_a_finished_task_is_harmless() {
         rig.load(executor, 1, &calls([delayed(cancels_late)(gate.clone())]));
         rig.finish(1).await;
         std::fs::write(&gate, "").unwrap();
-        until("the job is cancelled", || !gate.exists()).await;
+        eventually_async("the job is cancelled", async || !gate.exists()).await;
         // The first comes behind the cancel; the second needs an executor that has outlived it.
         for number in 2..4 {
             rig.load(executor, number, &calls((0..3).map(delayed(square))));

@@ -269,17 +269,6 @@ pub(crate) fn waits_for(path: Option<PathBuf>) -> bool {
     true
 }
 
-/// Waits until `done`, looking every few milliseconds.
-pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    for _ in 0..PATIENCE.as_millis() / 5 {
-        if done() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    panic!("waited in vain until {what}");
-}
-
 /// The number that a task has returned.
 pub(crate) fn number(bytes: &[u8]) -> u64 {
     let call = allhands::delayed(|| 0u64)();

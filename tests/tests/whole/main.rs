@@ -3,5 +3,6 @@
 
 mod chaos;
 mod fuzz;
+mod layers;
 mod modules;
 mod promises;

@@ -14,6 +14,7 @@ use allhands_common::net::endpoint::Expected;
 use allhands_common::net::handshake::{OpenError, Refusal, open_link};
 use allhands_common::net::link::Link;
 use allhands_common::wire::data::{Answer, Ask, Holder, Node};
+use allhands_test_support::eventually_async;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Options, Report, Transfer};
 
@@ -152,7 +153,8 @@ fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
     let fetching = runtime.spawn(async move { transfer.fetch(fetch).await });
     runtime.block_on(async {
         // The sixth read hangs, so the victim owes something when it dies.
-        until(|| dying.reads.load(Ordering::SeqCst) >= 6).await;
+        eventually_async("six chunks are read", async || dying.reads.load(Ordering::SeqCst) >= 6)
+            .await;
         to.transfer.holders(blob.blob, vec![(from.holder.clone(), true)]).await;
     });
     victim_runtime.shutdown_background();
@@ -220,10 +222,12 @@ async fn reconnected_peer_gets_no_answers_to_its_earlier_requests() {
     let ask = |request, chunk| Ask::Chunk { request, blob, chunk, failed: Vec::new() };
     let (mut earlier, _unheard) = asking(&connection).await;
     say(&mut earlier, ask(1, 0)).await;
-    until(|| slow.reads.load(Ordering::SeqCst) == 1).await;
+    eventually_async("the first read begins", async || slow.reads.load(Ordering::SeqCst) == 1)
+        .await;
     let (mut asks, mut answers) = asking(&connection).await;
     say(&mut asks, ask(1, 1)).await;
-    until(|| slow.reads.load(Ordering::SeqCst) == 2).await;
+    eventually_async("the second read begins", async || slow.reads.load(Ordering::SeqCst) == 2)
+        .await;
     slow.release();
     for number in [1, 2] {
         let answer = tokio::time::timeout(DEADLINE, answers.hear()).await.unwrap().unwrap();
@@ -307,7 +311,10 @@ async fn fetch_waits_for_a_client_that_connects_late() {
         let address = to.holder.addresses[0];
         let connection = client.endpoint.connect(address, expected, DEADLINE).await.unwrap();
         client.transfer.adopt(connection).await;
-        until(|| sink.writes.load(Ordering::SeqCst) >= stop_at).await;
+        eventually_async("enough is written", async || {
+            sink.writes.load(Ordering::SeqCst) >= stop_at
+        })
+        .await;
         if stop_at < 40 {
             client.endpoint.close("it comes again").await;
             source.release();
@@ -341,11 +348,11 @@ async fn dropping_a_fetch_cancels_it() {
     let (from, to) = (cluster.worker("source", &slow), cluster.worker("sink", &sink));
     let blob = slow.put(&content(40 * MIB));
     let fetching = to.spawn_fetch(blob, &[&from]);
-    until(|| sink.writes.load(Ordering::SeqCst) >= 1).await;
+    eventually_async("a chunk is written", async || sink.writes.load(Ordering::SeqCst) >= 1).await;
     fetching.abort();
     assert!(fetching.await.unwrap_err().is_cancelled());
     // Then the node knows it, and what it asks for afterwards comes after its word to the source.
-    until(|| sink.disk.usage().pinned_bytes == 0).await;
+    eventually_async("nothing is pinned", async || sink.disk.usage().pinned_bytes == 0).await;
     // Another blob goes through, and of the first no more than was asked for before.
     let other = slow.put(&Default::default());
     to.fetch(other, &[&from]).await.unwrap();

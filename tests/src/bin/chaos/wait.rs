@@ -1,22 +1,14 @@
 //! Waiting for other processes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// The timeout of every wait: far longer than anything takes on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+use allhands_test_support::{BOUND, within_bound};
 
-/// Polls `look` until it returns a value. Fails after `PATIENCE`.
+/// Polls `look` until it returns a value or an error. A run that waits in vain fails, and says how to repeat it.
 pub(crate) fn eventually<T>(
     mut look: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = look()? {
-            return Ok(found);
-        }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}");
-        sleep(Duration::from_millis(100));
-    }
+    within_bound(|| look().transpose()).unwrap_or_else(|| anyhow::bail!("not within {BOUND:?}"))
 }
 
 #[expect(

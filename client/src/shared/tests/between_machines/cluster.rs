@@ -27,6 +27,7 @@ use allhands_server::Durability;
 use allhands_session::holdings::Holdings;
 use allhands_session::thread::{Absence, JobSpec, Source, random_id, start};
 use allhands_store::blobs::Store;
+use allhands_test_support::eventually_async;
 use allhands_worker::blobs;
 use allhands_worker::fetch::{self, Bulk, FetchError, Fetcher};
 use allhands_worker::pool::{Launch, Stored, output};
@@ -132,7 +133,8 @@ impl TestCluster {
         let coordinators = running.collect::<Option<Vec<_>>>()?;
         // A late founder copies the log before it votes. Until then the cluster cannot lose its leader.
         for (coordinator, _) in &coordinators {
-            eventually(async || Some(coordinator.admitted().await)).unwrap();
+            asking("a coordinator is admitted", async || Some(coordinator.admitted().await))
+                .unwrap();
         }
         let places = members.into_iter().map(|(_, place)| place).collect();
         Some(Self { authority, dir, places, coordinators })
@@ -141,8 +143,9 @@ impl TestCluster {
     /// The process of the leader is gone: no word of farewell.
     pub(super) fn kill_leader(&mut self) {
         let leads = |running: &Coordinator| running.leadership().borrow().am_leader;
-        let leader =
-            eventually(async || self.coordinators.iter().position(|(running, _)| leads(running)));
+        let leader = asking("a leader", async || {
+            self.coordinators.iter().position(|(running, _)| leads(running))
+        });
         let (coordinator, runtime) = self.coordinators.remove(leader);
         runtime.shutdown_background();
         drop(coordinator);
@@ -150,7 +153,7 @@ impl TestCluster {
 
     /// Waits until the leader knows that so many workers want the blob.
     pub(super) fn until_wanted(&self, blob: BlobId, by: u32) {
-        eventually(async || {
+        asking("the leader's answer", async || {
             let view = self.blobs().await?.blobs.into_iter().find(|view| view.blob == blob)?;
             (view.wanted_by == by).then_some(())
         });
@@ -158,7 +161,7 @@ impl TestCluster {
 
     /// Waits until the leader knows of so many workers that have all of the blob.
     pub(super) fn until_held(&self, blob: BlobId, by: usize) {
-        eventually(async || {
+        asking("the leader's answer", async || {
             let view = self.blobs().await?.blobs.into_iter().find(|view| view.blob == blob)?;
             (view.workers.iter().filter(|(_, whole)| *whole).count() == by).then_some(())
         });
@@ -166,7 +169,7 @@ impl TestCluster {
 
     /// Waits until so many workers take tasks.
     pub(super) fn until_workers(&self, many: usize) {
-        eventually(async || {
+        asking("the leader's answer", async || {
             let Answer::Status(status) = self.ask(Question::Status).await? else { return None };
             (status.workers.len() == many).then_some(())
         });
@@ -272,17 +275,12 @@ impl TestCluster {
 }
 
 /// What `look` finds, sooner or later.
-pub(super) fn eventually<T>(look: impl AsyncFn() -> Option<T>) -> T {
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let found = async {
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    runtime.block_on(async { tokio::time::timeout(DEADLINE, found).await.unwrap() })
+fn asking<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(eventually_async(what, look))
 }
 
 fn config(

@@ -12,6 +12,7 @@ use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::wire::client::Keep;
 use allhands_session::remote::{Maker, RemoteArray};
 use allhands_store::blobs::{BlobInfo, PutError};
+use allhands_test_support::eventually;
 
 use super::*;
 use crate::Shared;
@@ -36,7 +37,7 @@ fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
 
 fn until_whole(worker: &TestWorker, blob: BlobRef) {
     let whole = |id| worker.store.hold(id).is_some_and(|blob| blob.is_complete());
-    eventually(async || whole(&blob.id).then_some(()));
+    eventually("the blob is whole", || whole(&blob.id));
 }
 
 #[test]
@@ -85,7 +86,7 @@ fn worker_with_a_full_store_evicts_an_array_only_after_its_last_handle_is_droppe
     let (array, other) = (handle(&client, blob, 1), handle(&client, blob, 1));
     let is_kept = |kept: bool| {
         let pinned = |info: &BlobInfo| info.id == blob.id && !info.owners.is_empty();
-        eventually(async || (worker.store.list().iter().any(pinned) == kept).then_some(()));
+        eventually("the pin is as wanted", || worker.store.list().iter().any(pinned) == kept);
     };
     is_kept(true);
     drop(array);
@@ -130,9 +131,9 @@ fn stored_array_gets_the_requested_replica_count() {
     let pinned = |worker: &TestWorker| {
         worker.store.list().iter().any(|info| info.id == id && !info.owners.is_empty())
     };
-    eventually(async || workers.iter().all(pinned).then_some(()));
+    eventually("all workers pin it", || workers.iter().all(pinned));
     drop(array);
-    eventually(async || (!workers.iter().any(pinned)).then_some(()));
+    eventually("no worker pins it", || !workers.iter().any(pinned));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use allhands_common::net::access::Role;
 use allhands_common::net::authority::Authority;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_store::blobs::{OpenStoreError, Store};
+use allhands_test_support::eventually_async;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Options, Report, Transfer};
 use bytes::Bytes;
@@ -51,7 +52,7 @@ async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
         assert!(*store.bytes(put.blob) == *content);
         assert!(node.reports.try_recv().is_err(), "nothing wrong has come");
     }
-    until(|| damaged.chunks(put.blob).len() == 16).await;
+    eventually_async("all chunks are there", async || damaged.chunks(put.blob).len() == 16).await;
     assert!(*damaged.bytes(put.blob) == *content, "healed");
 }
 
@@ -67,14 +68,15 @@ async fn chunk_damaged_on_disk_during_a_download_is_downloaded_again() {
     let content = content(12 * MIB);
     let put = slow.put(&content);
     let fetching = middle.spawn_fetch(put, &[&source]);
-    until(|| half.chunks(put.blob).len() >= 4).await;
+    eventually_async("four chunks are there", async || half.chunks(put.blob).len() >= 4).await;
     let chunk = half.chunks(put.blob)[0];
     half.flip(put.blob, u64::from(chunk) * MIB as u64);
     let bytes = u64::from(chunk) * MIB as u64..u64::from(chunk + 1) * MIB as u64;
     let fetch = Fetch { bytes: Some(bytes), ..put.fetch(&[&middle]) };
     let asking = end.transfer.clone();
     let asked = tokio::spawn(async move { asking.fetch(fetch).await });
-    until(|| !half.chunks(put.blob).contains(&chunk)).await;
+    eventually_async("the chunk is dropped", async || !half.chunks(put.blob).contains(&chunk))
+        .await;
     slow.release();
     fetching.await.unwrap().unwrap();
     asked.await.unwrap().unwrap();
@@ -243,7 +245,8 @@ async fn killed_download_resumes_without_fetching_its_stored_chunks_again() {
     let mut beside = start(&path);
     assert_eq!(beside.says(), "in use", "a second process cannot have the directory");
     // The eleventh is asked for when the tenth is in the store.
-    until(|| source.reads.load(Ordering::SeqCst) > 10).await;
+    eventually_async("ten chunks are read", async || source.reads.load(Ordering::SeqCst) > 10)
+        .await;
     first.child.kill().unwrap();
     first.child.wait().unwrap();
     let read_before = source.reads.load(Ordering::SeqCst);

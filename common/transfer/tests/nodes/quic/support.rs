@@ -45,16 +45,6 @@ pub(crate) fn patient() -> Config {
     Config { silence: DEADLINE, grace: DEADLINE, redials_max: 1_000, ..Config::default() }
 }
 
-/// Waits for something that another task is about to do.
-pub(crate) async fn until(mut done: impl FnMut() -> bool) {
-    let waiting = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(DEADLINE, waiting).await.expect("it never happens");
-}
-
 /// How a store misbehaves.
 #[derive(Debug, Default)]
 pub(crate) struct Fault {
