@@ -28,7 +28,7 @@ from allhands._native import delayed
 from allhands._parallel import Parallel
 from allhands._plugin import joblib as joblib
 from allhands._policy import Retries
-from allhands._session import init, put, shutdown, wait_all
+from allhands._submit._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Task, task
 from allhands._task_context import Context, cancel_group, context
 

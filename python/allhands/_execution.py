@@ -6,8 +6,9 @@ from concurrent import futures
 from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from allhands import _coroutines, _native
-from allhands._calls import Outcome, Sent
+from allhands import _native
+from allhands._submit import _coroutines
+from allhands._submit._calls import Outcome, Sent
 
 T = TypeVar("T", covariant=True)
 

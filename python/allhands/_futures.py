@@ -11,14 +11,16 @@ from concurrent import futures
 from itertools import chain
 from typing import Any, ParamSpec, TypeVar, Unpack
 
-from allhands import _nesting, _policy, _session
-from allhands._calls import Call, Caller, name_of
-from allhands._chunking import chunked
-from allhands._ending import PIPES, Dismissal
+from allhands import _policy
 from allhands._errors import ClusterError, InitializerError
-from allhands._globals import Lifetime
-from allhands._mapping import Mapping
-from allhands._pool import Pool, cap, executor_pools
+from allhands._serialize._globals import Lifetime
+from allhands._submit import _session
+from allhands._submit._calls import Call, Caller, name_of
+from allhands._submit._chunking import chunked
+from allhands._submit._mapping import Mapping
+from allhands._submit._pool import Pool, cap, executor_pools
+from allhands._worker import _nesting
+from allhands._worker._ending import PIPES, Dismissal
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -7,13 +7,14 @@ from typing import Any
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBackend
 
-from allhands import _policy, _session
-from allhands._arrays import Folder
-from allhands._calls import Caller, name_of
-from allhands._chunking import run_all
+from allhands import _policy
 from allhands._errors import TaskTimeoutError
-from allhands._globals import Lifetime
-from allhands._pool import Future, Pool, cap
+from allhands._serialize._arrays import Folder
+from allhands._serialize._globals import Lifetime
+from allhands._submit import _session
+from allhands._submit._calls import Caller, name_of
+from allhands._submit._chunking import run_all
+from allhands._submit._pool import Future, Pool, cap
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]

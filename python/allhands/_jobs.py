@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, NamedTuple, ParamSpec, Self, TypeVar
 
-from allhands import _native, _session
+from allhands import _native
 from allhands._execution import Execution
+from allhands._submit import _session
 from allhands._task import Task
 from allhands._units import seconds
 

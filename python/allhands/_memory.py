@@ -10,10 +10,12 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, overload
 
-from allhands import _cache, _coroutines, _folders, _native, _session
-from allhands._entry import Entry
+from allhands import _folders, _native
+from allhands._caching import _cache
+from allhands._caching._entry import Entry
+from allhands._caching._pending import Pending, PendingPair
 from allhands._errors import ClusterError
-from allhands._pending import Pending, PendingPair
+from allhands._submit import _coroutines, _session
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, names_of
 

@@ -15,19 +15,21 @@ from datetime import timedelta
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
-from allhands import _coroutines, _native, _nesting, _policy, _reduce, _session
-from allhands._arrays import Folder
-from allhands._cache import is_usable
-from allhands._calls import Call, Caller, name_of, named, read_piece
-from allhands._chunking import chunked
-from allhands._context import own_variables
+from allhands import _native, _policy
+from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
-from allhands._globals import Lifetime
-from allhands._rows import Rows
+from allhands._serialize._arrays import Folder
+from allhands._serialize._globals import Lifetime
+from allhands._submit import _coroutines, _reduce, _session
+from allhands._submit._calls import Call, Caller, name_of, named, read_piece
+from allhands._submit._chunking import chunked
+from allhands._submit._context import own_variables
+from allhands._submit._rows import Rows
 from allhands._units import seconds, size_in_bytes
+from allhands._worker import _nesting
 
 if TYPE_CHECKING:
-    from allhands._resume import Digests
+    from allhands._caching._resume import Digests
 
 #: The values of neighbouring calls, or the exception of one, with the index of the first.
 Piece = tuple[int, list[Any] | BaseException]
@@ -325,7 +327,7 @@ class Parallel:
     def _digests(self, caller: Caller) -> "Digests | None":
         if not (self._is_named() and is_usable()):
             return None
-        from allhands._resume import Digests
+        from allhands._caching._resume import Digests
 
         env = caller.look_around().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}

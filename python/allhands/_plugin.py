@@ -13,8 +13,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from allhands import _sources
 from allhands._policy import Policy
+from allhands._shipping import _sources
 
 
 def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any]:

@@ -17,27 +17,19 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any, TypeAlias
 
-from allhands import (
-    _coroutines,
-    _ending,
-    _environment,
-    _exceptions,
-    _native,
-    _nesting,
-    _output,
-    _script,
-    _session,
-    _settings,
-    _template,
-)
-from allhands._arrays import Arrays, Attached, plain_layout
-from allhands._calls import SECONDS, name_of, unpack_call
-from allhands._context import Adopter
+from allhands import _native
 from allhands._errors import ClusterError, InitializerError
-from allhands._globals import Lifetime, Sender
-from allhands._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
-from allhands._prelude import Loaded
+from allhands._serialize import _script
+from allhands._serialize._arrays import Arrays, Attached, plain_layout
+from allhands._serialize._globals import Lifetime, Sender
+from allhands._serialize._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
+from allhands._shipping import _environment, _settings
+from allhands._submit import _coroutines, _session
+from allhands._submit._calls import SECONDS, name_of, unpack_call
+from allhands._submit._context import Adopter
 from allhands._text import error_text
+from allhands._worker import _ending, _exceptions, _nesting, _output, _template
+from allhands._worker._prelude import Loaded
 from allhands._wrapper import as_scheduled
 
 #: The types of which the extension encodes small values.

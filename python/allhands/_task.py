@@ -9,15 +9,17 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
-from allhands import _coroutines, _native, _nesting, _policy, _session
-from allhands._cache import Caching
-from allhands._calls import Caller, Packed, Sent, name_of, named
-from allhands._entry import Entry
+from allhands import _native, _policy
+from allhands._caching._cache import Caching
+from allhands._caching._entry import Entry
 from allhands._errors import ClusterError
 from allhands._execution import Execution
-from allhands._pickling import pack
-from allhands._sources import AUTORELOAD
+from allhands._serialize._pickling import pack
+from allhands._shipping._sources import AUTORELOAD
+from allhands._submit import _coroutines, _session
+from allhands._submit._calls import Caller, Packed, Sent, name_of, named
 from allhands._units import seconds
+from allhands._worker import _nesting
 from allhands._wrapper import Wrapper, invoke, names_of, parameters
 
 P = ParamSpec("P")

@@ -4,7 +4,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
-from allhands import _native, _pool, _session
+from allhands import _native
+from allhands._submit import _pool, _session
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from allhands import _script
+from allhands._serialize import _script
 
 
 class Wrapper:

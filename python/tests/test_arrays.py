@@ -13,8 +13,8 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._arrays import PLAIN_BYTES_MIN, Arrays, Folder, _mapped_path
-from allhands._pickling import pack, unpack
+from allhands._serialize._arrays import PLAIN_BYTES_MIN, Arrays, Folder, _mapped_path
+from allhands._serialize._pickling import pack, unpack
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

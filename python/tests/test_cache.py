@@ -16,7 +16,7 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._entry import Entry
+from allhands._caching._entry import Entry
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

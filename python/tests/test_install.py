@@ -72,7 +72,7 @@ def test_python_next_to_the_worker_binary_is_found_when_tasks_run_as_another_use
     # The user of tasks cannot enter pytest's folders, nor perhaps that of the real Python.
     with tempfile.TemporaryDirectory() as folder, DevCluster(tmp_path, 1) as dev:
         os.chmod(folder, 0o711)
-        python = Path(folder, f"python{allhands._launcher.PYTHON}")
+        python = Path(folder, f"python{allhands._shipping._launcher.PYTHON}")
         script(python, 'echo "$0 runs as $(id -u)" >&2; exit 78')
         for name in "worker-1", "worker-2":
             dev.kill(name)

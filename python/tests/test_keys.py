@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from allhands._hashing import Key
+from allhands._caching._hashing import Key
 
 
 def key(value):

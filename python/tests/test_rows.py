@@ -13,8 +13,8 @@ from support import until
 
 import allhands
 from allhands import delayed
-from allhands._arrays import Arrays
-from allhands._rows import TURN_SECONDS
+from allhands._serialize._arrays import Arrays
+from allhands._submit._rows import TURN_SECONDS
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

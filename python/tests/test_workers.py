@@ -96,7 +96,7 @@ def test_call_fails_if_a_required_package_cannot_be_installed(remote, uv):
 def test_call_fails_if_the_worker_has_another_python_or_allhands_version(remote, name, what):
     printed = remote(f"""
         import allhands
-        allhands._launcher.{name} = "3.1"{TRY}""")
+        allhands._shipping._launcher.{name} = "3.1"{TRY}""")
     assert f"the program has {what} 3.1, and {sys.executable} on this worker has {what}" in printed
     assert "init()" not in printed
 

@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
 from allhands import _native
-from allhands._pickling import dumps
+from allhands._serialize._pickling import dumps
 
 #: Text, category, file and line.
 Warned: TypeAlias = tuple[str, type[Warning], str, int]

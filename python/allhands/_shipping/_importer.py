@@ -12,8 +12,8 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from allhands._environment import moved
-from allhands._sources import Files, loaded_text
+from allhands._shipping._environment import moved
+from allhands._shipping._sources import Files, loaded_text
 
 
 class Importer:

@@ -23,10 +23,10 @@ import cloudpickle
 from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS as ID_OF_CLASS
 from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID as CLASS_OF_ID
 
-from allhands import _script
-from allhands._arrays import INLINE_BYTES_MAX, Arrays, Attached
 from allhands._errors import ClusterError
 from allhands._native import Array, Execution
+from allhands._serialize import _script
+from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Attached
 from allhands._wrapper import Wrapper
 
 Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]

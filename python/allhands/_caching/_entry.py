@@ -11,12 +11,14 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import Any, Literal
 
-from allhands import _native, _nesting, _session
-from allhands._arrays import Arrays
-from allhands._cache import results_of
-from allhands._calls import SECONDS
+from allhands import _native
+from allhands._caching._cache import results_of
 from allhands._errors import ClusterError, TaskCancelledError, TaskError
-from allhands._pickling import Parcel, pack, unpack
+from allhands._serialize._arrays import Arrays
+from allhands._serialize._pickling import Parcel, pack, unpack
+from allhands._submit import _session
+from allhands._submit._calls import SECONDS
+from allhands._worker import _nesting
 
 #: How long a task keeps its slot while it waits for the cache. To free it takes another process.
 LINGER_SECONDS = 0.5

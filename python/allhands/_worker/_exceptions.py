@@ -13,10 +13,10 @@ from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
-from allhands import _script
 from allhands._errors import RemoteTraceback, TaskError
-from allhands._pickling import dumps
-from allhands._sources import withheld
+from allhands._serialize import _script
+from allhands._serialize._pickling import dumps
+from allhands._shipping._sources import withheld
 
 
 class Parts(NamedTuple):

@@ -17,10 +17,11 @@ from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from allhands import _launcher, _script
-from allhands._code import code_frame, code_text
-from allhands._hashing import Key, _is_importable, _Scope, _settings
-from allhands._sources import is_installed, loaded_text
+from allhands._caching._hashing import Key, _is_importable, _Scope, _settings
+from allhands._serialize import _script
+from allhands._shipping import _launcher
+from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._sources import is_installed, loaded_text
 
 #: Code with one of these names may import any module, or reads variables.
 _IMPORTERS = frozenset({"import_module", "__import__"})

@@ -24,16 +24,18 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
-from allhands import _native, _prelude, _script
-from allhands._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
-from allhands._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
-from allhands._context import REPEATED_BYTES_MAX
-from allhands._globals import ArgumentPickler
-from allhands._pickling import BY_NAME, DEFINITIONS, Parcel
+from allhands import _native
+from allhands._serialize import _script
+from allhands._serialize._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
+from allhands._serialize._globals import ArgumentPickler
+from allhands._serialize._pickling import BY_NAME, DEFINITIONS, Parcel
+from allhands._submit._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
+from allhands._submit._context import REPEATED_BYTES_MAX
 from allhands._text import arguments_text
+from allhands._worker import _prelude
 
 if TYPE_CHECKING:
-    from allhands._resume import Digests, Moment
+    from allhands._caching._resume import Digests, Moment
 
 #: Functions with a part of their own. The calls of further ones share a part.
 FUNCTIONS_MAX = 32

@@ -23,9 +23,9 @@ import cloudpickle
 import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
-from allhands import _script
-from allhands._code import code_frame, code_text
-from allhands._sources import is_installed
+from allhands._serialize import _script
+from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper
 
 #: Of a function or class: what it held after a cached call had changed that, and before.

@@ -16,13 +16,17 @@ from typing import Any, NamedTuple, TypeAlias, overload
 
 import cloudpickle
 
-from allhands import _exceptions, _native, _nesting, _script, _session, _settings
-from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
-from allhands._context import CODE, REPEATED_BYTES_MAX, Surroundings
+from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
-from allhands._globals import Lifetime, Sender
-from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
+from allhands._serialize import _script
+from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Folder
+from allhands._serialize._globals import Lifetime, Sender
+from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
+from allhands._shipping import _settings
+from allhands._submit import _session
+from allhands._submit._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._text import arguments_text
+from allhands._worker import _exceptions, _nesting
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 

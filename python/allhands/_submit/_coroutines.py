@@ -9,8 +9,9 @@ from contextlib import suppress
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from allhands import _native, _session
+from allhands import _native
 from allhands._errors import ClusterError
+from allhands._submit import _session
 
 if TYPE_CHECKING:
     import asyncio

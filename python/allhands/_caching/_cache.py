@@ -8,14 +8,16 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from allhands import _launcher, _native, _session
-from allhands._calls import name_of, named
-from allhands._code import code_frame, code_text
-from allhands._sources import is_edited
+from allhands import _native
+from allhands._shipping import _launcher
+from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._sources import is_edited
+from allhands._submit import _session
+from allhands._submit._calls import name_of, named
 from allhands._wrapper import parameters, source_of
 
 if TYPE_CHECKING:
-    from allhands._hashing import Key
+    from allhands._caching._hashing import Key
 
 #: The release whose results this one still reads. Another value would empty every cache.
 FORMAT = "0.1.0"
@@ -68,7 +70,7 @@ class Caching:
         return named(self.name, (namespace, *self._version) if is_usable() else None)
 
     def key(self, function: Callable[..., Any], args: Any, kwargs: Any) -> "Key":
-        from allhands._hashing import Key
+        from allhands._caching._hashing import Key
 
         is_described = self._described is not None and self._described == _code(function)
         counted = self.counted(function, args, kwargs)

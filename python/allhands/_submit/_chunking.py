@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from allhands import _coroutines, _native
-from allhands._calls import Call, checked, name_of, unwrapped
-from allhands._prelude import has_state
+from allhands import _native
+from allhands._submit import _coroutines
+from allhands._submit._calls import Call, checked, name_of, unwrapped
 from allhands._task_context import one_by_one
 from allhands._text import arguments_text
+from allhands._worker._prelude import has_state
 from allhands._wrapper import as_scheduled
 
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from allhands import _native
-from allhands._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
 from allhands._errors import LeaseExpiredError, ResultLostError, TaskTimeoutError
 from allhands._execution import Execution
+from allhands._submit._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
 
 #: The results that one task combines.
 TOGETHER = 16

@@ -20,10 +20,10 @@ from collections import deque
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from allhands import _script
-from allhands._arrays import Arrays
-from allhands._installer import Key, Version, as_arrived, install, refill
-from allhands._pickling import BY_NAME, DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
+from allhands._serialize import _script
+from allhands._serialize._arrays import Arrays
+from allhands._serialize._installer import Key, Version, as_arrived, install, refill
+from allhands._serialize._pickling import BY_NAME, DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
 
 #: Stands for the call among the keys.
 _CALL: Key = "", ""
@@ -312,7 +312,7 @@ class ArgumentPickler(Pickler):
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if kind.__module__.startswith("multiprocessing.") or type(kind).__module__ == "_ctypes":
-            from allhands import _multiprocessing
+            from allhands._serialize import _multiprocessing
 
             return _multiprocessing.reduce(value, self.arrays)
         return super().reducer_override(value)
@@ -354,7 +354,7 @@ class _CallPickler(ArgumentPickler):
         kind = type(value)
         if not isinstance(value, DEFINITIONS):
             if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
-                from allhands import _multiprocessing
+                from allhands._serialize import _multiprocessing
 
                 # A fork shares it.
                 if self._keys[0] != _CALL and (

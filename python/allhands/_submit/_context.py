@@ -17,17 +17,19 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
-from allhands import _folders, _launcher, _native, _output, _plugin
-from allhands._environment import (
+from allhands import _folders, _native, _plugin
+from allhands._serialize._pickling import Parcel
+from allhands._shipping import _launcher
+from allhands._shipping._environment import (
     FILES_ROOT,
     FILES_TREE,
     Environment,
     guard_searches,
     warn_of_own_python,
 )
-from allhands._importer import Importer
-from allhands._pickling import Parcel
-from allhands._sources import Sources
+from allhands._shipping._importer import Importer
+from allhands._shipping._sources import Sources
+from allhands._worker import _output
 
 #: What goes with every call is stored once if it is longer.
 REPEATED_BYTES_MAX = 2 << 10

@@ -16,10 +16,11 @@ from concurrent.futures._base import FINISHED
 from contextlib import AbstractContextManager
 from typing import Any
 
-from allhands import _native, _session
-from allhands._calls import Call, Caller, Outcome, Packed, Sent, named
+from allhands import _native
 from allhands._errors import InitializerError
-from allhands._mapping import Mapping
+from allhands._submit import _session
+from allhands._submit._calls import Call, Caller, Outcome, Packed, Sent, named
+from allhands._submit._mapping import Mapping
 
 #: Work that waits at each slot beyond a round trip's, so that none is idle, ...
 AHEAD_SECONDS = 0.01

@@ -23,9 +23,9 @@ from multiprocessing import (
 from typing import Any
 
 from allhands import _native
-from allhands._arrays import Arrays
 from allhands._errors import ClusterError
-from allhands._pickling import dumps
+from allhands._serialize._arrays import Arrays
+from allhands._serialize._pickling import dumps
 
 _QUEUES = queues.Queue, queues.SimpleQueue
 _SERVED = (

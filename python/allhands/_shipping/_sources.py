@@ -19,8 +19,8 @@ from typing import Any, TypeAlias
 
 import cloudpickle
 
-from allhands import _settings
-from allhands._code import code_text
+from allhands._shipping import _settings
+from allhands._shipping._code import code_text
 
 #: Path and text, by the name of the module.
 Files: TypeAlias = dict[str, tuple[str, bytes]]

@@ -7,8 +7,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeAlias
 
-from allhands import _script
-from allhands._pickling import PLAIN, Parcel, unpack
+from allhands._serialize import _script
+from allhands._serialize._pickling import PLAIN, Parcel, unpack
 
 #: A script, and the name of a global in it.
 Key: TypeAlias = tuple[str, str]

@@ -14,7 +14,7 @@ from itertools import islice
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from allhands._pickling import PLAIN, dumps
+from allhands._serialize._pickling import PLAIN, dumps
 
 #: A module, a global in it, and perhaps an attribute of that.
 Path: TypeAlias = tuple[str, ...]

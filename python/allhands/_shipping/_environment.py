@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from allhands import _native
-from allhands._sources import SECRET, is_installed, may_import
+from allhands._shipping._sources import SECRET, is_installed, may_import
 
 #: The variables that name the trees of the environment, and of the files given to `init`.
 PYTHON_TREE, FILES_TREE = "ALLHANDS_PYTHON_TREE", "ALLHANDS_FILES_TREE"

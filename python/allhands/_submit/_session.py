@@ -15,13 +15,16 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, overload
 
-from allhands import _launcher, _native, _output, _script, _template
-from allhands._arrays import Arrays, in_flight, recent
-from allhands._context import Context, Observer, Surroundings, tracker_pipe
-from allhands._environment import FILES_ROOT, Environment
+from allhands import _native
 from allhands._errors import ClusterError
-from allhands._pickling import Parcel, pack, unpack
+from allhands._serialize import _script
+from allhands._serialize._arrays import Arrays, in_flight, recent
+from allhands._serialize._pickling import Parcel, pack, unpack
+from allhands._shipping import _launcher
+from allhands._shipping._environment import FILES_ROOT, Environment
+from allhands._submit._context import Context, Observer, Surroundings, tracker_pipe
 from allhands._text import error_text
+from allhands._worker import _output, _template
 
 T = TypeVar("T")
 

@@ -15,9 +15,10 @@ from time import perf_counter
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from allhands import _installer, _nesting, _script
-from allhands._arrays import INLINE_BYTES_MAX
-from allhands._pickling import Parcel
+from allhands._serialize import _installer, _script
+from allhands._serialize._arrays import INLINE_BYTES_MAX
+from allhands._serialize._pickling import Parcel
+from allhands._worker import _nesting
 from allhands._wrapper import as_scheduled
 
 #: A bundle's number in its run, and a call's place in it.

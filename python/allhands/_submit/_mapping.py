@@ -9,9 +9,9 @@ from itertools import islice
 from typing import Any
 
 from allhands import _native
-from allhands._calls import Call, Caller, read_piece
 from allhands._errors import TaskCancelledError
-from allhands._rows import Rows
+from allhands._submit._calls import Call, Caller, read_piece
+from allhands._submit._rows import Rows
 
 #: Calls for each slot that are with the cluster at first. They cannot be cancelled.
 AHEAD = 2, 0, True

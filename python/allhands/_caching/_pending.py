@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from allhands._pickling import dumps
+from allhands._serialize._pickling import dumps
 
 
 class Pending(Coroutine[Any, Any, Any]):

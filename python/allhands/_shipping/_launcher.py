@@ -8,9 +8,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from allhands import _environment
 from allhands._errors import ClusterError
 from allhands._native import VERSION
+from allhands._shipping import _environment
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 

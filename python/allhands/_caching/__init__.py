@@ -1,0 +1,1 @@
+"""Decides which calls are the same, and finds and stores their results."""

@@ -1,0 +1,1 @@
+"""Brings the program's modules, packages and interpreter to the workers."""

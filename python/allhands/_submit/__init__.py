@@ -1,0 +1,1 @@
+"""Sends calls to the cluster, singly or in batches, and reads their outcomes."""
