@@ -5,7 +5,8 @@ Start with `Parallel` and `delayed` for many calls, `task` for single calls, `Ex
 futures, or `Memory` for caching. `with allhands.joblib():` runs existing joblib code unchanged.
 """
 
-from allhands import _native, _plugin
+# `_aliases` comes before any module of a subpackage.
+from allhands import _aliases, _native, _plugin  # noqa: F401
 from allhands._errors import (
     ClusterError,
     TaskCancelledError,

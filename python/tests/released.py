@@ -1,0 +1,50 @@
+"""Values that name the package's private modules. Run with a release, it prints `released.json`."""
+
+import enum
+import functools
+import json
+import sys
+
+import allhands
+from allhands import _exceptions, _hashing, _output, _pickling
+
+
+def stored():
+    """What cached results, detached jobs and the user's own pickles hold."""
+    memory = allhands.Memory(namespace="released")
+    side = enum.Enum("Side", "BUY", module="__main__")
+    sys.modules["__main__"].Side = side
+    try:
+        values = {
+            "view": memoryview(b"abc"),
+            "enum of the script": side.BUY,
+            "memoized": functools.cache(functools.partial(pow, 2)),
+            "exception": _exceptions.dump(allhands.TaskTimeoutError("late")),
+            "output": _output.Said(),
+            "memory": memory,
+            "cached function": memory.cache(pow),
+            "task": allhands.task(pow, retries=allhands.Retries(3), cache=True),
+        }
+        return {name: _pickling.dumps(value) for name, value in values.items()}
+    finally:
+        del sys.modules["__main__"].Side
+
+
+def keys():
+    values = {
+        "memory": allhands.Memory(namespace="released"),
+        "cached function": allhands.Memory(namespace="released").cache(pow),
+        "retries": allhands.Retries(3),
+        "error": allhands.TaskError("failed"),
+        "classes": [allhands.Parallel, allhands.Executor, _output.Said, _pickling.Pickler],
+        "module": _pickling,
+    }
+    return {
+        name: _hashing.Key(abs, {"x": value}, by_code=True, is_described=False).digest[:16]
+        for name, value in values.items()
+    }
+
+
+if __name__ == "__main__":
+    pickles = {name: data.hex() for name, data in stored().items()}
+    print(json.dumps({"keys": keys(), "pickles": pickles}, indent=2))
