@@ -1,5 +1,6 @@
 """What only a cluster of workers has: other environments, and faults."""
 
+import json
 import subprocess
 import sys
 import zipfile
@@ -166,10 +167,8 @@ def test_reduce_recomputes_a_lost_nondeterministic_result(program, tmp_path):
             if n == 16 and not os.path.lexists("worker"):
                 os.symlink(str(os.getppid()), "worker")
             if n == 17 and not os.path.exists("killed"):
-                while not os.path.lexists("worker"):
+                while not os.path.exists("committed"):
                     time.sleep(0.01)
-                # The result of call 16 is committed meanwhile.
-                time.sleep(0.5)
                 open("killed", "w").close()
                 os.kill(int(os.readlink("worker")), signal.SIGKILL)
             return [os.urandom(3 << 20)] if n == 16 else []
@@ -177,8 +176,17 @@ def test_reduce_recomputes_a_lost_nondeterministic_result(program, tmp_path):
         [drawn] = allhands.Parallel(batch_size=1).reduce(calls, list.__add__)
         print(len(drawn) >> 20)
     """
-    with DevCluster(tmp_path, 1, "--apart") as dev:
-        assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
+
+    def ended():
+        listed = subprocess.check_output([COMMAND, "jobs", "--json", "--cluster", dev.folder])
+        return sum(job["ended"] for job in json.loads(listed)["jobs"])
+
+    with DevCluster(tmp_path, 1, "--apart") as dev, ThreadPoolExecutor() as threads:
+        run = threads.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
+        # Calls 0 to 16, and the task that combines the first sixteen.
+        until(lambda: run.done() or ended() == 18)
+        (tmp_path / "committed").touch()
+        assert run.result().stdout == "3\n"
 
 
 def test_ctrl_c_interrupts_an_array_fetch(program, tmp_path):
