@@ -5,7 +5,8 @@ Start with `Parallel` and `delayed` for many calls, `task` for single calls, `Ex
 futures, or `Memory` for caching. `with allhands.joblib():` runs existing joblib code unchanged.
 """
 
-from allhands import _native, _plugin
+# `_aliases` comes before any module of a subpackage.
+from allhands import _aliases, _native, _plugin  # noqa: F401
 from allhands._errors import (
     ClusterError,
     TaskCancelledError,
@@ -28,7 +29,7 @@ from allhands._native import delayed
 from allhands._parallel import Parallel
 from allhands._plugin import joblib as joblib
 from allhands._policy import Retries
-from allhands._session import init, put, shutdown, wait_all
+from allhands._submit._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Task, task
 from allhands._task_context import Context, cancel_group, context
 

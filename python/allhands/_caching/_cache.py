@@ -1,0 +1,109 @@
+"""Computes the name, version and key under which the cluster caches a call's result."""
+
+import functools
+import hashlib
+import inspect
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from allhands import _native
+from allhands._shipping import _launcher
+from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._sources import is_edited
+from allhands._submit import _session
+from allhands._submit._calls import name_of, named
+from allhands._wrapper import parameters, source_of
+
+if TYPE_CHECKING:
+    from allhands._caching._hashing import Key
+
+#: The release whose results this one still reads. Another value would empty every cache.
+FORMAT = "0.1.0"
+
+results_of = functools.cache(_native.Results)
+
+
+class WrongCallError(TypeError, ValueError):
+    """The arguments do not match the signature. It is also a `ValueError`, as in joblib."""
+
+
+class Caching:
+    """The name and version under which a function's results are cached.
+
+    The version is by default a hash of the source. It is computed in the process that defines the
+    function, because workers may lack the source.
+
+    `form` names the decorator: "memory" for `Memory.cache`, or "task" for `@task`. It is part of
+    the version, so the two decorators never read each other's results.
+    """
+
+    def __init__(
+        self,
+        form: str,
+        function: Callable[..., Any],
+        ignored: Sequence[str],
+        version: object = None,
+        max_age: float | None = None,
+    ) -> None:
+        self.name = name_of(function)
+        module = getattr(function, "__module__", None)
+        if module == "__main__":
+            self.name = f"{_launcher.name().removesuffix('.py')}.{self.name}"
+        self._ignored, self._by_code = ignored, version is None
+        declared = (
+            str(version)
+            if version is not None
+            else ""
+            if is_edited(module)
+            else source_of(function)
+        )
+        # The line of a lambda may have several.
+        self._described = _code(function) if declared and "<lambda>" not in self.name else None
+        # A result may hold bytecode.
+        digest = hashlib.sha256(ascii((_launcher.PYTHON, FORMAT, form, declared)).encode()).digest()
+        max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
+        self._version = int.from_bytes(digest[:16]), max_age_ms
+
+    def function(self, namespace: str) -> _native.Function:
+        return named(self.name, (namespace, *self._version) if is_usable() else None)
+
+    def key(self, function: Callable[..., Any], args: Any, kwargs: Any) -> "Key":
+        from allhands._caching._hashing import Key
+
+        is_described = self._described is not None and self._described == _code(function)
+        counted = self.counted(function, args, kwargs)
+        return Key(function, counted, by_code=self._by_code, is_described=is_described)
+
+    def counted(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+        """Return the arguments that are part of the cache key, by parameter name."""
+        try:
+            bound = parameters(function).bind(*args, **kwargs)
+        except TypeError as error:
+            fault = "Too many" if str(error).startswith("too many") else "Wrong"
+            raise WrongCallError(f"{fault} arguments for {self.name}: {error}") from None
+        bound.apply_defaults()
+        return {name: one for name, one in bound.arguments.items() if name not in self._ignored}
+
+
+def _code(function: Callable[..., Any]) -> tuple[str, str] | None:
+    if not inspect.isfunction(function):
+        return None
+    return code_text(function.__code__), code_frame(function.__code__)
+
+
+def is_usable() -> bool:
+    if _session.entered is not None:
+        return _session.in_task()
+    session = _session.session()
+    session.has_cached = True
+    if _session.cache_is_parents and session.is_embedded:
+        warnings.warn(
+            "results are not cached: this process was forked after its parent opened the cache. "
+            "Use the start method 'spawn', or a cluster",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return False
+    return True

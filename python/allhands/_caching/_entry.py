@@ -1,0 +1,152 @@
+"""Reads and writes the cache entry of one call, for `Memory`.
+
+On a miss the caller *reserves* the key and computes the result. Others who need the same key wait
+for that result: threads of this process on a future, other processes through the cluster.
+"""
+
+import os
+import warnings
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from typing import Any, Literal
+
+from allhands import _native
+from allhands._caching._cache import results_of
+from allhands._errors import ClusterError, TaskCancelledError, TaskError
+from allhands._serialize._arrays import Arrays
+from allhands._serialize._pickling import Parcel, pack, unpack
+from allhands._submit import _session
+from allhands._submit._calls import SECONDS
+from allhands._worker import _nesting
+
+#: How long a task keeps its slot while it waits for the cache. To free it takes another process.
+LINGER_SECONDS = 0.5
+
+#: How long the program waits for a worker to take a long result. That needs a free slot.
+UPLOAD_SECONDS = 2.0
+
+#: The calls that threads of this process ask for or compute.
+_turns: dict[str, Future[None]] = {}
+os.register_at_fork(after_in_child=_turns.clear)
+
+
+class Entry:
+    def __init__(self, function: _native.Function, name: str, key: str) -> None:
+        self._results, self._name, self._key = results_of(function), name, key
+        self._id = f"{name} {key}"
+        #: As when a caller of this call computes it.
+        self.must_not_wait = self._id in _nesting.computing.get()
+        self._turn: Future[None] | None = None
+        self._reserving: _native.Execution | None = None
+        self._uploads = {} if _session.in_task() else _session.session().uploads()
+
+    def take_turn(self) -> Future[None] | None:
+        """Make this thread the only one in the process that looks up or computes this entry.
+
+        If another thread already does, return a future that completes when that thread is done.
+        """
+        if self.must_not_wait:
+            return None
+        own: Future[None] = Future()
+        own.set_running_or_notify_cancel()
+        turn = _turns.setdefault(self._id, own)
+        self._turn = own if turn is own else None
+        return None if turn is own else turn
+
+    def ask(self, step: Literal["find", "reserve"]) -> _native.Execution:
+        if self.must_not_wait or step == "find" or (self._results, self._key) in self._uploads:
+            return self._results.ask(_options(), "find", self._key)
+        self._reserving = self._results.ask(_options(), step, self._key)
+        return self._reserving
+
+    def answer(self, asked: _native.Execution) -> Parcel | None:
+        """Wait for a cache lookup. Returns the pickled result, or None on a miss."""
+        try:
+            is_there, parcel = _wait(asked, None) or (False, None)
+        except TaskCancelledError:
+            raise
+        except TaskError:
+            # It was lost with its workers.
+            return None
+        if upload := self._uploads.get((self._results, self._key)):
+            return upload[1]
+        if is_there:
+            self._reserving = None
+        return parcel if is_there else None
+
+    def find(self) -> Parcel | None:
+        return self.answer(self.ask("find"))
+
+    def read(self, parcel: Parcel | None) -> tuple[Any] | None:
+        """Unpickle a cached result as `(value,)`. Returns None if it is missing or unreadable."""
+        try:
+            return None if parcel is None else (unpack(parcel)[0],)
+        except Exception as error:
+            _warn(f"cannot read the cached result of {self._name}, so it is recomputed: {error!r}")
+            return None
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        token = _nesting.computing.set((*_nesting.computing.get(), self._id))
+        try:
+            yield
+        finally:
+            _nesting.computing.reset(token)
+
+    def store(self, value: object, seconds: float) -> bool:
+        """Store a result in the cache, and return whether that succeeded."""
+        try:
+            data, arrays, executions = pack((value, None), Arrays(writable=True))
+            if executions:
+                return False
+            parcel = data + SECONDS.pack(seconds), arrays, executions
+            stored = self._results.store(_options(), self._key, parcel, seconds)
+            self._reserving = None
+            self._uploads.pop((self._results, self._key), None)
+            if not _wait(stored, UPLOAD_SECONDS if arrays and not _session.in_task() else None):
+                self._uploads[self._results, self._key] = stored, parcel
+        except TaskCancelledError:
+            raise
+        except Exception as error:
+            _warn(f"cannot cache the result of {self._name}: {error!r}")
+            return False
+        return True
+
+    def forget(self) -> None:
+        self._uploads.pop((self._results, self._key), None)
+        self._results.forget(self._key)
+
+    def close(self) -> None:
+        """Release the cache key, so that the next waiting caller can proceed."""
+        try:
+            if self._reserving is not None:
+                with suppress(ClusterError):
+                    self._reserving.cancel()
+                    _wait(self._results.ask(_options(), "release", self._key), LINGER_SECONDS)
+        finally:
+            if self._turn is not None:
+                _turns.pop(self._id, None)
+                self._turn.set_result(None)
+
+
+def _options() -> _native.Options:
+    """Return the scheduling options for requests to the cache.
+
+    A large result is written to the cache by a helper task. These options give that task the same
+    environment variables as the program's other tasks, so it can reuse their executor processes.
+    """
+    now = None if _session.in_task() else _session.session().surroundings()
+    return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)
+
+
+def _wait(step: _native.Execution, timeout: float | None) -> tuple[bool, Parcel] | None:
+    if _session.in_task():
+        step.linger(LINGER_SECONDS)
+    return step.wait(timeout)
+
+
+def _warn(text: str) -> None:
+    from joblib.memory import CacheWarning
+
+    warnings.warn(text, CacheWarning, stacklevel=5)

@@ -1,0 +1,424 @@
+"""Computes cache keys as joblib does, except that functions and classes are hashed by content.
+
+A key starts from the digest that allhands 0.1.0 used, so that results cached by that release stay
+valid. Inputs which that digest overlooks, such as an array's mask, are collected as *notes* and
+hashed on top. Most calls have no notes, so their key is the same as in 0.1.0.
+"""
+
+import enum
+import functools
+import hashlib
+import inspect
+import os
+import pickle
+import sys
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any
+
+import cloudpickle
+import joblib
+from joblib.hashing import Hasher, NumpyHasher
+
+from allhands._serialize import _script
+from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._sources import is_installed
+from allhands._wrapper import Wrapper
+
+#: Of a function or class: what it held after a cached call had changed that, and before.
+_drifts: weakref.WeakKeyDictionary[Any, dict[str, tuple[Any, Any]]] = weakref.WeakKeyDictionary()
+
+#: Values that cannot be hashed, by their ids, each with a name that no other value ever has.
+_opaque: dict[int, tuple[object, str]] = {}
+
+
+class Key:
+    """The cache key of a call: a hash of its function and arguments.
+
+    `by_code`: hash the function's bytecode. False if the user gave `Cache(version=...)`.
+    `is_described`: the function's source text is hashed elsewhere, so this key need not cover the
+    bytecode's flags and exception table.
+    """
+
+    def __init__(
+        self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_described: bool
+    ) -> None:
+        self.function, self.is_described = function, is_described
+        self._watched: list[tuple[Any, str, Callable[[], Any], Any]] = []
+        self.is_sound = True
+        scope = _Scope(self)
+        # What a closure, a partial or a method holds is an argument too.
+        if by_code or not isinstance(function, FunctionType):
+            released = scope.digest((arguments, function))
+        else:
+            released = scope.digest((arguments, scope.closure(function)))
+        self.digest = scope.with_notes(released)
+        #: Another key, under which release 0.1.0 may have stored the right result.
+        self.released = released if scope.notes and self.is_sound else None
+
+    def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
+        """Return the state of `owner` for hashing, ignoring changes that cached calls made to it.
+
+        For example, a cached function may increment a counter in its closure. Hashing the current
+        count would make every call a cache miss, so the original count is used.
+
+        `owner`: a function or class.
+        `part`: a label for the state to read, such as "closure" or "globals".
+        `read`: a function that returns the current value of that state.
+        """
+        now = read()
+        after, before = _drifts.get(owner, {}).get(part, (None, None))
+        value = before if after == now else now
+        self._watched.append((owner, part, read, value))
+        return value
+
+    def note_changes(self) -> None:
+        """Record a call's side effects on its own function, such as on a counter in its closure.
+
+        Later cache keys ignore these changes, so that repeating the call still hits the cache.
+        """
+        for owner, part, read, before in self._watched[:]:
+            with suppress(Exception):
+                _drifts.setdefault(owner, {})[part] = read(), before
+
+    def is_own(self, function: object) -> bool:
+        """Whether this cache key is for a call of `function`, or of a partial or method of it."""
+        own = self.function
+        while own is not function and isinstance(own, functools.partial | MethodType):
+            own = own.__func__ if isinstance(own, MethodType) else own.func
+        return own is function
+
+
+class _Scope:
+    """Hashes values for a cache key, in two steps so that most keys of allhands 0.1.0 stay valid.
+
+    First, `digest` hashes a value as 0.1.0 did, and collects in `notes` any data that 0.1.0
+    ignored, such as an array's mask. Then `with_notes` adds that data, if any, to the hash.
+
+    `within` holds the functions and classes that are being hashed, to stop at reference cycles.
+    """
+
+    #: The dicts whose order counts.
+    ordered: type[dict[Any, Any]] = OrderedDict
+
+    def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
+        self.key, self.within, self.is_own = key, within, is_own
+        self.notes: list[object] = []
+
+    def digest(self, value: object) -> str:
+        return str(_hasher("numpy" in sys.modules)(self).hash(value))
+
+    def with_notes(self, digest: str) -> str:
+        if not self.notes:
+            return digest
+        return hashlib.sha256(repr((digest, self.notes)).encode()).hexdigest()
+
+    def inner(self, owner: object, is_own: bool = False) -> "_Scope":
+        return type(self)(self.key, (*self.within, owner), is_own)
+
+    def is_by_name(self, value: Any) -> bool:
+        """Whether a class or a memoized function is hashed by its name alone."""
+        return _is_importable(value)
+
+    def module(self, module: ModuleType) -> list[object]:
+        return ["module", module.__name__]
+
+    def whole(self, value: object, owner: object = None) -> str:
+        """Hash `value`, including data that the `digest` method ignores, such as an array's mask.
+
+        `owner` is the object that contains `value`. It is used to detect reference cycles.
+        """
+        inner = self.inner(owner)
+        return inner.with_notes(inner.held(value, is_global=False))
+
+    def closure(self, function: FunctionType) -> list[str]:
+        is_own = self.is_own or self.key.is_own(function)
+
+        def read() -> tuple[list[str], list[object]]:
+            # `lambda x, n=n:` holds a value too.
+            values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
+            for cell in function.__closure__ or ():
+                # The cell may be empty.
+                with suppress(ValueError):
+                    values.append(cell.cell_contents)
+            inner, is_global = self.inner(function, is_own), "<" not in function.__qualname__
+            return [inner.held(value, is_global) for value in values], inner.notes
+
+        held, notes = self.key.steady(function, "closure", read) if is_own else read()
+        self.notes += notes
+        return held
+
+    def held(self, value: object, is_global: bool) -> str:
+        """Hash a value that a function uses, such as a variable in its closure or a global.
+
+        A value that cannot be pickled is represented by a random id, so other processes never get
+        the same cache key. Unpicklable globals and `threading` objects are skipped instead.
+        """
+        if value is None:
+            return _NONE
+        noted = len(self.notes)
+        with suppress(Exception):
+            return self.digest(value)
+        del self.notes[noted:]
+        with suppress(Exception):
+            return hashlib.sha256(cloudpickle.dumps(value)).hexdigest()
+        if not is_global and type(value).__module__ not in ("_thread", "threading"):
+            # It has no equal in another process, but its parts may change in this one.
+            name = _opaque.setdefault(id(value), (value, os.urandom(16).hex()))[1]
+            parts = getattr(value, "__dict__", value)
+            parts = [*parts.items()] if isinstance(parts, dict) else parts
+            inner = self.inner(value)
+            if isinstance(parts, list | tuple) and not any(one is value for one in self.within):
+                name = "" if parts is value or isinstance(value, dict) else name
+                name += inner.with_notes("".join(inner.held(one, False) for one in parts))
+            self.unsound(name)
+        return ""
+
+    def unsound(self, note: object) -> None:
+        """Add `note`, a value that allhands 0.1.0 failed to hash, to this call's cache key.
+
+        Also prevent this call from reusing a result that 0.1.0 cached, because that result may have
+        been computed for a different value of `note`.
+        """
+        self.notes.append(note)
+        self.key.is_sound = False
+
+    def function(self, function: FunctionType) -> list[object]:
+        code, held = function.__code__, []
+        if not any(one is function for one in self.within):
+            held = self.closure(function)
+            # Nobody edits a library, and what it makes holds what matters in its closure.
+            if not is_installed(code.co_filename):
+                if not (self.key.is_described and function is self.key.function):
+                    self.notes.append(code_frame(code))
+                if not (self._is_cached(function) or _is_importable(function)):
+                    self._globals(function)
+                if not _is_importable(function) and _script.place_of(function) is None:
+                    self._attributes(function)
+        return [function.__module__, function.__qualname__, code_text(code), held]
+
+    def _is_cached(self, function: FunctionType) -> bool:
+        """Whether this cache key is for a call of `function`, directly or through a decorator.
+
+        A decorator keeps the function that it wraps in a closure. So this is true for every
+        top-level function in the closure of the called function.
+        """
+        if self.key.is_own(function):
+            return True
+        is_local = "<" in function.__qualname__
+        names = function.__qualname__, getattr(self.key.function, "__qualname__", None)
+        return self.is_own and (not is_local or names[0] == names[1])
+
+    def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
+        """Return the state of the function or class `owner` for hashing, as given by `read()`.
+
+        A cached call may modify that state, for example by incrementing a counter. To avoid cache
+        misses, the earlier state is returned if `owner` is the called function or is at the top
+        level of the script.
+        """
+        is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
+        return self.key.steady(owner, part, read) if is_named else read()
+
+    def _attributes(self, function: FunctionType) -> None:
+        names = sorted(name for name in vars(function) if not name.startswith("__"))
+
+        def read() -> list[tuple[str, str]]:
+            return [(name, self.whole(vars(function)[name], function)) for name in names]
+
+        if names:
+            self.unsound(self._steady(function, "attributes", read))
+
+    def _globals(self, function: FunctionType) -> None:
+        found = function.__globals__
+        names = [name for name in _script.global_names(function.__code__) if name in found]
+
+        def values() -> dict[str, object]:
+            own = {name: found[name] for name in names}
+            return own | _settings(own, _script.attribute_names(function.__code__))
+
+        def read() -> list[tuple[str, str]]:
+            return [(name, self.whole(value, function)) for name, value in values().items()]
+
+        if names:
+            self.notes.append(self._steady(function, "globals", read))
+            self.key.is_sound &= all(map(_is_code, values().values()))
+
+    def cls(self, cls: type) -> list[object]:
+        if not any(one is cls for one in self.within):
+            read = functools.partial(self._members, cls)
+            self.notes.append(self._steady(cls, "members", read))
+            self.key.is_sound &= _script.place_of(cls) is not None
+        return [cls.__module__, cls.__qualname__]
+
+    def _members(self, cls: type) -> list[tuple[str, str]]:
+        members: dict[str, object] = {"": [*cls.__bases__, type(cls)]}
+        with suppress(Exception):
+            if annotations := inspect.get_annotations(cls):
+                members[":"] = repr(annotations)
+        if issubclass(cls, enum.Enum):
+            members["_"] = [(name, one.value) for name, one in cls.__members__.items()]
+        for name, value in vars(cls).items():
+            if isinstance(value, staticmethod | classmethod | functools.cached_property):
+                value = type(value).__name__, getattr(value, "__func__", None) or value.func  # type: ignore[union-attr]
+            elif isinstance(value, property):
+                value = value.fget, value.fset, value.fdel
+            elif isinstance(value, FunctionType):
+                if name.startswith("__annotate"):
+                    continue
+            elif name == "_abc_impl" or (name.startswith("_") and name.endswith("_")):
+                continue
+            if not isinstance(value, MemberDescriptorType) and type(value) is not cls:
+                members[name] = value
+        return [(name, self.whole(members[name], cls)) for name in sorted(members)]
+
+
+def _settings(values: dict[str, object], names: tuple[str, ...]) -> dict[str, object]:
+    """Return the module attributes that a function may read, such as `config.RATE`.
+
+    `values` are the function's globals, and `names` the names in its code. Installed modules are
+    skipped.
+    """
+    found: dict[str, object] = {}
+    modules = [one for one in values.values() if isinstance(one, ModuleType)]
+    for module in modules:
+        path = vars(module).get("__file__")
+        is_own = path and not is_installed(path) and module.__name__ != "allhands"
+        for name in [name for name in names if is_own and name in vars(module)]:
+            value = found[f"{module.__name__}.{name}"] = vars(module)[name]
+            if isinstance(value, ModuleType) and value not in modules:
+                modules.append(value)
+    return found
+
+
+def _is_code(value: object) -> bool:
+    return isinstance(value, ModuleType | FunctionType | BuiltinFunctionType | type)
+
+
+def _is_importable(value: Any) -> bool:
+    found: Any = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is value and _script.namespace(value.__module__) is None
+
+
+_NONE: str = Hasher("sha256").hash(None)
+_SIMPLE = (str, bytes, int, float, bool, type(None))
+
+
+@functools.cache
+def _hasher(has_numpy: bool) -> Any:
+    base: Any = NumpyHasher if has_numpy else Hasher
+
+    class NotingHasher(base):  # type: ignore[misc]
+        def __init__(self, scope: _Scope) -> None:
+            super().__init__("sha256")
+            self.coerce_mmap, self._scope = True, scope
+            #: The tuples that pickle has made itself.
+            self._made: tuple[object, ...] = ()
+
+        def reducer_override(self, part: Any) -> Any:
+            scope = self._scope
+            if isinstance(part, Wrapper):
+                return list, ([part.func],)
+            if isinstance(part, FunctionType):
+                return list, (scope.function(part),)
+            if isinstance(part, type) and not scope.is_by_name(part):
+                if part.__module__ == "builtins" and "__dict__" not in vars(part):
+                    return list, (["builtins", part.__qualname__],)
+                return list, (scope.cls(part),)
+            if isinstance(part, ModuleType):
+                return list, (scope.module(part),)
+            if isinstance(part, memoryview):
+                return list, ([part.format, part.shape, bytes(part)],)
+            if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
+                # The order of its items differs from process to process.
+                return list, (["frozenset", set(part)],)
+            if type(part) is _script.MEMOIZED and not scope.is_by_name(part):
+                return list, (["memoized", part.__wrapped__],)
+            return NotImplemented
+
+        def save(self, value: Any) -> None:
+            if type(value) not in _SIMPLE:
+                value = self._note(value)
+            super().save(value)
+
+        def save_reduce(
+            self, func: Any, args: Any, state: Any = None, *rest: Any, **more: Any
+        ) -> None:
+            outer, self._made = self._made, (args, state)
+            super().save_reduce(func, args, state, *rest, **more)
+            self._made = outer
+
+        def _unsound(self, value: object) -> None:
+            self._scope.unsound((self.stream.tell(), self._scope.whole(value)))
+
+        def _note(self, value: Any) -> Any:
+            if isinstance(value, self._scope.ordered) and _sorted(value) != list(value):
+                self._unsound(list(value))
+            elif type(value) is set and _sorted(value) is None:
+                return self._unordered(value, value) or value
+            elif isinstance(value, MethodType):
+                # joblib takes only its name: `super().run` has that of `self.run`.
+                named = getattr(value.__self__, getattr(value, "__name__", ""), None)
+                if getattr(named, "__func__", None) is not value.__func__:
+                    self._unsound(value.__func__)
+            elif has_numpy:
+                return self._note_numpy(value)
+            return value
+
+        def _note_numpy(self, value: Any) -> Any:
+            np = self.np
+            if type(value) in (list, tuple) and not any(one is value for one in self._made):
+                # A dtype leaves no mark among its neighbours.
+                places = [at for at, one in enumerate(value) if isinstance(one, np.dtype)]
+                if places and len(places) < len(value) and not _is_header(value):
+                    self._unsound(places)
+            elif isinstance(value, np.ndarray) and type(value) not in (np.ndarray, np.memmap):
+                state: Any = object.__getstate__(value)
+                if hasattr(value, "_hardmask"):
+                    state = np.ma.getmaskarray(value), value.fill_value, value.hardmask
+                if state and type(value) is not np.matrix:
+                    self._unsound((type(value), state))
+                    return np.asarray(value)
+            return value
+
+        def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
+            """Add the items of a dict or set to the cache key, regardless of their order.
+
+            `keys` are the dict's keys or the set's members, which cannot be sorted: functions, for
+            example. If joblib cannot pickle them, this returns the items' digests, for the caller
+            to pass to joblib in place of the items. Otherwise it returns None.
+            """
+            if all(type(one) in _SIMPLE for one in keys):
+                return None
+            digests = sorted(map(self._scope.whole, items))
+            self._scope.notes.append(digests)
+            with suppress(pickle.PicklingError):
+                joblib.hash(list(keys))
+                return None
+            return digests
+
+        def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
+            listed = list(items)
+            if _sorted(key for key, _ in listed) is None:
+                if digests := self._unordered([key for key, _ in listed], listed):
+                    listed = list(enumerate(digests))
+                # joblib reads the items twice, and finds none the second time in an iterator.
+                self._scope.key.is_sound &= iter(items) is not items
+            super()._batch_setitems(listed, *rest)
+
+    return NotingHasher
+
+
+def _is_header(value: Any) -> bool:
+    """Whether `value` is the `("HASHED", ...)` tuple in which joblib describes an array."""
+    return type(value[0]) is str and value[0] == "HASHED"
+
+
+def _sorted(items: Iterable[Any]) -> list[Any] | None:
+    with suppress(TypeError, ArithmeticError):
+        return sorted(items)
+    return None

@@ -1,0 +1,262 @@
+"""Hashes the calls of `Parallel(name=...)`, so that a restarted program can skip finished ones.
+
+Unlike a cache key, the hash also covers the function's globals, and every function or class
+(*definition*) that it uses, directly or not. The program's own packages are hashed with their
+entire source, because importing one can have side effects that change a result.
+"""
+
+import dis
+import hashlib
+import importlib.util
+import os
+import pkgutil
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from allhands._caching._hashing import Key, _is_importable, _Scope, _settings
+from allhands._serialize import _script
+from allhands._shipping import _launcher
+from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._sources import is_installed, loaded_text
+
+#: Code with one of these names may import any module, or reads variables.
+_IMPORTERS = frozenset({"import_module", "__import__"})
+_VARIABLE_READERS = frozenset({"environ", "getenv"})
+
+
+class _Described(NamedTuple):
+    #: Held, so that no other object gets its id.
+    value: object
+    digest: str
+    uses: list[Any]
+    #: The names and strings in its code.
+    words: set[str]
+
+
+#: Definitions as they were at one moment, by their ids.
+Moment = dict[int, _Described]
+
+
+class Digests:
+    """Hashes the calls of a `Parallel(name=...)`, so a restarted program can skip finished ones.
+
+    `shared` holds the settings that affect all calls, and is included in every hash.
+    """
+
+    def __init__(self, shared: object) -> None:
+        #: Executors import these, so the program's later changes do not reach them.
+        self._imported: Moment = {}
+        self._sources: dict[str, tuple[str, set[str]]] = {}
+        self._shared = self.of((_launcher.PYTHON, shared), {})
+
+    def of_call(self, function: str, args: object, kwargs: object, moment: Moment) -> bytes:
+        """Return the digest of a call, given the digest of its function."""
+        whole = self._shared + function + self.of((args, kwargs), moment)
+        return hashlib.sha256(whole.encode()).digest()
+
+    def of(self, value: object, moment: Moment) -> str:
+        """Hash a value together with all functions and classes that it uses, directly or not.
+
+        `moment` is a dict that caches the hashes of those functions and classes.
+        """
+        walk = _Walk(self)
+        found = [_Described(value, _Whole(walk).whole(value), walk.uses, walk.words)]
+        places: dict[int, int] = {}
+        for described in found:
+            for used in described.uses:
+                if places.setdefault(id(used), len(found)) == len(found):
+                    found.append(self._described(used, moment))
+        graph = [(one.digest, [places[id(used)] for used in one.uses]) for one in found]
+        return hashlib.sha256(repr((graph, _variables(found))).encode()).hexdigest()
+
+    def _described(self, definition: Any, moment: Moment) -> _Described:
+        known = self._imported if _is_importable(definition) else moment
+        if id(definition) not in known:
+            walk = _Walk(self)
+            parts = _Whole(walk).describe(definition)
+            digest = hashlib.sha256(repr(parts).encode()).hexdigest()
+            known[id(definition)] = _Described(definition, digest, walk.uses, walk.words)
+        return known[id(definition)]
+
+    def sources(self, modules: set[str]) -> list[str]:
+        """Digests of the program's own packages among `modules`, and of those that they import."""
+        names = sorted({name.partition(".")[0] for name in modules})
+        for name in names:
+            if name not in self._sources:
+                self._sources[name] = _read_package(name)
+            names += sorted(self._sources[name][1].difference(names))
+        return [self._sources[name][0] for name in names]
+
+
+class _Walk(Key):
+    """Collects the functions and classes that one value refers to."""
+
+    def __init__(self, digests: Digests) -> None:
+        self.digests, self.uses, self.words = digests, list[Any](), set[str]()
+
+    def refer(self, definition: object) -> list[object]:
+        place = next((at for at, one in enumerate(self.uses) if one is definition), len(self.uses))
+        self.uses[place : place + 1] = [definition]
+        return ["definition", place]
+
+
+class _Whole(_Scope):
+    key: _Walk
+    ordered = dict
+
+    def function(self, function: FunctionType) -> list[object]:
+        return self.key.refer(function)
+
+    def cls(self, cls: type) -> list[object]:
+        return self.key.refer(cls)
+
+    def is_by_name(self, value: Any) -> bool:
+        return _is_importable(value) and not _is_own(sys.modules[value.__module__])
+
+    def module(self, module: ModuleType) -> list[object]:
+        return [module.__name__, self.key.digests.sources({module.__name__})]
+
+    def describe(self, definition: Any) -> list[object]:
+        parts: list[object] = [definition.__module__, definition.__qualname__]
+        # A library's decorator gives its wrapper the name of the program's module.
+        home = definition.__module__ or ""
+        modules = {home} if _script.namespace(home) is None else set()
+        if isinstance(definition, type):
+            return [*parts, self._members(definition), self.key.digests.sources(modules)]
+        code, module = definition.__code__, definition.__globals__.get("__name__") or ""
+        values: dict[str, Any] = {"": (definition.__defaults__, definition.__kwdefaults__)}
+        for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True):
+            # The cell may be empty.
+            with suppress(ValueError):
+                values[f"cell {name}"] = cell.cell_contents
+        if not is_installed(code.co_filename):
+            values |= {f".{k}": v for k, v in vars(definition).items() if not k.startswith("__")}
+            values |= _globals(definition, modules)
+            modules |= {name or module for name in _imports(code)}
+            parts.append(_command_line(code))
+            constants = [*values.values(), *(inner.co_consts for inner in _codes(code))]
+            self.key.words.update(_names(code), *map(_strings, constants))
+        elif _is_importable(definition):
+            values = {}
+        # A module's own objects need not be picklable. Its text stands for those.
+        is_imported = _script.namespace(module) is None and "<" not in definition.__qualname__
+        for name, value in values.items():
+            if is_imported and _is_random(value):
+                value = value.__name__
+            inner = self.inner(definition)
+            if not (digest := inner.held(value, is_imported or name.isidentifier())):
+                modules.add(module)
+            parts.append((name, inner.with_notes(digest)))
+        return [*parts, code_text(code), code_frame(code), self.key.digests.sources(modules)]
+
+
+def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
+    """The globals that a function uses. The names of modules among them are added to `modules`."""
+    code, found = function.__code__, function.__globals__
+    names, attributes = _script.global_names(code), _script.attribute_names(code)
+    if "__subclasses__" in attributes and (script := _script.script_of(function)):
+        names += tuple(_script.subclass_names(script))
+    values: dict[str, Any] = {name: found[name] for name in names if name in found}
+    values |= _settings(values, attributes)
+    for name, value in values.items():
+        if isinstance(value, ModuleType):
+            values[name] = value.__name__
+            modules.add(value.__name__)
+    return values
+
+
+def _command_line(code: CodeType) -> list[str]:
+    """Return the command-line arguments if `code` appears to read them, or else an empty list."""
+    return sys.argv[1:] if _names(code) & {"argv", "parse_args", "parse_known_args"} else []
+
+
+def _variables(definitions: list[_Described]) -> list[tuple[str, str]]:
+    """Return the environment variables whose names appear in the code of `definitions`.
+
+    Hashing all variables would prevent resuming, because many differ at each login.
+    """
+    if all(_VARIABLE_READERS.isdisjoint(one.words) for one in definitions):
+        return []
+    named = os.environ.keys() & set().union(*(one.words for one in definitions))
+    return [(name, os.environ[name]) for name in sorted(named)]
+
+
+def _strings(value: object) -> list[str]:
+    if type(value) is tuple:
+        return [text for item in value for text in _strings(item)]
+    return [value] if isinstance(value, str) else []
+
+
+def _is_random(value: object) -> bool:
+    """Whether `value` is a function of `random` or `numpy.random`.
+
+    These are hashed by name, because their pickles include the ever-changing generator state.
+    """
+    if not isinstance(value, BuiltinFunctionType | MethodType):
+        return False
+    modules = map(sys.modules.get, ("random", "numpy.random"))
+    return any(getattr(module, value.__name__, None) is value for module in modules)
+
+
+def _names(code: CodeType) -> set[str]:
+    return {name for inner in _codes(code) for name in inner.co_names}
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes(constant)
+
+
+def _imports(code: CodeType) -> set[str]:
+    """Return the top-level packages that `code` imports, with "" for a relative import."""
+    names = set()
+    if _IMPORTERS & _names(code):
+        own = [path for path in map(os.path.abspath, sys.path) if not is_installed(f"{path}/")]
+        names = {module.name for module in pkgutil.iter_modules(own)}
+    for inner in _codes(code):
+        steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
+        # The level is loaded first, then the names that follow `import`.
+        for level, step in zip(steps, steps[2:], strict=False):
+            if step.opname == "IMPORT_NAME":
+                names.add("" if level.argval else step.argval.partition(".")[0])
+    return names
+
+
+def _is_own(module: ModuleType) -> bool:
+    path = getattr(module, "__file__", None) or ""
+    is_ours = module.__name__.partition(".")[0] == "allhands"
+    return path.endswith(".py") and not is_installed(path) and not is_ours
+
+
+def _read_package(name: str) -> tuple[str, set[str]]:
+    """Return the source digest and the imports of a package. Installed ones are skipped."""
+    paths: list[Path] = []
+    with suppress(ImportError, ValueError):
+        if name not in ("allhands", "__main__") and (spec := importlib.util.find_spec(name)):
+            folders = spec.submodule_search_locations
+            if folders is None:
+                paths = [Path(spec.origin)] if spec.origin and spec.origin.endswith(".py") else []
+            for folder in folders or ():
+                paths += [] if is_installed(f"{folder}/") else sorted(Path(folder).rglob("*.py"))
+    # Executors run the text that the program has loaded, even if the file was edited since.
+    loaded = {
+        vars(module).get("__file__"): loaded_text(other)
+        for other, module in list(sys.modules.items())
+        if other.partition(".")[0] == name and type(module) is ModuleType
+    }
+    digest, imports = hashlib.sha256(), set[str]()
+    for path in paths:
+        if not is_installed(str(path)):
+            with suppress(OSError, SyntaxError, ValueError):
+                text = loaded.get(str(path)) or path.read_bytes()
+                digest.update(repr((path.name, text)).encode())
+                code = compile(text, path, "exec", dont_inherit=True)
+                digest.update(repr(_command_line(code)).encode())
+                imports |= _imports(code)
+    return digest.hexdigest(), imports - {""}

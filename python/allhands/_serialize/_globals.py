@@ -1,0 +1,416 @@
+"""Pickles calls together with the script's globals that their functions use.
+
+Each global is pickled separately, with a version. An executor process unpickles it only if the
+version has changed. So if a task modifies a global, later tasks in that process see the change,
+until the program sends a new version. `Lifetime` says when such changes are undone sooner.
+
+An object that appears in two pickles would unpickle as two copies. So globals that contain the same
+object, or refer to each other, go into one pickle. Likewise, if an object is in both a global and a
+call's arguments, that global is pickled together with the call.
+"""
+
+import enum
+import hashlib
+import inspect
+import itertools
+import os
+import pickle
+import sys
+from collections import deque
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from allhands._serialize import _script
+from allhands._serialize._arrays import Arrays
+from allhands._serialize._installer import Key, Version, as_arrived, install, refill
+from allhands._serialize._pickling import BY_NAME, DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
+
+#: Stands for the call among the keys.
+_CALL: Key = "", ""
+
+
+class Lifetime(enum.Enum):
+    """How long a task's changes to a global persist in its process."""
+
+    #: As in a process pool. An initializer's always last so long.
+    PROCESS = enum.auto()
+    #: What fills a `None` or `{}` was computed from other globals, and goes when those change.
+    UNTIL_CHANGE = enum.auto()
+    #: The same, and all other changes go when the next `Parallel` begins, as in joblib.
+    ROUND = enum.auto()
+
+
+#: In the program: each pickle's digest and the ids of its values when last sent, and its number.
+_sent: dict[tuple[Key, ...], tuple[object, int]] = {}
+_changes = itertools.count()
+
+
+class Sender:
+    """Pickles the calls of one `Parallel`, `Executor` or `@task`, with the globals they use."""
+
+    def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
+        self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
+        self.round = os.urandom(8) if lifetime is Lifetime.ROUND else b""
+        self.is_pool = lifetime is Lifetime.PROCESS and is_program
+        #: The globals that its initializer uses, and the values of those that it assigns.
+        self.prepared: list[Key] = []
+        self.replaced: dict[Key, tuple[object, Version]] = {}
+        #: The verdicts of `_script.may_be_reset`.
+        self.may_be_reset: dict[Key, bool] = {}
+
+    def pack(self, call: object, inline_bytes_max: float, is_initializer: bool = False) -> Parcel:
+        return self._pack(call, inline_bytes_max, is_initializer)[0]
+
+    def pack_shared(
+        self, value: object, inline_bytes_max: float
+    ) -> tuple[Parcel, dict[int, object]]:
+        """Pickle the function and globals that many calls share.
+
+        Returns the pickle, and an `{id(obj): obj}` dict of the mutable objects in it. A call that
+        has one of those objects as an argument must be pickled together with its function instead.
+        Otherwise the task would get two copies of the object.
+        """
+        parcel, packer = self._pack(value, inline_bytes_max, False, True)
+        return parcel, packer.held()
+
+    def _pack(
+        self, call: object, inline_bytes_max: float, is_initializer: bool, is_shared: bool = False
+    ) -> tuple[Parcel, "_Packer"]:
+        groups: dict[Key, tuple[Key, ...]] = {}
+        while True:
+            try:
+                packer = _Packer(self, call, groups, is_initializer)
+                packer.is_shared = is_shared
+                parcel = packer.pack(inline_bytes_max)
+            except _Entangled as entangled:
+                both = {key for one in entangled.keys for key in groups.get(one, (one,))}
+                groups |= dict.fromkeys(both, tuple(sorted(both)))
+                continue
+            if is_initializer:
+                self.prepared = [key for keys in packer.parts for key in keys]
+                assigned = packer.assigned & {*self.prepared}
+                self.replaced = {
+                    key: (_value(key), packer.version_of(key))
+                    for key in assigned
+                    if _has_identity(_value(key))
+                }
+            return parcel, packer
+
+
+class _Entangled(BaseException):
+    """Raised when the globals in `keys` must be pickled together."""
+
+    def __init__(self, *keys: Key) -> None:
+        self.keys = keys
+
+
+class _Part(NamedTuple):
+    parcel: Parcel
+    #: The globals that its functions use, and those that it names.
+    uses: list[Key]
+    has_memo: bool
+    #: The globals whose values it holds without pickling them.
+    held: list[Key]
+
+
+class _Packer:
+    def __init__(
+        self, sender: Sender, call: object, groups: dict[Key, tuple[Key, ...]], is_initializer: bool
+    ) -> None:
+        self.sender, self._call, self._groups = sender, call, groups
+        self._is_initializer = is_initializer
+        #: The globals that an initializer's functions assign.
+        self.assigned: set[Key] = set()
+        #: Of the script's functions in the call.
+        self.codes: list[CodeType] = []
+        #: In the order in which they are unpickled.
+        self.parts: dict[tuple[Key, ...], _Part] = {}
+        self._begun: list[tuple[Key, ...]] = []
+        self._absent: dict[Key, None] = {}
+        #: By its id: an object whose identity matters, and a global that holds it.
+        self._held: dict[int, tuple[object, Key]] = {}
+        self._call_memo: dict[int, tuple[int, object]] = {}
+        self.is_shared = False
+
+    def pack(self, inline_bytes_max: float) -> Parcel:
+        keys = self._group(_CALL)
+        self._add(keys, inline_bytes_max)
+        call = self.parts.pop(keys)
+        if not self.parts and not self._absent and len(keys) == 1:
+            return call.parcel
+        parts = [
+            (keys, self._version(keys, part), part.parcel, self._inputs(keys, part, call))
+            for keys, part in self.parts.items()
+        ]
+        whole = Reduced(
+            install, list(self._absent), parts, self.sender.round, keys[1:], call.parcel
+        )
+        return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
+
+    def need(self, key: Key, by: Key) -> None:
+        """Pickle the global `key` now, unless it is already pickled.
+
+        `by` is the global or call that refers to `key`. If `key` in turn refers to `by`, this
+        raises `_Entangled`, so that the two are pickled together.
+        """
+        keys = self._group(key)
+        if keys in self._begun:
+            raise _Entangled(key, by)
+        if keys not in self.parts:
+            self._add(keys)
+
+    def _group(self, key: Key) -> tuple[Key, ...]:
+        return self._groups.get(key, (key,))
+
+    def _add(self, keys: tuple[Key, ...], inline_bytes_max: float | None = None) -> None:
+        pickler = _CallPickler(self, keys)
+        values = [self._call if key == _CALL else _value(key) for key in keys]
+        self._begun.append(keys)
+        try:
+            if inline_bytes_max is None:
+                parcel = pickler.pack(values)
+                if held := self._prepared_in(pickler, keys):
+                    pickler = _CallPickler(self, keys)
+                    pickler.refer(held)
+                    parcel = pickler.pack(values)
+            else:
+                parcel = pickler.pack(values if len(keys) > 1 else self._call, inline_bytes_max)
+        except Exception as error:
+            # Python 3.14 adds notes too.
+            notes = getattr(error, "__notes__", ())
+            if keys[0] != _CALL and not any(note.startswith(IN_GLOBAL) for note in notes):
+                error.add_note(f"{IN_GLOBAL} {keys[0][1]!r}")
+            raise
+        self._begun.pop()
+        self.parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo, pickler.held)
+        if keys[0] != _CALL:
+            self._hold(keys[0], pickler.memo.copy(), len(pickler.held))
+        elif self.is_shared:
+            self._call_memo = pickler.memo.copy()
+        for key in pickler.uses:
+            if key[1] not in (_script.namespace(key[0]) or ()):
+                self._absent[key] = None
+            elif (other := self._group(key)) not in self.parts and other not in self._begun:
+                self._add(other)
+        if keys[0] == _CALL and self._held:
+            for shared in self._held.keys() & pickler.memo.copy().keys():
+                if self._is_shared_with_call(*self._held[shared]):
+                    raise _Entangled(_CALL, self._held[shared][1])
+
+    def _is_shared_with_call(self, value: object, holder: Key) -> bool:
+        # A pool's arguments are copies, which cannot replace what its initializer has set.
+        is_kept = self._is_initializer or self.sender.is_pool or holder in self.sender.prepared
+        return type(value) is object or not is_kept
+
+    def held(self) -> dict[int, object]:
+        held = {at: one[0] for at, one in self._held.items() if self._is_shared_with_call(*one)}
+        own = self._call_memo.items()
+        return held | {
+            at: one for at, (_, one) in own if type(one) not in _IMMUTABLE and _has_identity(one)
+        }
+
+    def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
+        """Return the mutable globals in `pickler`'s output that the user's `initializer` uses.
+
+        Tasks must see what the initializer does to these globals on the worker, but the pickle
+        holds copies of the program's values. So the caller pickles again, with the names of these
+        globals in place of their values.
+        """
+        found: dict[int, Key] = {}
+        prepared = self.sender.prepared
+        memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
+        for key in prepared if memo else ():
+            value = (_script.namespace(key[0]) or {}).get(key[1])
+            if id(value) in memo and type(value) not in _IMMUTABLE and _has_identity(value):
+                found.setdefault(id(value), key)
+        return list(found.values())
+
+    def _hold(self, key: Key, memo: dict[int, tuple[int, object]], first: int) -> None:
+        for identity, (place, value) in memo.items():
+            if place >= first and type(value) not in _IMMUTABLE and _has_identity(value):
+                holder = self._held.setdefault(identity, (value, key))[1]
+                if holder != key:
+                    raise _Entangled(key, holder)
+
+    def version_of(self, key: Key) -> Version:
+        return self._version(self._group(key), self.parts[self._group(key)])
+
+    def _version(self, keys: tuple[Key, ...], part: _Part) -> Version:
+        # Executors have another object than the one that the program may have changed.
+        replaced = self.sender.replaced.get(keys[0])
+        if replaced and len(keys) == 1 and replaced[0] is _value(keys[0]):
+            return replaced[1]
+        data, arrays, executions = part.parcel
+        digest = hashlib.blake2b(data, digest_size=16)
+        for array in arrays:
+            digest.update(array.fingerprint())
+        for execution in executions:
+            digest.update(execution.id().encode())
+        for key in part.held:
+            digest.update(repr(self.version_of(key)).encode())
+        if not self.sender.is_program:
+            return digest.digest(), None
+        # An equal value that is assigned anew is a change too: `results = []`.
+        now = digest.digest(), [id(_value(key)) for key in keys]
+        before, number = _sent.get(keys, (None, 0))
+        if before != now:
+            _sent[keys] = now, (number := next(_changes))
+        return now[0], number
+
+    def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
+        """Return the other globals from which tasks may compute the globals named in `keys`.
+
+        For example, if a task runs `if model is None: model = load(PATH)`, then `PATH` is an input
+        of `model`. Workers reset `model` when the program changes `PATH`. Returns None if the
+        globals in `keys` are not used to cache data in this way.
+        """
+        if part.has_memo:
+            return self._reached([part], keys)
+        if self.sender.lifetime is Lifetime.PROCESS or not {*keys}.isdisjoint(self.sender.prepared):
+            return [] if self.sender.round else None
+        if not all(map(self._may_remember, keys)) or not {*keys}.isdisjoint(call.uses):
+            return None
+        users = {own: one for own, one in self.parts.items() if not {*keys}.isdisjoint(one.uses)}
+        if not all(_takes_nothing(_value(key)) for own in users for key in own):
+            # Any global may be among their arguments.
+            users = self.parts
+        return [key for own in users if own != keys for key in own] + self._reached(
+            [*users.values()], keys
+        )
+
+    def _may_remember(self, key: Key) -> bool:
+        """Whether a value that a task stores in the global `key` may be kept for later tasks.
+
+        This is for globals that start as `None` or `{}`, as in `if model is None: model = load()`.
+        """
+        value, resettable = _value(key), self.sender.may_be_reset
+        if value is not None and (type(value) is not dict or value):
+            return False
+        if self.sender.round and any(
+            _script.may_fill_from_arguments(code, key[1], value is not None) for code in self.codes
+        ):
+            return False
+        if self.sender.round and key not in resettable:
+            resettable[key] = _script.may_be_reset(
+                *key, {name for own in self.parts for _, name in own}
+            )
+        return not resettable.get(key)
+
+    def _reached(self, todo: list[_Part], keys: tuple[Key, ...]) -> list[Key]:
+        reached: dict[Key, None] = {}
+        while todo:
+            for key in todo.pop().uses:
+                if key not in reached and self._group(key) in self.parts:
+                    todo.append(self.parts[self._group(key)])
+                reached[key] = None
+        return [key for key in reached if key not in keys]
+
+
+class ArgumentPickler(Pickler):
+    """A pickler that also handles locks, queues and other `multiprocessing` objects."""
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind.__module__.startswith("multiprocessing.") or type(kind).__module__ == "_ctypes":
+            from allhands._serialize import _multiprocessing
+
+            return _multiprocessing.reduce(value, self.arrays)
+        return super().reducer_override(value)
+
+
+class _CallPickler(ArgumentPickler):
+    def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
+        super().__init__(packer.sender.arrays)
+        self._packer, self._keys = packer, keys
+        self.uses: list[Key] = []
+        self.has_memo = False
+        self.held: list[Key] = []
+
+    def refer(self, held: list[Key]) -> None:
+        """Make this pickler write the names of the globals in `held` instead of their values.
+
+        Unpickling looks the names up in the executor process, so tasks see any changes that the
+        user's `initializer` has made to those globals.
+        """
+        for key in held:
+            self._packer.need(key, self._keys[0])
+            # No hook is called for a list or a dict, so the memo of both sides gets them first.
+            texts = b"".join(
+                pickle.UNICODE + one.encode("raw-unicode-escape") + b"\n" for one in key
+            )
+            self._file.write(
+                pickle.GLOBAL + f"{as_arrived.__module__}\n{as_arrived.__name__}\n".encode()
+            )
+            self._file.write(
+                pickle.MARK + texts + pickle.TUPLE + pickle.REDUCE + pickle.MEMOIZE + pickle.POP
+            )
+        self.memo = {id(value): (at, value) for at, value in enumerate(map(_value, held))}
+        self.held = held
+        self.uses += held
+
+    def reducer_override(self, value: Any) -> Any:
+        if id(value) in BY_NAME:
+            return NotImplemented
+        kind = type(value)
+        if not isinstance(value, DEFINITIONS):
+            if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
+                from allhands._serialize import _multiprocessing
+
+                # A fork shares it.
+                if self._keys[0] != _CALL and (
+                    view := _multiprocessing.reduce_view(value, self.arrays)
+                ):
+                    return view
+            return super().reducer_override(value)
+        place = _script.place_of(value)
+        if place and (key := (place[0], place[1][0])) not in self._keys:
+            self._packer.need(key, self._keys[0])
+            self.uses.append(key)
+            return _script.find, (place,)
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented:
+            return reduced
+        self.has_memo |= kind is _script.MEMOIZED
+        if isinstance(value, FunctionType) and (script := _script.script_of(value)):
+            make, (code, _, *more), state, *rest = reduced
+            state[1]["__globals__"] = {}
+            self.uses += [(script, name) for name in _script.global_names(code)]
+            self._packer.codes.append(code)
+            self._packer.assigned.update((script, name) for name in _script.assigned_names(code))
+            if "__subclasses__" in code.co_names:
+                self.uses += [(script, name) for name in _script.subclass_names(script)]
+            namespace = Reduced(_script.receive, script, value.__globals__.get("__package__"))
+            return make, (code, namespace, *more), state, *rest
+        return reduced
+
+    def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
+        make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
+        return make, args, (fill, state), None, None, refill
+
+
+def _takes_nothing(value: object) -> bool:
+    return isinstance(value, FunctionType) and not any(inspect.getargs(value.__code__))
+
+
+def _value(key: Key) -> Any:
+    return (_script.namespace(key[0]) or {})[key[1]]
+
+
+_IMMUTABLE = frozenset({str, bytes, tuple, frozenset, type, FunctionType, ModuleType})
+
+
+def _has_identity(value: object) -> bool:
+    """Whether two references to `value` must still be one object after unpickling.
+
+    True for mutable objects and sentinels. False for functions, classes and library constants.
+    """
+    kind = type(value)
+    if kind is object or isinstance(value, dict | list | set | bytearray | deque | SimpleNamespace):
+        return True
+    if isinstance(value, (*DEFINITIONS, enum.Enum, Reduced)):
+        return False
+    if _script.namespace(kind.__module__) is not None:
+        return True
+    if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
+        return kind.__module__ in ("random", "array", "argparse")
+    return kind.__hash__ in (None, object.__hash__) and kind.__name__ not in ("ufunc", "Array")

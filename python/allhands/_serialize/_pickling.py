@@ -1,0 +1,376 @@
+"""Converts values to *parcels*: a pickle, plus handles on the arrays and tasks it refers to.
+
+Pickles in users' caches name functions of this module, so those functions must keep their names and
+parameters.
+"""
+
+import enum
+import functools
+import io
+import marshal
+import math
+import pickle
+import sys
+import typing
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from types import CodeType, FunctionType
+from typing import Any, TypeAlias
+
+import cloudpickle
+from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS as ID_OF_CLASS
+from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID as CLASS_OF_ID
+
+from allhands._errors import ClusterError
+from allhands._native import Array, Execution
+from allhands._serialize import _script
+from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Attached
+from allhands._wrapper import Wrapper
+
+Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
+
+#: Values that need nothing of `pack`.
+PLAIN = frozenset({type(None), bool, int, float})
+
+#: What has a name of its own in a module.
+DEFINITIONS = (FunctionType, type, _script.MEMOIZED, Wrapper)
+
+#: Of the copy of a definition that a result brings for a receiver who lacks it.
+SPARE_BYTES_MAX = 1 << 20
+
+#: Begins the note of an error that names the global which cannot be pickled.
+IN_GLOBAL = "in the global"
+
+#: By their ids: functions and classes that most pickles name. It takes longer to find out that one
+#: is pickled by name than to pickle a small call.
+BY_NAME: dict[int, object] = {}
+_LIBRARIES = frozenset({"allhands", "builtins", "cloudpickle", "copyreg", "numpy"})
+
+_unpacking: ContextVar[Parcel] = ContextVar("unpacking")
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Extends cloudpickle with out-of-band arrays and better support for scripts."""
+
+    def __init__(self, arrays: Arrays, file: io.BytesIO | None = None) -> None:
+        self.arrays, self._file = arrays, file or io.BytesIO()
+        self._named: tuple[list[Array], list[Execution]] = [], []
+        self._buffers: list[Array] = []
+        # Not a method: the cycle would keep the pickled values until a collection.
+        super().__init__(self._file, 5, functools.partial(_is_inline, arrays, self._buffers))
+
+    def pack(self, value: object, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
+        self.dump(value)
+        data, (named, executions) = self._file.getvalue(), self._named
+        self.length = len(data)
+        is_long = len(data) > inline_bytes_max
+        if self._buffers or is_long:
+            outer = Reduced(_inner, None if is_long else data, len(named), self.arrays.writable)
+            named += [*self._buffers, self.arrays.put_once(data)] if is_long else self._buffers
+            data = pickle.dumps(outer)
+        return data, named, executions
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind is Array or kind is Execution:
+            named: list[Any] = self._named[kind is Execution]
+            named.append(value)
+            return _named, (kind is Execution, len(named) - 1)
+        if kind is CodeType:
+            # cloudpickle drops the file's name, which tracebacks need.
+            return marshal.loads, (_marshalled(value, id(value)),)
+        if kind is memoryview:
+            return self.arrays.reduce_view(value)
+        if kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
+            return self.arrays.reduce_ndarray(value)
+        if kind.__module__ in ("functools", "typing"):
+            return _reduce_helper(value)
+        if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
+            return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented:
+            is_definition = kind is FunctionType or issubclass(kind, type)
+            if is_definition and str(value.__module__).partition(".")[0] in _LIBRARIES:
+                BY_NAME[id(value)] = value
+            return reduced
+        if kind is FunctionType and value.__code__ is _DISPATCHER:
+            default, registry = value.__wrapped__, dict(value.registry)
+            return functools.singledispatch, (default,), registry, None, None, _register
+        if isinstance(value, type) and len(reduced) > 2:
+            return self.reduce_class(value, *reduced)
+        return reduced
+
+    def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
+        """Add what cloudpickle loses when it pickles a class by value.
+
+        That is `__qualname__`, `__slots__` and the attributes of enum members. Also keep the
+        script's metaclass and `__init_subclass__` from running again on unpickling.
+        """
+        # A cache that the first pickle of an instance leaves.
+        state[0].pop("__slotnames__", None)
+        if make.__name__ == "_make_skeleton_class":
+            args[3]["__qualname__"] = cls.__qualname__
+            # A `NamedTuple` refuses them.
+            if "__slots__" in vars(cls) and not issubclass(cls, tuple):
+                args[3]["__slots__"] = vars(cls)["__slots__"]
+            if _hooks(cls.__mro__[1:]) or _is_of_script(type(cls)):
+                args = (Reduced(functools.partial, _unannounced, type(cls)), *args[1:])
+        elif issubclass(cls, enum.Enum):
+            # What `__init__` has given to the members.
+            own = {one._name_: _public(vars(one)) for one in cls.__members__.values()}
+            state, rest = (
+                (state[0], (state[1], own)),
+                (None, None, functools.partial(_fill_enum, rest[-1])),
+            )
+        return make, args, state, *rest
+
+
+def _is_of_script(cls: type) -> bool:
+    return _script.namespace(cls.__module__) is not None
+
+
+def _hooks(classes: Iterable[type]) -> dict[type, Any]:
+    own = {cls: vars(cls).get("__init_subclass__") for cls in classes if _is_of_script(cls)}
+    return {cls: hook for cls, hook in own.items() if hook}
+
+
+def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: Any) -> Any:
+    """Create an empty class without running the script's metaclass or `__init_subclass__`.
+
+    Both ran when the program defined the class, and the attributes that they set are in the pickle.
+    """
+    hooks = _hooks({one for base in bases for one in base.__mro__})
+    library: Any = next(one for one in metaclass.__mro__ if not _is_of_script(one))
+    try:
+        for base in hooks:
+            type.__delattr__(base, "__init_subclass__")
+        cls = library.__new__(metaclass, name, bases, members)
+        library.__init__(cls, name, bases, members)
+        return cls
+    finally:
+        for base, hook in hooks.items():
+            type.__setattr__(base, "__init_subclass__", hook)
+
+
+def _public(attributes: dict[str, Any]) -> dict[str, Any]:
+    return {name: one for name, one in attributes.items() if not name[0] == name[-1] == "_"}
+
+
+def _fill_enum(fill: Callable[[type, Any], object], cls: Any, state: Any) -> None:
+    attributes, (slots, members) = state
+    fill(cls, (attributes, slots))
+    for name, own in members.items():
+        vars(cls[name]).update(own)
+
+
+_DISPATCHER = functools.singledispatch(int).__code__  # type: ignore[attr-defined]
+
+
+def _register(dispatcher: Any, registry: dict[type, Any]) -> None:
+    for kind, function in registry.items():
+        dispatcher.register(kind, function)
+
+
+def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer) -> bool:
+    if buffer.raw().nbytes <= arrays.inline_bytes_max:
+        return True
+    if isinstance(arrays, Attached):
+        arrays.buffers.append(buffer.raw())
+        return False
+    buffers.append(arrays.put_once(buffer.raw()))
+    return False
+
+
+@functools.lru_cache(maxsize=1024)
+def _marshalled(code: CodeType, _identity: int) -> bytes:
+    """Serialize a code object so that the same code gives the same bytes.
+
+    Pass `id(code)` as `_identity`. Without it, this function's `lru_cache` would confuse code
+    objects that compare equal but come from different files.
+    """
+    try:
+        return marshal.dumps(code, 2)
+    except ValueError:
+        # From Python 3.14 on a slice may be a constant. Later versions depend on reference counts.
+        return marshal.dumps(code)
+
+
+def _reduce_helper(value: Any) -> Any:
+    """Pickle what cloudpickle cannot: `cached_property`, `lru_cache`, `NewType`, type aliases."""
+    kind = type(value)
+    if kind is functools.cached_property:
+        return kind, (value.func,), {"attrname": value.attrname}
+    if kind is _script.MEMOIZED and not _is_importable(value):
+        state = {name: one for name, one in vars(value).items() if name != "cache_parameters"}
+        return _memoized, (value.__wrapped__, value.cache_parameters()), state
+    if kind is typing.NewType and not _is_importable(value):
+        return kind, (value.__name__, value.__supertype__), {"__module__": "__main__"}
+    if kind.__name__ == "TypeAliasType" and not _is_importable(value):
+        return _type_alias, (value.__name__, value.__value__)
+    return NotImplemented
+
+
+def _is_importable(value: Any) -> bool:
+    name = getattr(value, "__qualname__", None) or getattr(value, "__name__", "<")
+    return "<" not in name and _script.namespace(value.__module__) is None
+
+
+def _memoized(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _type_alias(name: str, value: object) -> Any:
+    return getattr(typing, "TypeAliasType")(name, value)  # noqa: B009
+
+
+class _CopyPickler(Pickler):
+    """Pickles class definitions so that a process which already has the class keeps its own.
+
+    Plain cloudpickle would overwrite the attributes of the existing class on unpickling.
+    """
+
+    def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
+        make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
+        return _class, (ID_OF_CLASS[cls], make, args), (fill, state), None, None, _fill
+
+
+class _ResultPickler(_CopyPickler):
+    """Pickles a result, referring to the script's functions and classes by name.
+
+    Their definitions are included as a fallback, for a process that does not have those names.
+    """
+
+    def reducer_override(self, value: Any) -> Any:
+        if id(value) in BY_NAME:
+            return NotImplemented
+        if not isinstance(value, DEFINITIONS) or not (place := _script.place_of(value)):
+            return super().reducer_override(value)
+        spare = None
+        with suppress(Exception):
+            spare = _CopyPickler(Arrays(math.inf), _Bounded()).pack(value, math.inf)
+        identity = ID_OF_CLASS.get(value) if isinstance(value, type) else None
+        return _definition, (place, identity, getattr(value, "_fields", None), spare)
+
+
+class _Bounded(io.BytesIO):
+    def write(self, data: Any, /) -> int:
+        if self.tell() + memoryview(data).nbytes > SPARE_BYTES_MAX:
+            raise OverflowError
+        return super().write(data)
+
+
+_unfilled: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+def _class(identity: str, make: Callable[..., type], args: tuple[Any, ...]) -> Any:
+    cls = CLASS_OF_ID.get(identity)
+    if cls is None:
+        _unfilled.add(cls := make(*args))
+    return cls
+
+
+def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
+    if cls in _unfilled:
+        _unfilled.remove(cls)
+        how[0](cls, how[1])
+
+
+def _definition(
+    place: _script.Place, identity: str | None, fields: object, spare: Parcel | None
+) -> Any:
+    """Unpickle a class or function of the script, reusing this process's definition if it has one.
+
+    `identity`: cloudpickle's id for the class, which is looked up first.
+    `place`: the module and name, looked up next. Unlike the id, they survive a program restart.
+    `spare`: the pickled definition, which is loaded if both lookups fail.
+    """
+    own = CLASS_OF_ID.get(identity) or _script.find(place)
+    if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
+        return own
+    if spare is None:
+        raise AttributeError(
+            f"cannot find {'.'.join(place[1])} in {place[0]}: this process does not define it, "
+            "and its definition could not be pickled. Move it to an importable module"
+        )
+    return unpack(spare)
+
+
+def _class_of_main(name: str, pickled: bytes) -> Any:
+    """Load a class of `__main__` from a result that release 0.1.0 cached."""
+    own = _script.find(("__main__", (name,)))
+    if isinstance(own, type) and not hasattr(own, "_fields"):
+        return own
+    copy = pickle.loads(pickled)
+    return own if isinstance(own, type) and vars(own).get("_fields") == copy._fields else copy
+
+
+def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
+    """Pickle a value, such as a task's result, and store its large arrays in `arrays`.
+
+    Plain cloudpickle would overwrite the attributes of the script's classes in the process that
+    unpickles the value. This pickle reuses those classes unchanged.
+    """
+    return _ResultPickler(arrays).pack(value, inline_bytes_max)
+
+
+def dumps(value: object) -> bytes:
+    """Pickle a value to self-contained bytes: even large arrays stay inside the pickle."""
+    data, arrays, executions = pack(value, Arrays(math.inf), math.inf)
+    if arrays or executions:
+        raise pickle.PicklingError(
+            "cannot pickle an Execution outside a task's arguments or result"
+        )
+    return data
+
+
+def unpack(parcel: Parcel, buffers: Iterable[Any] | None = None) -> Any:
+    """Unpickle what `pack` returned. `buffers` are the pickle's out-of-band buffers, if any."""
+    if not parcel[1] and not parcel[2]:
+        return pickle.loads(parcel[0], buffers=buffers)
+    token = _unpacking.set(parcel)
+    try:
+        return pickle.loads(parcel[0], buffers=buffers)
+    finally:
+        _unpacking.reset(token)
+
+
+class Reduced:
+    """Unpickles as `function(*arguments)`."""
+
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> Any:
+        return self._call
+
+
+def _inner(data: bytes | None, first_buffer: int, writable: bool) -> Any:
+    """Unpickle a value whose large buffers were sent separately, as shared arrays.
+
+    `data` is the pickle, or None if the pickle itself was sent as the last of those arrays.
+    """
+    arrays = _unpacking.get()[1]
+    buffers = (array.map(writable) for array in arrays[first_buffer:])
+    return pickle.loads(data or arrays[-1].map(False), buffers=buffers)
+
+
+def _named(is_execution: bool, place: int) -> Array | Execution:
+    _, arrays, executions = _unpacking.get()
+    return executions[place] if is_execution else arrays[place]
+
+
+def unpicklable(what: str, error: Exception) -> Exception:
+    """Wrap an error from pickling `what` in a `PicklingError` with advice for the user."""
+    if isinstance(error, ClusterError):
+        return error
+    notes = "".join(
+        f", {note}" for note in getattr(error, "__notes__", ()) if note.startswith(IN_GLOBAL)
+    )
+    refusal = pickle.PicklingError(
+        f"Could not pickle {what}: {error!r}{notes}. Open files, connections and locks cannot "
+        "be sent to another process: create them where they are used"
+    )
+    refusal.__cause__ = error
+    return refusal

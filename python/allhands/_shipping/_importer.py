@@ -1,0 +1,100 @@
+"""Imports the program's own modules on a worker, from the source that the program sent."""
+
+import importlib.util
+import linecache
+import os
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+from allhands._shipping._environment import moved
+from allhands._shipping._sources import Files, loaded_text
+
+
+class Importer:
+    """An import hook that loads modules from the source that the program sent.
+
+    `__file__` is the path on the program's machine, unless the worker has a copy of that folder.
+    """
+
+    def __init__(self) -> None:
+        self.files: Files = {}
+        self._mirror: str | None = None
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+
+    def update(self, files: Files) -> None:
+        """Take the program's new sources, and drop modules imported from outdated ones."""
+        early = [name for name in files.keys() - self.files.keys() if name in sys.modules]
+        if any(loaded_text(name) not in (None, files[name][1]) for name in early):
+            for name in early:
+                package, _, last = name.rpartition(".")
+                getattr(sys.modules.get(package), "__dict__", {}).pop(last, None)
+                del sys.modules[name]
+        self.files = files
+
+    def mirror(self, name: str) -> None:
+        """Write the sent modules to a temporary folder of the job, and add it to `sys.path`.
+
+        A task's child processes need real files to import, and so does `pkgutil` to list them.
+        """
+        mirror = os.path.join(tempfile.gettempdir(), f"modules-{name}")
+        if not os.path.exists(mirror):
+            with tempfile.TemporaryDirectory() as folder:
+                for module, (path, text) in self.files.items():
+                    end = "/__init__.py" if path.endswith("/__init__.py") else ".py"
+                    file = Path(folder, "new", module.replace(".", "/") + end)
+                    file.parent.mkdir(parents=True, exist_ok=True)
+                    file.write_bytes(text)
+                # Another executor may have been first.
+                with suppress(OSError):
+                    os.rename(f"{folder}/new", mirror)
+        sys.path[:] = [*(one for one in sys.path if one != self._mirror), mirror]
+        self._mirror = mirror
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name not in self.files:
+            return None
+        file, text = self.files[name]
+        loader = _Loader(name, file, text)
+        spec = importlib.util.spec_from_file_location(name, moved(name, file), loader=loader)
+        if spec and spec.submodule_search_locations:
+            spec.submodule_search_locations[:] = [os.path.dirname(moved(name, file))]
+        if spec and spec.submodule_search_locations and self._mirror:
+            spec.submodule_search_locations.append(f"{self._mirror}/{name.replace('.', '/')}")
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, name: str, path: str, text: bytes) -> None:
+        super().__init__(name, path)
+        self._text = text
+
+    def get_data(self, path: str) -> bytes:
+        return self._text if path == self.path else super().get_data(path)
+
+    def get_resource_reader(self, name: str | None = None) -> Any:
+        path = moved(self.name, self.path)
+        return SourceFileLoader(self.name, path).get_resource_reader(self.name)
+
+    def set_data(self, *arguments: Any, **options: Any) -> None:
+        """Do nothing, so that importing a module sent by the program writes no `.pyc` file.
+
+        The user may have edited the `.py` file since it was sent. Later imports would then load the
+        old code from the `.pyc` file.
+        """
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        with suppress(OSError):
+            if Path(self.path).read_bytes() == self._text:
+                return super().get_code(fullname)
+        # Tracebacks and `inspect` would show the file that this machine has.
+        lines = importlib.util.decode_source(self._text).splitlines(keepends=True)
+        linecache.cache[self.path] = len(self._text), None, lines, self.path
+        return compile(self._text, self.path, "exec", dont_inherit=True)

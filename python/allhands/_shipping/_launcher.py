@@ -1,0 +1,110 @@
+"""Builds the shell script and Python code that start a process for this program's tasks."""
+
+import hashlib
+import re
+import shlex
+import site
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from allhands._errors import ClusterError
+from allhands._native import VERSION
+from allhands._shipping import _environment
+
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+# Any Python 3 can read this. Pickled functions are bytecode, which crashes another version.
+_CODE = """\
+import os, sys
+sys.path[:] = {path}
+unsent = os.environ.get("ALLHANDS_PYTHON_TREE_ERROR")
+def refuse(wanted, found):
+    sys.stderr.write(unsent or "the program has %s, and %s on this worker has %s: install the same "
+        "on both, or declare the script's dependencies (PEP 723)" % (wanted, sys.executable, found))
+    sys.exit(78)
+if "%d.%d" % sys.version_info[:2] != "{python}":
+    refuse("Python {python}", "Python %d.%d" % sys.version_info[:2])
+try:
+    import allhands
+except ImportError as error:
+    refuse("allhands {version}", "no importable allhands (%s)" % error)
+if allhands.__version__ != "{version}":
+    refuse("allhands {version}", "allhands " + allhands.__version__)
+import allhands._runner
+allhands._runner.main()
+"""
+
+# The program's installed entries in its order, the interpreter's own, and the worker's.
+# A worker that has neither the files nor a copy sets no root.
+_PATH = """list(dict.fromkeys(filter(None, [
+    *[root + os.fsdecode(one)
+        for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
+        for one in bytes.fromhex(os.environ["ALLHANDS_PYTHON_TREE_PATH"]).split(b"\\0")],
+    *sys.path, *os.environ.pop("ALLHANDS_PYTHON_OWN", "").split(":")])))"""
+
+# Prints the folders of packages, if this Python was set up for the program.
+_OWN_PACKAGES = """\
+import importlib.util, sys
+if "%d.%d" % sys.version_info[:2] == "{python}" and importlib.util.find_spec("allhands"):
+    print(":".join(one for one in sys.path if one.endswith("-packages")))
+"""
+
+
+#: In an executor: the name of the program that it serves.
+program = ""
+
+
+def name() -> str:
+    """Return the program's display name."""
+    return program or Path(getattr(sys.modules["__main__"], "__file__", None) or "python").name
+
+
+def arguments() -> list[str]:
+    """Return the interpreter arguments that start a process for tasks when there is no cluster."""
+    path = ascii([str(folder) for folder in sys.path])
+    return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
+
+
+def script(metadata: str) -> str:
+    constraints = _constraints(metadata) if metadata else ""
+    variables = {
+        "interpreter": sys.executable,
+        "version": PYTHON,
+        "metadata": metadata,
+        "constraints": constraints,
+        "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
+        "code": _CODE.format(path=_PATH, python=PYTHON, version=VERSION),
+        "own_packages": _OWN_PACKAGES.format(python=PYTHON),
+        "user_base": site.USER_BASE or "/nowhere",
+        "conda": sys.base_prefix if _environment.is_conda() else "",
+    }
+    head = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return f"#!/bin/sh\n{head}{Path(__file__).with_name('launch.sh').read_text()}"
+
+
+def metadata() -> str:
+    """The block in which the script declares its dependencies (PEP 723), if it has one."""
+    try:
+        text = Path(sys.modules["__main__"].__file__ or "").read_text("utf-8-sig", "replace")
+    except (AttributeError, OSError):
+        return ""
+    block = re.search(r"^# /// script\n(#( .*)?\n)+?# ///$", text, re.MULTILINE)
+    return block[0] if block else ""
+
+
+def _constraints(metadata: str) -> str:
+    """Pin dependencies to the program's versions, because pickles depend on them."""
+    import importlib.metadata
+    import tomllib
+
+    try:
+        declared = tomllib.loads("\n".join(line[2:] for line in metadata.splitlines()[1:-1]))
+    except tomllib.TOMLDecodeError as error:
+        raise ClusterError(f"the `# /// script` block of {name()} is no TOML: {error}") from None
+    pins = {f"allhands=={VERSION}"}
+    for requirement in ["cloudpickle", "joblib", "numpy", *declared.get("dependencies", [])]:
+        package = re.split(r"[^\w.-]", requirement.strip())[0]
+        with suppress(importlib.metadata.PackageNotFoundError):
+            pins.add(f"{package}=={importlib.metadata.version(package).partition('+')[0]}")
+    return "\n".join(sorted(pins))

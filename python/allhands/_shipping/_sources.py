@@ -1,0 +1,388 @@
+"""Keeps the source of the program's own modules, as it was when they were imported.
+
+A module is the program's own if it is Python source that was not installed.
+"""
+
+import importlib.util
+import os
+import re
+import sys
+import time
+import traceback
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any, TypeAlias
+
+import cloudpickle
+
+from allhands._shipping import _settings
+from allhands._shipping._code import code_text
+
+#: Path and text, by the name of the module.
+Files: TypeAlias = dict[str, tuple[str, bytes]]
+
+#: Of modules that the program has not imported, and of the names that are looked through to find
+#: them: its folders may hold anything.
+UNIMPORTED_BYTES_MAX = 16 << 20
+UNIMPORTED_NAMES_MAX = 20_000
+
+#: Modules with these names travel only if the program has imported them, or its text has the word.
+SECRET = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
+
+#: The paths of those that have stayed, by their names.
+withheld: dict[str, str] = {}
+
+#: The attribute of a module's spec that has its text, or None if the file was edited unseen.
+_TEXT = "_allhands_text"
+
+#: The attribute with the text from before a reload, until it is known whether that has failed.
+_EARLIER = "_allhands_earlier_text"
+
+AUTORELOAD = "IPython.extensions.autoreload"
+
+_UNKNOWN = (
+    """raise ImportError("{path} was edited after the program imported it: reload the module")"""
+)
+
+
+def note_import(spec: ModuleSpec) -> None:
+    """Keep the text of a module that is about to be loaded: its file may be edited later."""
+    if _is_own(spec):
+        _settings.watch(spec)
+        with suppress(OSError):
+            setattr(spec, _TEXT, Path(spec.origin or "").read_bytes())
+
+
+def note_reload(spec: ModuleSpec) -> None:
+    earlier = _spec(spec.name)
+    if earlier and _is_own(earlier) and type(spec.loader) is SourceFileLoader:
+        setattr(spec, _EARLIER, _text(spec.name, earlier))
+        _settings.watch_reload(spec, is_patched=AUTORELOAD in sys.modules)
+
+
+def note_imported() -> None:
+    """Keep the source of the modules that were imported before this package."""
+    for name in list(sys.modules):
+        if (spec := _spec(name)) and _is_own(spec):
+            _text(name, spec)
+
+
+def is_edited(module: str | None) -> bool:
+    """Whether a module's file has changed since it was imported."""
+    spec = _spec(module or "")
+    with suppress(OSError):
+        if spec and hasattr(spec, _TEXT):
+            return bool(_text(spec.name, spec) != Path(spec.origin or "").read_bytes())
+    return False
+
+
+def loaded_text(module: str) -> bytes | None:
+    return getattr(_spec(module), _TEXT, None)
+
+
+def may_import(package: str) -> bool:
+    """Whether the program may use the package in the folder `package`.
+
+    True if the package is already imported, or if its name appears in the program's source.
+    """
+    word, script = os.fsencode(os.path.basename(package)), _script_text()
+    if script is None or word in script:
+        return True
+    return any(
+        (spec.origin or "").startswith(f"{package}/") or word in (loaded_text(spec.name) or b"")
+        for spec in filter(None, map(_spec, list(sys.modules)))
+    )
+
+
+def _script_text() -> bytes | None:
+    with suppress(AttributeError, OSError, TypeError):
+        return Path(sys.modules["__main__"].__file__ or "").read_bytes()
+    return None
+
+
+def _text(name: str, spec: ModuleSpec) -> bytes | None:
+    if not hasattr(spec, _TEXT):
+        note_import(spec)
+        with suppress(AttributeError, OSError):
+            is_recent = os.stat(spec.origin or "").st_ctime > _start_time()
+            if is_recent and type(spec.loader) is SourceFileLoader and not _is_loaded(name, spec):
+                setattr(spec, _TEXT, None)
+    if _EARLIER in vars(spec) and not _is_executing(name):
+        earlier = vars(spec).pop(_EARLIER)
+        if _has_failed(name, getattr(spec, _TEXT, b""), spec.origin or ""):
+            setattr(spec, _TEXT, earlier)
+    return getattr(spec, _TEXT, None)
+
+
+def _is_executing(name: str) -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(
+        one.f_locals is vars(sys.modules[name])
+        for one in frames
+        if one.f_code.co_name == "<module>"
+    )
+
+
+def _start_time() -> float:
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - age
+
+
+def _is_loaded(name: str, spec: ModuleSpec) -> bool:
+    """Whether a loaded module appears to match the current contents of its file."""
+    path = spec.origin or ""
+    with suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
+        head, stat = cached.read(16), os.stat(path)
+        stamp = int(stat.st_mtime).to_bytes(4, "little") + stat.st_size.to_bytes(4, "little")
+        is_other = head[4:5] == b"\0" and head[8:] != stamp and not sys.dont_write_bytecode
+        if is_other and not _autoreloaded([name]):
+            return False
+    codes = _codes(getattr(spec, _TEXT), path)
+    return bool(codes) and {*map(code_text, _loaded_codes(name, path))} <= {*map(code_text, codes)}
+
+
+def _has_failed(name: str, text: bytes, path: str) -> bool:
+    """Whether a reload failed, so that the loaded functions do not match the source `text`."""
+    codes = _codes(text, path)
+    names, texts = {one.co_qualname for one in codes}, {*map(code_text, codes)}
+    # A reload leaves the functions that the new text lacks.
+    loaded = [one for one in _loaded_codes(name, path) if one.co_qualname in names]
+    return not codes or any(code_text(one) not in texts for one in loaded)
+
+
+def _codes(text: bytes, path: str) -> list[CodeType]:
+    """All code objects in a module's source. Empty if it does not compile."""
+    try:
+        codes = [compile(text, path, "exec", dont_inherit=True)]
+    except (SyntaxError, ValueError):
+        return []
+    for code in codes:
+        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
+    return codes
+
+
+def _loaded_codes(name: str, path: str) -> list[CodeType]:
+    """The code objects of the functions and methods that a loaded module defines."""
+    named = list(vars(sys.modules[name]).items())
+    named += [one for _, cls in named if isinstance(cls, type) for one in vars(cls).items()]
+    codes = [(key, one.__code__) for key, one in named if type(one) is FunctionType]
+    return [code for key, code in codes if code.co_filename == path and code.co_name == key]
+
+
+def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
+    """The mtimes of the modules that IPython's `%autoreload` has patched in place."""
+    if AUTORELOAD in sys.modules:
+        with suppress(AttributeError, KeyError):
+            shell = sys.modules["IPython"].get_ipython()
+            reloader = shell.magics_manager.registry["AutoreloadMagics"]._reloader
+            times = {name: reloader.modules_mtimes.get(name) for name in names}
+            return {
+                name: at for name, at in times.items() if at and at not in reloader.failed.values()
+            }
+    return {}
+
+
+class Sources:
+    """Collects the source of the program's own modules as they are imported and reloaded.
+
+    `travel`: tasks may run on other machines. Modules that the program has not imported are then
+    collected too, because a task may import them.
+    """
+
+    def __init__(self, travel: bool) -> None:
+        self.files: Files = {}
+        #: Counts the changes of modules that executors may have imported.
+        self.generation = 0
+        self._travel = travel
+        self._seen: dict[str, object] = {}
+        self._own: dict[str, ModuleSpec | None] = {}
+        #: What `_autoreloaded` said of each own module when its text was taken.
+        self._times: dict[str, float] = {}
+        self._staying = {"allhands"}
+        self._folders: set[str] = set()
+        #: The unimported modules that may hold credentials, each with its path and telling word.
+        self._secrets: dict[str, tuple[str, bytes]] = {}
+        self._room, self._names = UNIMPORTED_BYTES_MAX, UNIMPORTED_NAMES_MAX
+
+    def is_stale(self) -> bool:
+        """Whether a module was reloaded. This is quick enough for each call."""
+        for name, spec in self._own.items():
+            if _spec(name) is not spec:
+                return True
+        return AUTORELOAD in sys.modules and bool(self._reloaded())
+
+    def last_patch(self) -> float:
+        """Return the newest mtime that IPython's `%autoreload` has seen in compiled packages.
+
+        These are the program's own packages that contain extension modules. A change in the
+        returned time means that one of them was reloaded.
+        """
+        if AUTORELOAD not in sys.modules or len(self._staying) == 1:
+            return 0
+        names = [name for name in list(sys.modules) if name.partition(".")[0] in self._staying]
+        return max(_autoreloaded(names).values(), default=0)
+
+    def update(self) -> bool:
+        """Pick up new imports and reloads. Returns whether `files` changed."""
+        before, modules = dict(self.files), dict(sys.modules)
+        names = self._reloaded()
+        names += sorted(name for name, one in modules.items() if self._seen.get(name) != id(one))
+        self._seen = {name: id(one) for name, one in modules.items()}
+        for folder in map(os.path.realpath, sys.path) if self._travel else ():
+            if folder not in self._folders and not is_installed(f"{folder}/"):
+                self._add_unimported(folder, "")
+        for name in names:
+            self._add_imported(name)
+        if self._secrets:
+            self._add_mentioned_secrets()
+        return before != self.files
+
+    def _reloaded(self) -> list[str]:
+        names = [name for name, spec in self._own.items() if _spec(name) is not spec]
+        for name, taken_up in _autoreloaded(self._times).items():
+            if taken_up > self._times[name]:
+                names.append(name)
+        return names
+
+    def _add_imported(self, name: str) -> None:
+        spec = _spec(name)
+        if name in self._own:
+            self._own[name] = spec
+        if name in ("__main__", "__mp_main__") or name.partition(".")[0] in self._staying:
+            return
+        if spec is None or spec.name != name:
+            return
+        if not _is_own(spec):
+            self.files.pop(name, None)
+            return
+        path = spec.origin or ""
+        self._own[name] = spec
+        with suppress(OSError):
+            changed = os.stat(path).st_mtime
+            taken_up = self._times[name] = _autoreloaded([name]).get(name, 0)
+            if taken_up == changed:
+                note_import(spec)
+        text = _text(name, spec)
+        was_edited = text is None and hasattr(spec, _TEXT)
+        if was_edited or ("." not in name and not _is_importable(spec)):
+            # One that was loaded by its path, as Airflow loads a DAG, is treated like `__main__`.
+            cloudpickle.register_pickle_by_value(sys.modules[name])
+            text = _UNKNOWN.format(path=ascii(path)[1:-1]).encode() if was_edited else None
+        if text is not None:
+            self.generation += self.files.get(name, (path, text)) != (path, text)
+            self.files[name] = path, text
+            folder = os.path.dirname(path)
+            if self._travel and spec.submodule_search_locations and folder not in self._folders:
+                self._add_unimported(folder, f"{name}.")
+
+    def _add_unimported(self, folder: str, prefix: str) -> None:
+        """Add a folder's other modules: a task may import one that the program has not."""
+        self._folders.add(folder)
+        for name, path in self._modules(folder, prefix):
+            with suppress(OSError):
+                if path.endswith(".so"):
+                    # A package with compiled parts travels with the environment, or as files.
+                    self._staying.add(name.partition(".")[0])
+                elif secret := SECRET.search(name):
+                    self._secrets[name] = path, secret[1].encode()
+                else:
+                    self._add_file(name, path)
+        for name in [name for name in self.files if name.partition(".")[0] in self._staying]:
+            del self.files[name]
+
+    def _add_file(self, name: str, path: str) -> None:
+        if name not in self.files and os.stat(path).st_size <= self._room:
+            self.files[name] = path, Path(path).read_bytes()
+            self._room -= len(self.files[name][1])
+
+    def _add_mentioned_secrets(self) -> None:
+        """Add files like `secrets.py` to the sources for workers, but only if tasks may need them.
+
+        A module that may hold credentials, and has not been imported, is sent only if its name
+        appears in the program's source. A notebook has no source file to search, so it always sends
+        such modules.
+        """
+        script = _script_text()
+        for name, (path, word) in self._secrets.items():
+            texts = (text for _, text in self.files.values())
+            is_mentioned = script is None or word in script or any(word in one for one in texts)
+            if not is_mentioned:
+                withheld[name] = path
+            elif name.partition(".")[0] not in self._staying:
+                with suppress(OSError):
+                    self._add_file(name, path)
+
+    def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
+        """Yield (name, path) for each module under `root`. Packages come before plain folders."""
+        folders = deque([(root, prefix, True)])
+        while folders:
+            folder, prefix, is_package = folders.popleft()
+            for entry in self._entries(folder, is_package):
+                stem, suffix = os.path.splitext(entry.name)
+                if suffix == ".so" and is_package:
+                    yield prefix + stem, entry.path
+                elif not stem.isidentifier() or stem in ("__init__", "__pycache__"):
+                    continue
+                elif suffix == ".py" and (prefix or _finds(stem, entry.path)):
+                    yield prefix + stem, entry.path
+                elif not suffix and os.path.isdir(entry) and (prefix or _finds(stem, entry.path)):
+                    first = os.path.join(entry, "__init__.py")
+                    if os.path.isfile(first):
+                        yield prefix + stem, first
+                        self._folders.add(entry.path)
+                        folders.appendleft((entry.path, f"{prefix}{stem}.", is_package))
+                    elif not entry.is_symlink() and not _is_environment(entry.path):
+                        folders.append((entry.path, f"{prefix}{stem}.", False))
+
+    def _entries(self, folder: str, is_package: bool) -> list[os.DirEntry[str]]:
+        entries: list[os.DirEntry[str]] = []
+        with suppress(OSError), os.scandir(folder) as listing:
+            for entry in listing:
+                if not is_package and (self._names <= 0 or len(entries) >= 1000):
+                    break
+                self._names -= not is_package
+                entries.append(entry)
+        return sorted(entries, key=lambda entry: entry.name)
+
+
+def _finds(name: str, path: str) -> bool:
+    """Whether `import name` would find this file or folder."""
+    spec = PathFinder.find_spec(name)
+    places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else []
+    return os.path.realpath(path) in map(os.path.realpath, places)
+
+
+def _is_environment(folder: str) -> bool:
+    return any(os.path.exists(f"{folder}/{mark}") for mark in ("pyvenv.cfg", "conda-meta"))
+
+
+def _spec(name: str) -> ModuleSpec | None:
+    try:
+        # A lazy module would be loaded by `getattr`.
+        spec: Any = object.__getattribute__(sys.modules.get(name), "__spec__")
+    except AttributeError:
+        return None
+    return spec if isinstance(spec, ModuleSpec) else None
+
+
+def _is_own(spec: ModuleSpec) -> bool:
+    path = spec.origin or ""
+    return path.endswith(".py") and not is_installed(path)
+
+
+_LIBRARY = os.path.dirname(os.__file__) + "/"
+
+
+def is_installed(path: str) -> bool:
+    return path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
+
+
+def _is_importable(spec: ModuleSpec) -> bool:
+    finders = (finder for finder in sys.meta_path if hasattr(finder, "find_spec"))
+    found = (finder.find_spec(spec.name, None) for finder in finders)
+    return any(other and other.origin == spec.origin for other in found)

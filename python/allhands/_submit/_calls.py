@@ -1,0 +1,396 @@
+"""Sends a call and reads its outcome. `Parallel`, `Executor` and `task` all build on this."""
+
+import functools
+import hashlib
+import marshal
+import math
+import os
+import pickle
+import struct
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, NamedTuple, TypeAlias, overload
+
+import cloudpickle
+
+from allhands import _native
+from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
+from allhands._serialize import _script
+from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Folder
+from allhands._serialize._globals import Lifetime, Sender
+from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
+from allhands._shipping import _settings
+from allhands._submit import _session
+from allhands._submit._context import CODE, REPEATED_BYTES_MAX, Surroundings
+from allhands._text import arguments_text
+from allhands._worker import _exceptions, _nesting
+
+Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+
+#: How long a single call ran. It follows the pickle, so that equal long results are equal arrays.
+SECONDS = struct.Struct("<d")
+
+#: Of the results of one call: as many as the workers that the cluster lets it lose.
+LOSSES_MAX = 3
+
+#: The policies that a `@task` with options of its own gets from the `Parallel` or `Executor` that
+#: calls it. The others act on the call that waits for it.
+HANDED_DOWN = ("idempotent", "priority", "queue_timeout", "record", "resources", "timeout")
+
+NO_INITIALIZER: Parcel = b"", [], []
+
+named = functools.cache(_native.Function)
+
+
+def unwrapped(function: Any) -> Any:
+    """Return the function inside a `functools.partial` or scikit-learn's `delayed` wrapper."""
+    return getattr(function, "func", None) or getattr(function, "function", None) or function
+
+
+def name_of(function: Any) -> str:
+    """The display name of a function."""
+    function = unwrapped(function)
+    name = str(getattr(function, "__qualname__", type(function).__qualname__))
+    module = getattr(function, "__module__", None)
+    return name if module in (None, "__main__", "builtins") else f"{module}.{name}"
+
+
+def unsendable(name: str, error: Exception) -> Exception:
+    return unpicklable(f"the task to send it to the workers (the task calls {name})", error)
+
+
+def not_a_call(item: object) -> TypeError:
+    kind = type(item).__name__
+    return TypeError(f"Parallel expects calls like `delayed(f)(x)`, but got `{kind}`")
+
+
+def checked(call: Any) -> Call:
+    try:
+        function, args, kwargs = call
+        return function, tuple(args), dict(kwargs)
+    except (TypeError, ValueError):
+        raise not_a_call(call) from None
+
+
+class Caller:
+    """Pickles and submits calls that have the same settings.
+
+    `may_share`: while one call waits, another may run in the same process.
+    `has_own_processes`: keep using the same executor processes. By default, new ones are started
+    when the program changes a start-up environment variable such as `OMP_NUM_THREADS`.
+    `retry_when`: takes an exception and returns whether to retry the call.
+    `is_like_fork`: tasks see assignments such as `config.DEBUG = True` that the program made before
+    its first call, as a forked process would.
+    `options`: scheduling options such as `priority`, passed on to `_native.Options`.
+    """
+
+    def __init__(
+        self,
+        *,
+        max_nbytes: int | None = INLINE_BYTES_MAX,
+        mmap_mode: str | None = "r",
+        as_memmap: bool = False,
+        folder: Folder | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Sequence[object] = (),
+        env: Mapping[str, str] | None = None,
+        may_share: bool = False,
+        has_own_processes: bool = False,
+        is_like_fork: bool = False,
+        workers: int = 0,
+        retry_when: Callable[[BaseException], bool] | None = None,
+        lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
+        **options: Any,
+    ) -> None:
+        self.arrays = Arrays(
+            math.inf if max_nbytes is None else max_nbytes,
+            writable=mmap_mode != "r",
+            as_memmap=as_memmap and mmap_mode is not None,
+            parts=True,
+            folder=None if _session.in_task() else folder or Folder(),
+            same_machine=_session.is_embedded(),
+        )
+        self.arrays.workers = workers
+        self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
+        self._inherited = _session.thread.inherited
+        self._session = None if self._inherited else _session.session()
+        self.look_at_files()
+        self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
+        self.group: str | None = options.get("group")
+        self.deadline: float | None = options.get("deadline")
+        self.is_idempotent: bool = options.get("idempotent", True)
+        self._given, self._may_share, self.retry_when = options, may_share, retry_when
+        self._handed_down = {name: options[name] for name in HANDED_DOWN if name in options}
+        self._initializer = self._inherited[1:] if self._inherited else []
+        self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
+        self._setup: Setup | None = None
+        self._at_start: dict[str, str] | None = None
+        self._has_own_processes = has_own_processes
+        # A caller's initializer does not run again, and the callers in a chain share these globals.
+        lifetime = Lifetime.PROCESS if self._initializer or _nesting.is_deep() else lifetime
+        self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
+        #: The settings, and the generation of the program's code that they are for.
+        self._settings: list[Parcel] = []
+        self._code, self._is_like_fork = "", False
+        if initializer is not None:
+            self._initialize(initializer, tuple(initargs))
+        self._is_like_fork = is_like_fork
+
+    def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
+        if not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        name, call = name_of(initializer), (initializer, args, dict[str, Any]())
+        parcel = self.pack(name, call, REPEATED_BYTES_MAX, is_initializer=True).parcel
+        self.arrays.forget()
+        digest = hashlib.sha256(parcel[0])
+        for array in parcel[1]:
+            digest.update(array.map(False))
+        # Calls with another initializer get other processes.
+        self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
+        self._initializer, self._setup = [parcel], None
+
+    def ancestry(self) -> _nesting.Ancestry | None:
+        return _nesting.ancestry(self._handed_down)
+
+    def look_at_files(self) -> None:
+        if self._session:
+            self._session.look_at_files()
+
+    def look_around(self) -> "Setup":
+        now = self._session.surroundings() if self._session else self._surroundings
+        assert now is not None
+        if self._setup is None or now is not self._surroundings:
+            if self._at_start is None or not self._has_own_processes:
+                self._at_start = now.at_start
+            env = self._at_start | now.env | self._env
+            options = _native.Options(env, **self._given)
+            if self._is_like_fork and self._code != now.env[CODE]:
+                settings = _settings.of_program()
+                self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
+                self._code = now.env[CODE]
+            initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
+            parcels = [now.parcel, *initializer, *self._settings]
+            self._surroundings, self._setup = now, Setup(options, env, parcels)
+        return self._setup
+
+    def pack(
+        self,
+        name: str,
+        call: Call,
+        inline_bytes_max: int = INLINE_BYTES_MAX,
+        retry_when: object = None,
+        is_initializer: bool = False,
+    ) -> "Packed":
+        setup, ancestry = self.look_around(), self.ancestry()
+        try:
+            function, args, kwargs = call
+            if (
+                not (kwargs or retry_when or ancestry)
+                and PLAIN.issuperset(map(type, args))
+                and (place := imported_as(function))
+            ):
+                return Packed((marshal.dumps((*place, *args), 2), [], []), setup)
+            parcel = self._sender.pack(
+                (call, retry_when, ancestry), inline_bytes_max, is_initializer
+            )
+        except Exception as error:
+            raise unsendable(name, error)  # noqa: B904
+        # To pickle it may have imported modules.
+        return Packed(parcel, self.look_around())
+
+    def pack_shared(
+        self, name: str, value: object, inline_bytes_max: int
+    ) -> tuple[Parcel, dict[int, object], "Setup"]:
+        """Pickle the function and globals that many calls share. See `Sender.pack_shared`."""
+        try:
+            return *self._sender.pack_shared(value, inline_bytes_max), self.look_around()
+        except Exception as error:
+            raise unsendable(name, error)  # noqa: B904
+
+    def pack_calls(self, calls: list[Call], inline_bytes_max: int | None) -> Parcel:
+        try:
+            return self._sender.pack(calls, inline_bytes_max or INLINE_BYTES_MAX)
+        except Exception as error:
+            raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
+
+    def run_options(self) -> _native.Options:
+        """Return the scheduling options, such as retries, for a whole `Parallel` or `map`."""
+        self.look_around()
+        return _native.Options({}, **self._given)
+
+    def text(self, call: Call) -> str:
+        """Format the arguments of a single call for the job history."""
+        return arguments_text(tuple(call[1]), call[2]) if self._has_history else ""
+
+    def send(
+        self,
+        function: _native.Function,
+        call: "Packed",
+        text: str,
+        awaited: Sequence[_native.Execution] = (),
+        key: str = "",
+        job: _native.Detached | None = None,
+    ) -> "Sent":
+        def submit() -> _native.Execution:
+            if self._session is not None and self._session.has_ended:
+                raise ClusterError(_session.ENDED)
+            options, is_link = call.setup.options, False
+            if self._inherited and _nesting.is_deep() and not self._may_share:
+                chain, is_link = _nesting.chain()
+                options = _native.Options(self._env | chain, **self._given)
+            parcels = [call.parcel, *call.setup.parcels]
+            execution = function.submit(options, parcels, text, awaited, key, job)
+            if is_link:
+                _nesting.thread.link = execution
+            return execution
+
+        is_free = job is None and not awaited and not call.parcel[2]
+        return Sent(submit(), submit if self.is_idempotent else None, is_free)
+
+
+class Setup(NamedTuple):
+    options: _native.Options
+    env: dict[str, str]
+    #: The context, and perhaps the initializer and the settings.
+    parcels: list[Parcel]
+
+
+@dataclass(slots=True)
+class Packed:
+    """A pickled call, with the program's directory and environment variables at pickling time."""
+
+    parcel: Parcel
+    setup: Setup
+
+
+def imported_as(function: Any) -> tuple[str, str] | None:
+    """Return a function's module and name if workers can import it by those, or else None."""
+    if type(function) is not BuiltinFunctionType and (
+        type(function) is not FunctionType
+        or _script.namespace(function.__module__) is not None
+        or cloudpickle.list_registry_pickle_by_value()
+    ):
+        return None
+    module, name = function.__module__, function.__qualname__
+    return (module, name) if getattr(sys.modules.get(module), name, None) is function else None
+
+
+def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
+    """Unpickle a call, and return `(call, retry_when, ancestry)`. The last two may be None.
+
+    `retry_when` decides which exceptions to retry. `ancestry` says how deeply the call is nested in
+    other tasks.
+    """
+    if parcel[0].startswith(pickle.PROTO):
+        whole: tuple[Call, Any, Any] = unpack(parcel)
+        return whole
+    # A pickle would ask the import system for the function, on both sides.
+    module, name, *args = marshal.loads(parcel[0])
+    return (
+        (getattr(sys.modules.get(module) or import_module(module), name), (*args,), {}),
+        None,
+        None,
+    )
+
+
+@dataclass(slots=True)
+class Outcome:
+    value: Any = None
+    error: BaseException | None = None
+    #: How long the function ran.
+    seconds: float = 0
+
+    def get(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+class Sent:
+    """A submitted call, which is submitted again if the worker that holds its result is lost.
+
+    `again`: a function that resubmits the call, or None to forbid that. A second run may return a
+    different value, so pass `again` only if nobody else can have read the first result.
+    `may_repeat`: also resubmit if the cluster cancelled the call because the program was
+    disconnected for too long.
+    """
+
+    def __init__(
+        self,
+        execution: _native.Execution,
+        again: Callable[[], _native.Execution] | None = None,
+        may_repeat: bool = False,
+    ) -> None:
+        self.execution, self._again, self._losses = execution, again, 0
+        self._may_repeat = may_repeat
+
+    @overload
+    def wait(self) -> Outcome: ...
+    @overload
+    def wait(self, timeout: float | None, until_repeated: bool = False) -> Outcome | None: ...
+    def wait(self, timeout: float | None = None, until_repeated: bool = False) -> Outcome | None:
+        try:
+            while True:
+                try:
+                    ended = self.execution.wait(timeout)
+                    if ended is None:
+                        return None
+                    outcome = _read(*ended)
+                    if outcome.error is None:
+                        (outcome.seconds,) = SECONDS.unpack_from(ended[1][0], -SECONDS.size)
+                    return outcome
+                except ResultLostError:
+                    self._losses += 1
+                    if self._again is None or self._losses > LOSSES_MAX:
+                        raise
+                    self.execution = self._again()
+                except LeaseExpiredError:
+                    if self._again is None or not self._may_repeat:
+                        raise
+                    self.execution = self._again()
+                    if until_repeated:
+                        return None
+        except ClusterError as error:
+            return Outcome(error=error)
+
+    def result(self) -> Any:
+        """Wait for the call's value. Ctrl-C cancels the call."""
+        try:
+            return self.wait().get()
+        except BaseException:
+            self.execution.cancel()
+            raise
+
+
+def read_piece(piece: Any) -> list[Any] | BaseException:
+    """Decode an outcome from `_native.Run.read` into a list of results, or one exception."""
+    if type(piece) is not tuple:
+        return piece  # type: ignore[no-any-return]
+    try:
+        outcome = _read(*piece)
+    except ResultLostError as error:
+        return error
+    return [outcome.value] if outcome.error is None else outcome.error
+
+
+def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) -> Outcome:
+    try:
+        value, captured = unpack(parcel, buffers)
+    except ClusterError as error:
+        raise ResultLostError(f"cannot fetch the result of a task: {error}") from None
+    except (Exception, SystemExit) as error:
+        refusal = UnreadableResultError(f"Could not unpickle the result of a task: {error!r}")
+        refusal.__cause__ = error
+        return Outcome(error=refusal)
+    try:
+        if captured:
+            captured.repeat()
+    except Warning as error:
+        if has_returned:
+            return Outcome(error=error)
+    if not has_returned:
+        return Outcome(error=_exceptions.load(*value))
+    return Outcome(value)

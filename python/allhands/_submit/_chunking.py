@@ -1,0 +1,72 @@
+"""Groups calls into chunks when the program sets `batch_size` or `chunksize`.
+
+In joblib and process pools, the calls of a chunk are pickled together, so they share mutable
+objects: a random generator passed to all of them advances from call to call. To give the same
+results, a chunk that may contain such objects runs as one task.
+"""
+
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from allhands import _native
+from allhands._submit import _coroutines
+from allhands._submit._calls import Call, checked, name_of, unwrapped
+from allhands._task_context import one_by_one
+from allhands._text import arguments_text
+from allhands._worker._prelude import has_state
+from allhands._wrapper import as_scheduled
+
+_SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
+
+
+class Chunk:
+    """Runs several calls as one task. The job history shows the first call's arguments."""
+
+    def __init__(self, first: Callable[..., Any], others: list[Call]) -> None:
+        self._first, self._others = first, others
+
+    @property
+    def func(self) -> object:
+        """The first call's function, which gives the chunk its name."""
+        return unwrapped(self._first)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> list[Any]:
+        return run_all([(self._first, args, kwargs), *self._others])
+
+
+def run_all(calls: list[Call]) -> list[Any]:
+    """Run the calls of one task. If one raises an exception, the job history names that call."""
+    results = []
+    for function, args, kwargs in one_by_one(calls):
+        try:
+            results.append(_coroutines.result(as_scheduled(function)(*args, **kwargs)))
+        except BaseException:
+            if len(calls) > 1:
+                _native.note_failed_call(name_of(function) + arguments_text(args, kwargs))
+            raise
+    return results
+
+
+def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
+    """Group every `size` calls into one task. Returns (tasks to send, calls per task).
+
+    Grouped calls share mutable objects, such as a random generator, as they do in a joblib batch.
+    If the first call contains no mutable object, no calls are grouped.
+    """
+    first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
+    calls = chain(first, calls) if first else calls
+    if not any(map(_may_share, first)):
+        return calls, 1
+
+    def chunks() -> Iterator[Call]:
+        while chunk := [*map(checked, islice(calls, size))]:
+            function, args, kwargs = chunk[0]
+            yield Chunk(function, chunk[1:]), args, kwargs
+
+    return chunks(), size
+
+
+def _may_share(call: Call) -> bool:
+    function, args, kwargs = call
+    return has_state(function) or not _SCALARS.issuperset(map(type, (*args, *kwargs.values())))

@@ -1,0 +1,286 @@
+"""Captures the program's context at each call, and applies it in executor processes.
+
+The context includes the working directory, the import path and the environment variables.
+"""
+
+import hashlib
+import logging
+import multiprocessing
+import os
+import pickle
+import posix
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple, TypeAlias
+
+from allhands import _folders, _native, _plugin
+from allhands._serialize._pickling import Parcel
+from allhands._shipping import _launcher
+from allhands._shipping._environment import (
+    FILES_ROOT,
+    FILES_TREE,
+    Environment,
+    guard_searches,
+    warn_of_own_python,
+)
+from allhands._shipping._importer import Importer
+from allhands._shipping._sources import Sources
+from allhands._worker import _output
+
+#: What goes with every call is stored once if it is longer.
+REPEATED_BYTES_MAX = 2 << 10
+
+#: A level that nobody logs at. Loggers forget that they were asked for it when any level changes.
+_PROBE_LEVEL = -7
+
+#: The variable that counts the reloads of the program's modules.
+CODE = "ALLHANDS_PYTHON_CODE"
+
+_TRACKER = "multiprocessing.resource_tracker"
+
+#: The variables that a worker on a cluster keeps its own of.
+_OF_MACHINE = re.compile(
+    rb"(ALLHANDS|LD|XDG)_.*|.*_VISIBLE_DEVICES|(PYTHON)?(PATH|HOME)|TMPDIR|USER|HOSTNAME|PWD"
+)
+
+_AT_IMPORT = dict(posix.environ)
+
+#: None is a variable that was removed.
+Variables: TypeAlias = dict[bytes, bytes | None]
+
+
+class Local(NamedTuple):
+    """Settings, such as `sys.path`, that are sent only to tasks on the program's own machine."""
+
+    path: list[str]
+    #: The key to multiprocessing's managers.
+    authkey: bytes
+    #: The pipe to multiprocessing's resource tracker, if the program has one.
+    tracker: str
+
+
+class Context(NamedTuple):
+    program: str
+    argv: list[str]
+    run: str
+    slots: int
+    levels: dict[str, int]
+    folder: str
+    #: Those that the program has changed.
+    variables: Variables
+    #: Of the program's `Memory` objects, on a cluster.
+    places: dict[str, _folders.Place]
+    local: Local | None
+    #: The pickle of the program's modules, or its digest if the parcel has it as an array.
+    sources: bytes
+
+
+class Surroundings(NamedTuple):
+    parcel: Parcel
+    #: The variables of executors. Other variables mean other processes.
+    env: dict[str, str]
+    #: More of those: the program's changes that have an effect only on a new process.
+    at_start: dict[str, str]
+
+
+class Observer:
+    """Watches the program's context (directory, path, variables) and rebuilds it on a change."""
+
+    def __init__(
+        self,
+        env: Mapping[str, str],
+        is_embedded: bool,
+        environment: Environment | None,
+        files: list[str],
+    ) -> None:
+        self._env, self._is_embedded = dict(env), is_embedded
+        self._environment, self._files = environment, files
+        self._sources = Sources(travel=not is_embedded)
+        self._packed: tuple[bytes, list[_native.Array]] | None = None
+        self._first_variables = dict(posix.environ) if is_embedded else _inherited_variables()
+        self._seen: tuple[object, ...] = ()
+        self._last: Surroundings | None = None
+
+    def look_at_files(self) -> None:
+        """Check the program's packages, and the files given to `init`, for changes.
+
+        This reads the disk, so it runs only once per `Parallel`, `map` or single call.
+        """
+        if self._environment and self._environment.is_stale(self._reloads()):
+            self._last = None
+        if self._files and (files := _native.name_files(self._files)) != self._env.get(FILES_TREE):
+            self._env[FILES_TREE], self._last = files, None
+
+    def look(self) -> Surroundings:
+        """Return the program's directory, path and variables. Runs per call, so must be cheap."""
+        folder = _native.directory()
+        tracker = tracker_pipe() if _TRACKER in sys.modules else ""
+        places = {} if self._is_embedded else _folders.places(folder)
+        now = folder, places, _native.slots(), tracker, _plugin.imports, len(sys.modules)
+        if (
+            self._last is None
+            or (now, sys.path, sys.argv, posix.environ) != self._seen
+            or _PROBE_LEVEL not in getattr(logging.root, "_cache", ())
+            or self._sources.is_stale()
+        ):
+            self._seen = now, list(sys.path), list(sys.argv), dict(posix.environ)
+            logging.root.isEnabledFor(_PROBE_LEVEL)
+            self._last = self._make(folder, places)
+        return self._last
+
+    def _make(self, folder: str, places: dict[str, _folders.Place]) -> Surroundings:
+        if self._sources.update() or self._packed is None:
+            self._packed = self._pack(pickle.dumps(self._sources.files))
+        sources, arrays = self._packed
+        env = self._env | {CODE: str(self._sources.generation)}
+        local, variables = None, self._changed_variables()
+        later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
+        if self._is_embedded:
+            authkey = bytes(multiprocessing.current_process().authkey)
+            local = Local(sys.path, authkey, tracker_pipe())
+        names = _launcher.name(), list(map(str, sys.argv)), _output.run
+        context = Context(
+            *names, _native.slots(), _output.levels(), folder, later, places, local, sources
+        )
+        at_start = _read_at_start(variables)
+        if self._environment:
+            at_start |= self._environment.variables(self._reloads())
+        return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
+
+    def _reloads(self) -> tuple[int, float]:
+        return _plugin.reloads, self._sources.last_patch()
+
+    def _pack(self, files: bytes) -> tuple[bytes, list[_native.Array]]:
+        if len(files) <= REPEATED_BYTES_MAX:
+            return files, []
+        if not self._is_embedded:
+            return hashlib.sha256(files).digest(), [_native.Array.put(files)]
+        # It has no name, so no cleaner of old temporary files finds it.
+        with tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/tmp") as file:
+            file.write(files)
+            file.flush()
+            array = _native.Array.open(f"/proc/self/fd/{file.fileno()}")
+        return hashlib.sha256(files).digest(), [array]
+
+    def _changed_variables(self) -> Variables:
+        return _changed_since(self._first_variables, with_machine=self._is_embedded)
+
+
+def own_variables() -> list[tuple[bytes, bytes | None]]:
+    """The environment variables that the program itself has set or removed."""
+    return sorted(_changed_since(_inherited_variables(), with_machine=False).items())
+
+
+def _changed_since(first: dict[bytes, bytes], *, with_machine: bool) -> Variables:
+    now = dict(posix.environ)
+    return {
+        name: now.get(name)
+        for name in first | now
+        if first.get(name) != now.get(name)
+        if with_machine or not _OF_MACHINE.fullmatch(name)
+    }
+
+
+def _inherited_variables() -> dict[bytes, bytes]:
+    """Return the environment variables that this process was started with."""
+    with suppress(OSError, ValueError), open("/proc/self/environ", "rb") as file:
+        # To set the title of the process overwrites them.
+        return dict(one.split(b"=", 1) for one in file.read().split(b"\0")[:-1])
+    return _AT_IMPORT
+
+
+def tracker_pipe() -> str:
+    module = sys.modules.get(_TRACKER)
+    pipe = getattr(getattr(module, "_resource_tracker", None), "_fd", None)
+    return "" if pipe is None else f"/proc/{os.getpid()}/fd/{pipe}"
+
+
+def _use_tracker(pipe: str) -> None:
+    """Use the program's `multiprocessing` resource tracker in this executor process.
+
+    A separate tracker would remove the program's shared memory when the executor process exits.
+    """
+    from multiprocessing.resource_tracker import _resource_tracker
+
+    with suppress(OSError):
+        vars(_resource_tracker).update(_fd=os.open(pipe, os.O_WRONLY), _pid=None)
+
+
+def _read_at_start(variables: Variables) -> dict[str, str]:
+    """Select the environment variables that take effect only when a process starts."""
+    return {
+        name.decode(): value.decode()
+        for name, value in variables.items()
+        if name.endswith(b"_THREADS") or name.startswith((b"PYTHON", b"LD_", b"MALLOC_"))
+        if value is not None and (name + value).isascii()
+    }
+
+
+class Adopter:
+    """Gives this executor process the program's directory, import path and variables."""
+
+    def __init__(self) -> None:
+        self._importer = Importer()
+        self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", {}, {}, None, b"")
+        #: The values that the program's changes have replaced.
+        self._replaced: Variables = {}
+        if FILES_ROOT:
+            sys.addaudithook(guard_searches)
+
+    def adopt(self, parcel: Parcel) -> Context:
+        """Apply the program's directory, import path and variables to this executor process.
+
+        Only values that the program has changed since the last time are applied. So a task's own
+        `os.chdir`, for example, stays in effect for later tasks.
+        """
+        context: Context = pickle.loads(parcel[0])
+        last = self._last
+        _launcher.program, _output.run = context.program, context.run
+        for name, level in (dict.fromkeys(last.levels, logging.NOTSET) | context.levels).items():
+            if level != last.levels.get(name):
+                logging.getLogger(name).setLevel(level)
+        if context.argv != last.argv:
+            sys.argv[:] = context.argv
+        if context.folder != last.folder:
+            # Another machine may not have it.
+            with suppress(OSError):
+                os.chdir(FILES_ROOT + context.folder)
+            if FILES_ROOT:
+                # Packages with compiled parts do not travel as text.
+                sys.path.append(FILES_ROOT + context.folder)
+        if context.local is not None:
+            before = last.local or Local(list(sys.path), b"", "")
+            if context.local.path != before.path:
+                own = [one for one in sys.path if one not in (*before.path, *context.local.path)]
+                sys.path[:] = context.local.path + own
+            multiprocessing.current_process().authkey = context.local.authkey
+            if context.local.tracker != before.tracker:
+                _use_tracker(context.local.tracker)
+        self._set_variables(last.variables, context.variables)
+        if context.sources != last.sources:
+            files = parcel[1][0].map(False) if parcel[1] else context.sources
+            self._importer.update(pickle.loads(files))
+            if context.local is None and self._importer.files:
+                self._importer.mirror(hashlib.sha256(context.sources).hexdigest()[:16])
+        self._last = context
+        warn_of_own_python()
+        return context
+
+    def _set_variables(self, before: Variables, now: Variables) -> None:
+        for name in now:
+            self._replaced.setdefault(name, os.environb.get(name))
+        changed = dict(now.items() - before.items())
+        changed |= {name: self._replaced[name] for name in before.keys() - now.keys()}
+        for name, value in changed.items():
+            if value is None:
+                os.environb.pop(name, None)
+            else:
+                os.environb[name] = value
+        if b"TZ" in changed:
+            time.tzset()
+        if b"TMPDIR" in changed:
+            tempfile.tempdir = None

@@ -1,0 +1,158 @@
+"""Implements `Executor.map`: streams the calls to the cluster and yields the results in order."""
+
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator
+from concurrent import futures
+from contextlib import AbstractContextManager
+from itertools import islice
+from typing import Any
+
+from allhands import _native
+from allhands._errors import TaskCancelledError
+from allhands._submit._calls import Call, Caller, read_piece
+from allhands._submit._rows import Rows
+
+#: Calls for each slot that are with the cluster at first. They cannot be cancelled.
+AHEAD = 2, 0, True
+
+
+class Mapping:
+    """Sends the calls of one `Executor.map`, and holds their results until they are read.
+
+    `is_whole`: pickle the function with each call, instead of once for all.
+    `changed`: a condition variable that is notified when results arrive.
+    `lock`: held while `caller` pickles calls, because other threads use `caller` too.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        chunksize: int,
+        is_whole: bool,
+        changed: threading.Condition,
+        lock: AbstractContextManager[Any],
+    ) -> None:
+        self.run = _native.Run(caller.run_options(), None, None, AHEAD)
+        self._rows = Rows(caller, self.run, chunksize, is_whole=is_whole, may_queue=True, lock=lock)
+        self._chunksize, self._changed = chunksize, changed
+        #: By the index of the first: the values of neighbouring calls, or the exception of one.
+        self._pieces: dict[int, list[Any] | BaseException] = {}
+        #: The first call that cannot be sent. The indices of later ones are off, and never read.
+        self._refused: tuple[int, BaseException] | None = None
+        #: Why the calls without an outcome will get none.
+        self._end: BaseException | None = None
+        self._calls = 0
+        #: Its number in its pool's watch, once it has had its turn.
+        self.number = 0
+        self.is_feeding = self.is_complete = self._is_unwanted = False
+        #: Whether its input was read to the end. A cancelled map is complete without that.
+        self._is_exhausted = False
+
+    def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
+        """Pickle and queue up to `chunks` chunks of calls, or all calls if `chunks` is None."""
+        count, failures = None if chunks is None else chunks * self._chunksize, []
+
+        def guarded() -> Iterator[Call]:
+            try:
+                yield from islice(calls, count)
+            except Exception as error:
+                failures.append(error)
+
+        source, before, skipped = guarded(), self._appended(), 0
+        while True:
+            try:
+                self._rows.feed(source)
+                break
+            except Exception as error:
+                self._refused = self._refused or (self._appended(), error)
+                skipped += 1
+        self._calls = self._appended()
+        if count is None or failures or self._calls - before + skipped < count:
+            self.is_complete = self._is_exhausted = True
+            self.run.complete(False)
+        for failure in failures:
+            raise failure
+
+    def _appended(self) -> int:
+        sent, _, queued = self.run.counts()
+        return sent + queued
+
+    def step(self) -> list[BaseException]:
+        """Collect finished calls and send more. Returns the exceptions of those that failed."""
+        pieces, end = {}, None
+        try:
+            if self._is_unwanted:
+                self.cancel(running=False)
+            pieces = {index: read_piece(piece) for index, piece in self.run.read()}
+            self.run.send()
+            self._rows.release()
+            end = self.run.refusal() if self.run.counts()[2] else None
+        except Exception as error:
+            end = error
+        if end is not None:
+            self.run.cancel()
+        with self._changed:
+            self._end = self._end or end
+            if not self._is_unwanted:
+                self._pieces |= pieces
+        return [piece for piece in pieces.values() if isinstance(piece, BaseException)]
+
+    def cancel(self, *, running: bool) -> None:
+        """Drop the calls that were not sent yet. With `running`, cancel the sent ones too."""
+        self.is_complete = True
+        if running:
+            self.run.cancel()
+            self._end = self._end or TaskCancelledError("the Executor's calls were cancelled")
+        else:
+            self.run.complete(True)
+
+    def results(
+        self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
+    ) -> Generator[Any, None, None]:
+        """Yield the results in order. Calls `more()` once per chunk, to submit further calls."""
+        index, values = 0, list[Any]()
+        try:
+            while piece := self._take(index, deadline, is_over):
+                index += len(piece)
+                values += piece
+                del piece
+                whole = len(values) - len(values) % self._chunksize
+                # As in a process pool, an exception takes the place of its whole chunk.
+                ready, values = values[:whole][::-1], values[whole:]
+                while ready:
+                    if not self.is_complete and len(ready) % self._chunksize == 0:
+                        more()
+                    # No value is kept that the caller has taken.
+                    yield ready.pop()
+            values.reverse()
+            while values:
+                yield values.pop()
+        finally:
+            self._is_unwanted = True
+            self._pieces.clear()
+
+    def _take(self, index: int, deadline: float | None, is_over: Callable[[], bool]) -> list[Any]:
+        """Wait for call number `index`, and return a list of consecutive results starting there.
+
+        The list is empty if `index` is past the last call.
+        """
+        with self._changed:
+            while True:
+                limit, refusal = self._refused or (self._calls, None)
+                if index >= limit and refusal is None:
+                    if not self._is_exhausted:
+                        raise self._end or futures.CancelledError()
+                    return []
+                if index >= limit or index in self._pieces:
+                    piece = refusal if index >= limit else self._pieces.pop(index)
+                    if isinstance(piece, list):
+                        return piece[: limit - index]
+                    assert piece is not None
+                    raise piece
+                if is_over():
+                    raise self._end or futures.CancelledError()
+                if not self._changed.wait(
+                    None if deadline is None else deadline - time.monotonic()
+                ):
+                    raise TimeoutError()

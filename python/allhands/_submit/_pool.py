@@ -1,0 +1,386 @@
+"""Runs calls as futures: a limited number are sent to the cluster, and the others queue here.
+
+An `Executor.map` is one item of the same queue. A background thread completes the futures, except
+inside a task, where `Pool.wait` completes them on the task's own thread.
+"""
+
+import itertools
+import os
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent import futures
+from concurrent.futures._base import FINISHED
+from contextlib import AbstractContextManager
+from typing import Any
+
+from allhands import _native
+from allhands._errors import InitializerError
+from allhands._submit import _session
+from allhands._submit._calls import Call, Caller, Outcome, Packed, Sent, named
+from allhands._submit._mapping import Mapping
+
+#: Work that waits at each slot beyond a round trip's, so that none is idle, ...
+AHEAD_SECONDS = 0.01
+#: ... and how many calls that may be. They count as running, and cannot be cancelled.
+AHEAD_MIN, AHEAD_MAX = 2, 128
+
+#: A longer round trip to the cluster needs more calls on their way than a nearby one.
+FAR_SECONDS = 0.005
+
+#: The thread ends when it had nothing to do for so long.
+IDLE_SECONDS = 1.0
+
+_THREAD = "allhands-pool"
+
+#: A call before and after it is sent, or why it cannot be.
+_Work = tuple[Packed, str] | Sent | Exception | None
+
+executor_pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
+os.register_at_fork(after_in_child=executor_pools.clear)
+
+
+def cancel_group(name: str) -> None:
+    """Cancel a group's calls that are queued in this process and unknown to the cluster."""
+    for pool in list(executor_pools):
+        if pool.caller.group == name:
+            pool.cancel(running=False)
+
+
+class Future(futures.Future[Any]):
+    def __init__(self, pool: "Pool", number: int, name: str) -> None:
+        super().__init__()
+        self._pool, self._number, self._name = pool, number, name
+        self._work: _Work = None
+
+    def result(self, timeout: float | None = None) -> Any:
+        if self._state == FINISHED and self._exception is None:
+            return self._result
+        begun = time.monotonic()
+        outcome = self._pool.attend(self, timeout)
+        if outcome is not None and outcome.error is None:
+            return outcome.value
+        return super().result(None if timeout is None else timeout - (time.monotonic() - begun))
+
+
+def cap(running_max: int | None) -> dict[str, Any]:
+    """The `Caller` arguments that limit concurrent calls to `running_max`."""
+    if running_max is None or not _session.may_exceed(running_max):
+        return {}
+    return {"n_jobs": running_max, "cap": _native.Cap()}
+
+
+class Pool:
+    """Queues calls, sends them through `caller`, and runs at most `running_max` at once."""
+
+    def __init__(self, caller: Caller, running_max: int | None) -> None:
+        self.caller = caller
+        self._running_max = running_max
+        self._in_task = _session.in_task()
+        self.round_trip = 0.0 if self._in_task else _native.round_trip()
+        #: Under a cap: calls on their way for each that may run.
+        self._in_flight = 1.0
+        self._resize(_session.slots(), AHEAD_MIN)
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._watch = _native.Watch()
+        self._numbers = itertools.count(1)
+        self._queued: deque[Future | Mapping] = deque()
+        self._running: dict[int, Future] = {}
+        #: The maps that have had their turn, and those of them with unfinished calls.
+        self._maps: dict[int, Mapping] = {}
+        self._busy: set[Mapping] = set()
+        #: Futures whose callbacks have not returned.
+        self._open = 0
+        #: Tells the cluster of the futures that wait here, unless more may come than it knows of.
+        self._plan = None if self._in_task or _session.is_embedded() else _native.Plan()
+        self._is_open_ended = False
+        self._has_thread = False
+        #: What an initializer has raised.
+        self.broken: InitializerError | None = None
+
+    def submit(
+        self,
+        name: str,
+        call: Call,
+        done: Callable[[Any], object] | None = None,
+        stands_for: Sequence[Call] = (),
+    ) -> Future:
+        """Queue a call and return its future. An error in sending the call is set on the future.
+
+        `done` is called when the future completes, but never from within this method. If `call`
+        runs a joblib batch, `stands_for` lists the batch's calls, for display in the dashboard.
+        """
+        work: _Work
+        try:
+            text = self.caller.text(stands_for[0] if stands_for else call)
+            if text and len(stands_for) > 1:
+                text += f" and {len(stands_for) - 1} more"
+            work = self.caller.pack(name, call, retry_when=self.caller.retry_when), text
+        except Exception as error:
+            work = error
+        with self._lock:
+            if not self._queued and len(self._running) < self._limit and self._is_turn():
+                # The future is made while the call travels.
+                work = self._begin(name, work)
+            future = Future(self, next(self._numbers), name)
+            future._work = work
+            if done is not None:
+                future.add_done_callback(done)
+            self._open += 1
+            self._queued.append(future)
+            self._send()
+            self._start_thread()
+        return future
+
+    def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
+        """Queue an `Executor.map`. Its calls start after all calls that were submitted earlier."""
+        self.caller.look_at_files()
+        mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
+        _session.streams[id(self)] = self
+        mapping.run.pause(True)
+        with self._lock:
+            self._queued.append(mapping)
+            self._open += 1
+            self._send()
+        return mapping
+
+    def feed(self, mapping: Mapping, calls: Iterator[Call], chunks: int | None) -> None:
+        """Submit more calls of an `Executor.map`."""
+        with self._lock:
+            mapping.is_feeding = True
+            self._look_at(mapping)
+        try:
+            mapping.feed(calls, chunks)
+        finally:
+            with self._lock:
+                mapping.is_feeding = False
+                self._look_at(mapping)
+
+    def close(self, mapping: Mapping) -> None:
+        """Tell the background thread that a map was abandoned. Safe to call from a finalizer."""
+        self._watch.give(mapping.number)
+
+    def is_idle(self, mapping: Mapping) -> bool:
+        """Whether an `Executor.map` has no unfinished calls."""
+        return mapping not in self._busy
+
+    def _admit(self, mapping: Mapping) -> None:
+        mapping.number = next(self._numbers)
+        self._maps[mapping.number] = mapping
+        self._look_at(mapping)
+
+    def _look_at(self, mapping: Mapping) -> None:
+        self._busy.add(mapping)
+        self._watch.give(mapping.number)
+        self._start_thread()
+
+    def _start_thread(self) -> None:
+        if not self._has_thread and not self._in_task:
+            self._has_thread = True
+            threading.Thread(target=self._collect, name=_THREAD, daemon=True).start()
+
+    def _is_turn(self) -> bool:
+        """Whether the next queued call may be sent: earlier `Executor.map` calls go first."""
+        if not self._maps:
+            return True
+        counts = [mapping.run.counts() for mapping in self._maps.values()]
+        return not any(
+            queued or (unread and self._running_max == 1) for _, unread, queued in counts
+        )
+
+    def wait(self, enough: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
+        """Wait until all futures are done, or until `enough()` is true.
+
+        Returns False if `timeout` seconds pass without any call finishing.
+        """
+        with self._lock:
+            while (self._open or self._busy) and not enough():
+                if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
+                    return False
+        return True
+
+    def wait_all(self) -> None:
+        """Wait until the submitted calls of every `Executor.map` have finished.
+
+        To avoid deadlocks, this skips any `map` that is in the middle of reading its input, and
+        does not wait at all when called from a future's callback.
+        """
+        with self._lock:
+            while threading.current_thread().name != _THREAD and not all(
+                mapping.is_feeding for mapping in self._busy
+            ):
+                self._changed.wait()
+
+    def cancel(self, *, running: bool) -> None:
+        with self._lock:
+            queued, self._queued = self._queued, deque()
+            begun = [future._work for future in self._running.values()] if running else []
+            self._open -= len(queued)
+            for one in queued:
+                if isinstance(one, Mapping):
+                    self._admit(one)
+            for mapping in self._maps.values():
+                mapping.cancel(running=running)
+                self._watch.give(mapping.number)
+            self.expect_more(False)
+            self._changed.notify_all()
+        for work in begun:
+            if isinstance(work, Sent):
+                work.execution.cancel()
+        for future in queued:
+            if isinstance(future, Future):
+                future.cancel()
+                future.set_running_or_notify_cancel()
+
+    def is_starved(self) -> bool:
+        """Whether too few calls are in flight to hide the latency to the cluster."""
+        return self.round_trip > FAR_SECONDS and self._open < self._limit
+
+    def surplus(self) -> float:
+        """Return the factor by which unfinished calls exceed the number needed on a fast network.
+
+        On a slow network, extra calls are sent to keep workers busy: 2 means twice as many calls.
+        The factor is never below 1.
+        """
+        usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
+        return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
+
+    def expect_more(self, is_open_ended: bool) -> None:
+        """Set whether an unknown number of calls is still to be submitted."""
+        with self._lock:
+            self._is_open_ended = is_open_ended
+            self._send()
+
+    def release(self) -> None:
+        """Let the background thread exit now if it is idle."""
+        self._watch.give(0)
+
+    def attend(self, future: Future, timeout: float | None) -> Outcome | None:
+        """Wait for the call behind `future`, and complete the future on the current thread.
+
+        That is faster than waiting for the pool's background thread to complete it.
+        """
+        sent, outcome = future._work, None
+        if not isinstance(sent, Sent) or not self._watch.remove(future._number):
+            return None
+        try:
+            outcome = sent.wait(timeout)
+        finally:
+            if outcome is None:
+                self._watch.add(future._number, sent.execution)
+            else:
+                self._complete(future, outcome)
+        return outcome
+
+    def _send(self) -> None:
+        while self._queued and len(self._running) < self._limit and self._is_turn():
+            future = self._queued.popleft()
+            if isinstance(future, Mapping):
+                self._open -= 1
+                future.run.pause(False)
+                self._admit(future)
+                continue
+            if not future.set_running_or_notify_cancel():
+                self._open -= 1
+                continue
+            self._running[future._number] = future
+            try:
+                future._work = self._begin(future._name, future._work)
+            finally:
+                if isinstance(future._work, Sent):
+                    self._watch.add(future._number, future._work.execution)
+                else:
+                    self._watch.give(future._number)
+        if self._plan is not None:
+            self._plan.set(None if self._is_open_ended else len(self._queued))
+
+    def _begin(self, name: str, work: _Work) -> _Work:
+        try:
+            return self.caller.send(named(name, None), *work) if isinstance(work, tuple) else work
+        except Exception as error:
+            return error
+
+    def _resize(self, slots: int, ahead: int) -> None:
+        useful = max(slots, 1) * ahead
+        self._slots, self._ahead = slots, ahead
+        self._limit = min(useful, int((self._running_max or useful) * self._in_flight))
+
+    def _adapt(self, seconds: float) -> None:
+        """Adjust how many calls are sent ahead, given that one call takes `seconds`."""
+        trips = self.round_trip / seconds if self.round_trip > FAR_SECONDS else 0
+        wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
+        ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
+        if self._running_max not in (None, 1):
+            self._in_flight = 1 + min(1.5 * trips, self._in_flight)
+        self._resize(self._slots, ahead)
+
+    def _collect(self) -> None:
+        while True:
+            is_idle = not self._step(IDLE_SECONDS)
+            with self._lock:
+                if is_idle and not self._open and not self._busy:
+                    self._has_thread = False
+                    return
+                if self._queued:
+                    # Workers may have joined.
+                    self._resize(_session.slots_now() or self._slots, self._ahead)
+                    self._send()
+
+    def _step(self, timeout: float | None) -> bool:
+        """Complete the next futures that finish. Returns whether there were any."""
+        numbers = [number for number in self._watch.wait(timeout) if number]
+        for number in numbers:
+            if number not in self._running:
+                self._step_map(number)
+                continue
+            future = self._running[number]
+            work = future._work
+            try:
+                if not isinstance(work, Sent):
+                    raise work if isinstance(work, Exception) else futures.CancelledError()
+                if (outcome := work.wait(None, until_repeated=True)) is None:
+                    self._watch.add(number, work.execution)
+                    continue
+            except BaseException as error:
+                outcome = Outcome(error=error)
+            self._complete(future, outcome)
+        return bool(numbers)
+
+    def _step_map(self, number: int) -> None:
+        if (mapping := self._maps.get(number)) is None:
+            return
+        for error in mapping.step():
+            if isinstance(error, InitializerError):
+                self.broken = error
+        with self._lock:
+            if mapping.is_feeding or any(mapping.run.counts()[1:]):
+                self._busy.add(mapping)
+                mapping.run.notify(self._watch, number)
+            else:
+                self._busy.discard(mapping)
+                if mapping.is_complete:
+                    del self._maps[number]
+            self._send()
+            self._changed.notify_all()
+
+    def _complete(self, future: Future, outcome: Outcome) -> None:
+        error, seconds = outcome.error, outcome.seconds
+        future._work = None
+        if isinstance(error, InitializerError):
+            self.broken = error
+        try:
+            if error is None:
+                future.set_result(outcome.value)
+            else:
+                future.set_exception(error)
+        finally:
+            with self._lock:
+                del self._running[future._number]
+                self._open -= 1
+                if seconds and (self._queued or self.round_trip > FAR_SECONDS):
+                    self._adapt(seconds)
+                self._send()
+                self._changed.notify_all()

@@ -1,0 +1,431 @@
+"""Encodes the calls of a `Parallel` or a `map` for the cluster: one task, or *row*, per call.
+
+The calls of one function form a *part*. What they share is pickled once, as the part's *prelude*:
+the function, the script's functions and classes among the arguments, and the globals those use.
+
+A row holds one of:
+
+* simple arguments such as numbers, which the Rust extension encodes without pickle;
+* a pickle of the arguments;
+* an index into a *bundle*, which is one pickle of several calls with their functions.
+
+Bundles are for calls that share large arguments, or need code that the prelude lacks.
+
+The program may modify the function or its globals while calls are still being sent. To detect that,
+the prelude is pickled again and compared. After a change, all further calls go in bundles.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any
+
+from allhands import _native
+from allhands._serialize import _script
+from allhands._serialize._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
+from allhands._serialize._globals import ArgumentPickler
+from allhands._serialize._pickling import BY_NAME, DEFINITIONS, Parcel
+from allhands._submit._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
+from allhands._submit._context import REPEATED_BYTES_MAX
+from allhands._text import arguments_text
+from allhands._worker import _prelude
+
+if TYPE_CHECKING:
+    from allhands._caching._resume import Digests, Moment
+
+#: Functions with a part of their own. The calls of further ones share a part.
+FUNCTIONS_MAX = 32
+OTHERS = "other functions"
+
+#: How often preludes are made anew for a definition among the arguments.
+DEFINITIONS_MAX = 16
+
+#: A longer prelude is stored, so that workers get it from each other and not from the leader.
+PRELUDE_BYTES_MAX = 16 << 10
+
+#: Calls with longer pickles may share much of them.
+LONG_BYTES = 4 << 10
+
+#: Of a bundle, and what it may have beyond its first call.
+BUNDLE_CALLS_MAX, BUNDLE_SLACK_BYTES = 1024, 16 << 10
+
+#: What a handle on an array or an execution costs a task, in bytes of a pickle.
+HANDLE_BYTES = 1 << 10
+
+#: How long calls are read before the caller looks at outcomes, and for one bundle.
+TURN_SECONDS, BUNDLE_SECONDS = 0.05, 0.01
+
+#: The share of the time that comparing preludes may take, and the seconds that can be saved up.
+COMPARING, COMPARING_IF_QUICK = (0.5, 1.0), (0.02, 0.002)
+#: A `map` reads its calls before any has run. Each time, so many are compared.
+QUEUED_COMPARED = 4
+
+
+@dataclass(slots=True)
+class _Part:
+    native: _native.Part
+    label: str
+    setup: Setup
+    #: None if each call brings its own.
+    function: Callable[..., Any] | None
+    #: What its closure held when it was pickled.
+    cells: list[object]
+    definitions: list[object]
+    #: By their ids: the objects in the prelude that an argument must not be a copy of.
+    held: dict[int, object]
+    #: Of its prelude. None if the program cannot change that.
+    digest: object
+    #: In a named run: the digest of the function, and the definitions as the prelude has them.
+    identity: "tuple[str, Moment] | None"
+
+
+class Rows:
+    """Encodes the calls of a `Parallel` or `map`, and passes them to `run` for sending.
+
+    `together`: how many calls may be pickled together and so share objects, like joblib's
+    `batch_size`. None adapts to the duration of the calls.
+    `is_whole`: pickle the function with each call, instead of once for all.
+    `lock`: held while `caller` pickles calls, because other threads use `caller` too.
+    `digests`: hashes each call, if the `Parallel` is resumable.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        run: _native.Run,
+        together: int | None,
+        *,
+        is_listed: bool = False,
+        is_whole: bool = False,
+        may_queue: bool = False,
+        lock: AbstractContextManager[Any] | None = None,
+        digests: "Digests | None" = None,
+    ) -> None:
+        self._caller, self._run, self._together = caller, run, together
+        self._digests = digests
+        self._is_listed, self._may_queue = is_listed, may_queue
+        self._lock = lock or nullcontext()
+        self._parts: dict[str, _Part] = {}
+        self._part: _Part | None = None
+        self._definitions_left = DEFINITIONS_MAX
+        self._bundles = _Bundles()
+        #: Whether calls bring all that they need, and preludes are empty.
+        self._is_whole = is_whole
+        #: The calls that were read in this turn.
+        self._read = 0
+        #: The seconds left for comparisons, and when those were counted.
+        self._credit, self._counted = 0.0, time.monotonic()
+        #: The arrays of the latest calls, by index. Later calls share those that still exist.
+        self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
+
+    def feed(self, calls: Iterator[Call]) -> bool:
+        """Send calls from the iterator, and return whether it may have more.
+
+        If calls may be queued in this process, the whole iterator is consumed. Otherwise this
+        returns once the maximum number of calls is in flight, or after `TURN_SECONDS`.
+        """
+        run, until = self._run, time.monotonic() + TURN_SECONDS
+        run.send()
+        self.release()
+        self._read = 0
+        try:
+            while self._may_queue or (run.room() and time.monotonic() < until):
+                last = self._part
+                part = None if last is None or last.identity or self._is_due(last) else last.native
+                has_more, call = run.extend(part, calls, self._may_queue)
+                if not has_more:
+                    return False
+                if call is not None:
+                    self._append(checked(call[0]), calls)
+            return True
+        finally:
+            run.send()
+
+    def release(self) -> None:
+        """Drop the references to the array arguments of finished calls, to free their storage.
+
+        It assumes that calls finish in the order in which they were sent.
+        """
+        sent, unread, queued = self._run.counts()
+        # Two threads may do this.
+        with suppress(IndexError):
+            while self._arrays[0][0] < sent - unread or not (unread or queued):
+                self._arrays.popleft()
+
+    def _append(self, call: Call, others: Iterator[Call]) -> None:
+        with self._lock:
+            opened = len(self._parts)
+            part, is_own = self._part_of(call[0])
+            if len(self._parts) == opened and self._is_due(part) and self._has_changed(part):
+                self._is_whole, self._parts, self._part = True, {}, None
+            self._read += 1
+            if self._is_whole:
+                size = min(self._bundle_calls_max(), BUNDLE_CALLS_MAX)
+            elif is_own and self._append_plain(part, call):
+                return
+            else:
+                size = self._bundles.size
+                size = 1 if size == 1 else min(size, self._bundle_calls_max())
+                if size == 1 and self._append_alone(part, is_own, call):
+                    return
+        bundle, until = [call], time.monotonic() + BUNDLE_SECONDS
+        # To read a call may block, or submit others.
+        while len(bundle) < size and time.monotonic() < until:
+            if (other := next(others, self)) is self:
+                break
+            bundle.append(checked(other))
+        with self._lock:
+            self._append_bundle(bundle)
+
+    def _is_due(self, part: _Part) -> bool:
+        """Whether it is time to check if the program has modified the function or its globals."""
+        if part.digest is None or (self._is_listed and self._read):
+            return False
+        is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
+        share, most = COMPARING_IF_QUICK if is_quick else COMPARING
+        self._credit, self._counted = min(self._credit + share * (now - self._counted), most), now
+        if self._may_queue:
+            return self._credit > 0 or self._read < QUEUED_COMPARED
+        sent, unread, _ = self._run.counts()
+        return self._credit > 0 or self._together == 1 or (sent == unread and not is_quick)
+
+    def _has_changed(self, part: _Part) -> bool:
+        begun = time.monotonic()
+        parcel = self._pack(part.label, part.function, part.definitions)[0]
+        self._credit = max(self._credit, 0) - (time.monotonic() - begun)
+        return _digest(parcel) != part.digest
+
+    def _bundle_calls_max(self) -> int:
+        if self._together is not None:
+            return self._together
+        # A generator may change an argument that it has given, and joblib has sent it by then.
+        return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
+
+    def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
+        """Find or create the batch for calls of `function`. Returns `(batch, has_function)`.
+
+        Functions with the same name, such as two lambdas, share a batch, but the batch stores only
+        one of them. If `has_function` is False, `function` must be pickled with each call.
+        """
+        if self._part is not None and _is_same(function, self._part):
+            return self._part, True
+        label = name_of(function)
+        if label not in self._parts and len(self._parts) >= FUNCTIONS_MAX:
+            label = OTHERS
+        part = self._parts.get(label) or self._open(label, function, [])
+        self._part = part
+        return part, _is_same(function, part)
+
+    def _pack(
+        self, label: str, function: Any, definitions: list[object]
+    ) -> tuple[Parcel, dict[int, object], Setup]:
+        caller = self._caller
+        prelude = _prelude.Prelude(
+            function, definitions, caller.retry_when, caller.ancestry(), self._together == 1
+        )
+        return caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
+
+    def _open(self, label: str, function: Any, definitions: list[object]) -> _Part:
+        function = None if label == OTHERS or self._is_whole else function
+        parcel, held, setup = self._pack(label, function, definitions)
+        if parcel[2] and function is not None:
+            # The cluster keeps an execution for the calls that name it.
+            return self._open(label, None, definitions)
+        parcels = [parcel, *setup.parcels]
+        native = self._run.part(label, list(setup.env.items()), parcels, function, held)
+        is_constant = not definitions and (function is None or imported_as(function))
+        digest = None if is_constant else _digest(parcel)
+        identity, moment = None, dict[int, Any]()
+        if self._digests:
+            identity = self._digests.of(function, moment), moment
+            self._digests.of(definitions, moment)
+        cells = _cells(function)
+        part = _Part(native, label, setup, function, cells, definitions, held, digest, identity)
+        self._part = self._parts[label] = part
+        return part
+
+    def _refreshed(self, part: _Part) -> _Part:
+        """Return the batch `part`, or a replacement if the program's context has since changed.
+
+        A batch carries the program's working directory, import path and modules as they were when
+        it was created. Even pickling an argument can change those, by importing a module.
+        """
+        setup = self._caller.look_around()
+        if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
+            return part
+        return self._open(part.label, part.function, part.definitions)
+
+    def _key(self, part: _Part, is_own: bool, call: Call) -> bytes | None:
+        """Return the hash by which a resumed `Parallel(name=...)` recognizes this call."""
+        if not (self._digests and part.identity):
+            return None
+        function, moment = part.identity
+        function = function if is_own else self._digests.of(call[0], moment)
+        return self._digests.of_call(function, call[1], call[2], moment)
+
+    def _append_plain(self, part: _Part, call: Call) -> bool:
+        key = partial(self._key, part, True, call) if part.identity else None
+        return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
+
+    def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
+        """Pickle one call's arguments on their own, and add the call to the batch `part`.
+
+        Returns False, adding nothing, if the arguments must be pickled together with the function:
+        for example, if an argument is a list that the function also uses as a global.
+        """
+        arrays = self._caller.arrays
+        before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
+        try:
+            parcel = pickler.pack_row((None if is_own else call[0], call[1], call[2]))
+        except _ByValue as missing:
+            value = missing.value
+            if not self._definitions_left or not (
+                isinstance(value, type) or _script.place_of(value)
+            ):
+                return False
+            self._definitions_left -= 1
+            wider = self._open(part.label, part.function, [*part.definitions, value])
+            return self._append_alone(wider, is_own and wider.function is not None, call)
+        except Exception as error:
+            raise unsendable(name_of(call[0]), error)  # noqa: B904
+        if part.held and not part.held.keys().isdisjoint(pickler.memo.copy()):
+            return False
+        part = self._refreshed(part)
+        key = self._key(part, is_own, call)
+        self._send(part, parcel, call, b"", key, arrays.stored_bytes - before)
+        if pickler.length > LONG_BYTES:
+            self._bundles.note(1, pickler.length)
+        return True
+
+    def _append_bundle(self, calls: list[Call]) -> None:
+        arrays = self._caller.arrays
+        before = arrays.stored_bytes
+        parcel = self._caller.pack_calls(calls, REPEATED_BYTES_MAX if len(calls) > 1 else None)
+        stored = (arrays.stored_bytes - before) // len(calls)
+        number = self._bundles.note(len(calls), _weight(parcel))
+        digests, now = self._digests, dict[int, Any]()
+        for place, call in enumerate(calls):
+            part = self._refreshed(self._part_of(call[0])[0])
+            key = digests.of_call(digests.of(call[0], now), *call[1:], now) if digests else None
+            self._send(part, parcel, call, _prelude.PLACE.pack(number, place), key, stored)
+
+    def _send(
+        self, part: _Part, parcel: Parcel, call: Call, place: bytes, key: bytes | None, stored: int
+    ) -> None:
+        text = arguments_text(call[1], call[2])
+        self._run.append(part.native, parcel, (text, place), key, stored, self._may_queue)
+        if parcel[1]:
+            sent, _, queued = self._run.counts()
+            self._arrays.append((sent + queued - 1, parcel[1]))
+
+
+class _Bundles:
+    """Chooses how many calls go into one pickle, so that arguments they share are sent only once.
+
+    The number grows as long as a pickle of several calls is not much larger than that of one call.
+    """
+
+    def __init__(self) -> None:
+        self.size = 1
+        self._count = self._alone_bytes = 0
+        #: Calls that go alone before the next try, and as many after the next that does not pay.
+        self._pause, self._next_pause = 0, 2
+
+    def note(self, calls: int, length: int) -> int:
+        """Adjust the number of calls per pickle, given that `calls` calls took `length` bytes.
+
+        Returns a serial number for that pickle.
+        """
+        if calls == 1:
+            self._alone_bytes, self._pause = length, self._pause - 1
+            self.size = max(self.size, 1 if self._pause > 0 else 2)
+        elif length > 0.75 * calls * self._alone_bytes:
+            self.size, self._pause = 1, self._next_pause
+            self._next_pause *= 4
+        elif length < 1.5 * self._alone_bytes + BUNDLE_SLACK_BYTES:
+            self.size = min(max(self.size, 4 * calls), BUNDLE_CALLS_MAX)
+        else:
+            self.size = max(calls // 2, 2)
+        self._count += 1
+        return self._count
+
+
+class _ByValue(BaseException):
+    def __init__(self, value: object) -> None:
+        self.value = value
+
+
+class _RowPickler(ArgumentPickler):
+    """Pickles one call's arguments, with functions and classes only as references.
+
+    `definitions` lists the functions and classes that workers already have: each is pickled as its
+    index. Importable ones are pickled by name. Any other raises `_ByValue`.
+    """
+
+    def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
+        super().__init__(arrays)
+        self._definitions = definitions
+
+    def pack_row(self, row: object) -> Parcel:
+        self.arrays.plain_bytes_min = PLAIN_ARGUMENT_BYTES_MIN
+        try:
+            return self.pack(row)
+        finally:
+            self.arrays.plain_bytes_min = PLAIN_BYTES_MIN
+
+    def reducer_override(self, value: Any) -> Any:
+        if id(value) in BY_NAME:
+            return NotImplemented
+        if not isinstance(value, DEFINITIONS):
+            return super().reducer_override(value)
+        for place, definition in enumerate(self._definitions):
+            if definition is value:
+                return _prelude.definition, (place,)
+        if _script.place_of(value) or super().reducer_override(value) is not NotImplemented:
+            raise _ByValue(value)
+        return NotImplemented
+
+
+def _digest(parcel: Parcel) -> object:
+    return parcel[0], [array.fingerprint() for array in parcel[1]]
+
+
+def _weight(parcel: Parcel) -> int:
+    data, arrays, executions = parcel
+    handles = HANDLE_BYTES * (len(arrays) + len(executions))
+    return len(data) + handles + sum(array.nbytes for array in arrays)
+
+
+def _is_same(function: Any, part: _Part) -> bool:
+    """Whether `function` is equivalent to the already pickled `part.function`.
+
+    Comparing identity is not enough: each evaluation of `obj.method` or a lambda makes a new
+    object.
+    """
+    previous: Any = part.function
+    if type(function) is MethodType and type(previous) is MethodType:
+        return function.__self__ is previous.__self__ and function.__func__ is previous.__func__
+    if type(function) is not FunctionType or type(previous) is not FunctionType:
+        return function is previous
+    is_alike = function is previous or (
+        function.__code__ is previous.__code__
+        and function.__globals__ is previous.__globals__
+        and not (
+            function.__defaults__ or function.__kwdefaults__ or vars(function) or vars(previous)
+        )
+    )
+    return is_alike and list(map(id, _cells(function))) == list(map(id, part.cells))
+
+
+def _cells(function: Any) -> list[object]:
+    cells: list[object] = []
+    for cell in (type(function) is FunctionType and function.__closure__) or ():
+        try:
+            cells.append(cell.cell_contents)
+        except ValueError:
+            cells.append(cell)
+    return cells

@@ -1,0 +1,373 @@
+"""The program's connection to its cluster, and the settings that are sent with each call.
+
+A process that runs tasks has no such connection. Nested calls go through the worker, and inherit
+the settings of the task that makes them.
+"""
+
+import atexit
+import multiprocessing
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar, overload
+
+from allhands import _native
+from allhands._errors import ClusterError
+from allhands._serialize import _script
+from allhands._serialize._arrays import Arrays, in_flight, recent
+from allhands._serialize._pickling import Parcel, pack, unpack
+from allhands._shipping import _launcher
+from allhands._shipping._environment import FILES_ROOT, Environment
+from allhands._submit._context import Context, Observer, Surroundings, tracker_pipe
+from allhands._text import error_text
+from allhands._worker import _output, _template
+
+T = TypeVar("T")
+
+#: How long a worker may take to install a script's dependencies.
+INSTALL_SECONDS_MAX = 900
+
+#: How long the program's end waits for a worker to take the long result of a cached call.
+UPLOAD_SECONDS_MAX = 600
+
+ENDED = (
+    "cannot submit the call: this Parallel or Executor was created before allhands.shutdown() or "
+    "a fork. Create a new one"
+)
+
+
+class Session:
+    def __init__(
+        self, slots: int | None, env: Mapping[str, str], name: str | None, files: list[str]
+    ) -> None:
+        self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
+        self.files = files
+        self.has_cached = self.has_ended = False
+        metadata = "" if self.is_embedded else _launcher.metadata()
+        script, arguments = _launcher.script(metadata), _launcher.arguments()
+        slots = slots if self.is_embedded else None
+        _script.adopt_spawned_main()
+        lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
+        if _has_green_threads():
+            _native.poll_with(time.sleep)
+        self.listener = threading.Thread(
+            target=_output.hear, args=(lines,), name="allhands-log", daemon=True
+        )
+        self.listener.start()
+        env = dict(env)
+        if not self.is_embedded and "ALLHANDS_ECHO" not in os.environ:
+            env.setdefault("ALLHANDS_ECHO", "1")
+        if not self.is_embedded:
+            env[_template.VARIABLE] = _template.OF_FORKS
+        if metadata:
+            env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
+        # A worker of release 0.1.0 would keep its executors for the next run.
+        env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
+        self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
+        stays = self.is_embedded or metadata or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
+        self._observer = Observer(env, self.is_embedded, None if stays else Environment(), files)
+
+    def uploads(self) -> dict[object, tuple[_native.Execution, Parcel]]:
+        """Return the large cached results that are still being uploaded to a worker."""
+        for key, (execution, _) in list(self._uploads.items()):
+            if execution.done():
+                self._uploads.pop(key, None)
+        return self._uploads
+
+    def look_at_files(self) -> None:
+        """Check packages and `init(files=...)` for changes, so later calls get the new files."""
+        if not self.is_embedded:
+            with _lock:
+                self._observer.look_at_files()
+
+    def surroundings(self) -> Surroundings:
+        """Return the program's current directory, import path and variables, to send to tasks."""
+        with _lock:
+            if self.has_ended:
+                raise ClusterError(ENDED)
+            return self._observer.look()
+
+
+def _has_green_threads() -> bool:
+    """Whether gevent or eventlet has replaced threads with green threads."""
+    return threading.get_ident.__module__.partition(".")[0] in ("gevent", "eventlet")
+
+
+class _Thread(threading.local):
+    #: Of the task that runs on this thread: its context, and its initializer if it has one.
+    inherited: list[Parcel] | None = None
+    #: Whether it unpickles a call, and so imports the modules that the call needs.
+    is_loading = False
+
+
+thread = _Thread()
+
+#: In an executor: the context of its last task.
+entered: Context | None = None
+
+#: The cache's database must not be used by the child of a process that has opened it.
+cache_is_parents = False
+
+_lock = threading.RLock()
+_session: Session | None = None
+
+
+def init(
+    *,
+    slots: int | None = None,
+    env: Mapping[str, str] | None = None,
+    name: str | None = None,
+    files: Iterable[str | os.PathLike[str]] = (),
+) -> None:
+    """Connect to the cluster with these settings. Without `init`, the first call connects.
+
+    Parameters
+    ----------
+    slots : int, optional
+        How many tasks run at once without a cluster. By default one for each core.
+    env : mapping of str to str, optional
+        Environment variables for all tasks.
+    name : str, optional
+        The job's name in the dashboard. By default the script's.
+    files : iterable of paths
+        Files and folders that tasks open by their relative paths. Workers get a read-only copy.
+
+    Raises
+    ------
+    ClusterError
+        If the program is connected already, or the cluster cannot be reached.
+    FileNotFoundError
+        If one of `files` does not exist.
+
+    Examples
+    --------
+    >>> import allhands, os
+    >>> allhands.shutdown()
+    >>> allhands.init(env={"COLOUR": "red"})
+    >>> allhands.task(os.getenv)("COLOUR")
+    'red'
+    """
+    global _session
+    if slots is not None and slots < 1:
+        raise ValueError(f"slots must be at least 1, not {slots}")
+    paths = list(map(os.path.abspath, [files] if isinstance(files, str | os.PathLike) else files))
+    for path in paths:
+        # A wrong name is an error without a cluster too.
+        os.stat(path)
+    with _lock:
+        if entered is not None:
+            raise ClusterError(
+                "cannot connect to the cluster from inside a task. A task can submit calls only "
+                "on its own thread, not on threads or processes that it started"
+            )
+        if _session is not None:
+            raise ClusterError(
+                "allhands is already connected: call allhands.init() once, before running any task"
+            )
+        _session = Session(slots, env or {}, name, paths)
+        if multiprocessing.parent_process() is not None:
+            from multiprocessing.util import Finalize
+
+            # Its children end without `atexit`.
+            Finalize(None, shutdown, exitpriority=0)
+
+
+def session() -> Session:
+    with _lock:
+        if _session is None:
+            init()
+        assert _session is not None
+        return _session
+
+
+def shutdown() -> None:
+    """Disconnect from the cluster and cancel unfinished calls. Exiting the program does this too.
+
+    Detached jobs keep running. The next call connects again, as a new job.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> allhands.task(pow)(2, 3)
+    8
+    >>> allhands.shutdown()
+    """
+    _end(_native.shutdown)
+
+
+@atexit.register
+def _exit() -> None:
+    """End the session so that the cluster's history learns how the program has ended."""
+    # A prompt keeps the exception of any earlier input.
+    has_prompt = hasattr(sys, "ps1") or sys.flags.interactive
+    error = None if has_prompt else getattr(sys, "last_value", None)
+    # Python may wait for its resource tracker before it exits, and that waits for local executors.
+    if _session is None or (_session.is_embedded and tracker_pipe()):
+        shutdown()
+    elif isinstance(error, KeyboardInterrupt):
+        _end(_native.shutdown_interrupted)
+    else:
+        text = f"the program {error_text(error)}" if isinstance(error, BaseException) else None
+        _end(lambda: _native.shutdown_at_exit(text))
+
+
+def _end(leave: Callable[[], None]) -> None:
+    global _session
+    for execution, _ in list(_session.uploads().values()) if _session and slots_now() else ():
+        with suppress(ClusterError):
+            execution.wait(UPLOAD_SECONDS_MAX)
+    with _lock:
+        ended, _session = _session, None
+        if ended is not None:
+            ended.has_ended = True
+            recent.clear()
+            in_flight.clear()
+            del ended._observer
+            leave()
+    if ended is not None:
+        ended.listener.join(timeout=5)
+
+
+def _forked() -> None:
+    global _lock, _session, cache_is_parents
+    _native.forked()
+    recent.clear()
+    if _session is not None:
+        _session.has_ended = True
+        cache_is_parents |= _session.is_embedded and _session.has_cached
+    _lock, _session, thread.inherited = threading.RLock(), None, None
+
+
+# No fork while another thread begins a session.
+os.register_at_fork(
+    before=lambda: _lock.acquire(), after_in_parent=lambda: _lock.release(), after_in_child=_forked
+)
+
+
+def in_task() -> bool:
+    return thread.inherited is not None
+
+
+def can_call() -> bool:
+    """Whether this thread may submit calls. Threads and forks started by a task may not."""
+    return entered is None or in_task()
+
+
+def is_embedded() -> bool:
+    return entered.local is not None if entered and in_task() else session().is_embedded
+
+
+def directory() -> str:
+    """Return the working directory, as a path on the program's machine.
+
+    In a task, that path may not exist on the worker.
+    """
+    if entered is not None and not FILES_ROOT and not os.path.isdir(entered.folder):
+        return entered.folder
+    return os.getcwd().removeprefix(FILES_ROOT)
+
+
+def slots() -> int:
+    if entered is not None:
+        return entered.slots
+    session()
+    return _native.slots()
+
+
+def may_exceed(calls: int) -> bool:
+    """Whether more than `calls` tasks could run at once.
+
+    Always true when connected to a cluster, because more workers may join it.
+    """
+    return not is_embedded() or slots() > calls
+
+
+def slots_now() -> int:
+    """Return the cluster's number of slots without connecting, or 0 if not connected."""
+    with _lock, suppress(ClusterError):
+        return _native.slots() if _session else 0
+    return 0
+
+
+def effective_n_jobs(n_jobs: int) -> int:
+    """Resolve `n_jobs` to a number of concurrent calls. 1 means running in the caller's thread."""
+    if n_jobs == 0:
+        raise ValueError("n_jobs == 0 in Parallel has no meaning")
+    # The calls that a module makes while it is imported would import it again, without end.
+    if not can_call() or thread.is_loading:
+        return 1
+    if n_jobs > 0:
+        return n_jobs
+    # "All slots" means the cluster, also one whose workers are still to come.
+    return max(slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
+
+
+#: By their ids: the holders of calls that are no executions. Each has a method `wait_all`.
+streams: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+os.register_at_fork(after_in_child=streams.clear)
+
+
+def wait_all() -> None:
+    """Wait for all calls that this program and its tasks have submitted.
+
+    Raises
+    ------
+    ClusterError
+        If it is called inside a task.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> executions = [allhands.task(pow).submit(2, n) for n in range(3)]
+    >>> allhands.wait_all()
+    >>> [execution.result() for execution in executions]
+    [1, 2, 4]
+    """
+    session()
+    for reference in streams.valuerefs():
+        if stream := reference():
+            stream.wait_all()
+    _native.wait_all()
+
+
+@overload
+def put(value: bytes | bytearray) -> memoryview: ...
+@overload
+def put(value: T) -> T: ...
+def put(value: Any) -> Any:
+    """Copy an array into the cluster once, so that tasks can share it without further copies.
+
+    Parameters
+    ----------
+    value : object
+        A NumPy array, another buffer such as `bytes`, or any object that contains arrays.
+
+    Returns
+    -------
+    object
+        A read-only memory map of the copy. Pass it, or any slice of it, to tasks. A NumPy array
+        stays an array, and other buffers become a `memoryview`. Any other object is copied, with
+        its arrays replaced by maps.
+
+    Raises
+    ------
+    ClusterError
+        If the copy cannot be stored, for example on a full disk.
+
+    Examples
+    --------
+    >>> from allhands import Parallel, delayed, put
+    >>> data = put(bytes(range(100)))
+    >>> Parallel()(delayed(sum)(data[start : start + 50]) for start in (0, 50))
+    [1225, 3725]
+    """
+    if not in_task():
+        session()
+    if not hasattr(value, "__array_interface__"):
+        with suppress(TypeError):
+            value = memoryview(value)
+    return unpack(pack(value, Arrays(0, parts=True)))

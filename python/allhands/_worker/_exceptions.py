@@ -1,0 +1,187 @@
+"""Sends a task's exception to its caller, with all attributes that can be pickled.
+
+Plain pickle rebuilds an exception as `cls(*error.args)`, which fails if `__init__` takes other
+parameters. So this module skips `__init__`, unless the class defines its own pickling.
+"""
+
+import functools
+import os
+import pickle
+import traceback
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import suppress
+from types import MemberDescriptorType
+from typing import Any, NamedTuple
+
+from allhands._errors import RemoteTraceback, TaskError
+from allhands._serialize import _script
+from allhands._serialize._pickling import dumps
+from allhands._shipping._sources import withheld
+
+
+class Parts(NamedTuple):
+    """The parts of an exception, pickled separately so that an unreadable one affects no other."""
+
+    kind: bytes | None
+    #: If its class has its own `__reduce__`.
+    whole: bytes | None
+    #: With the text that stands in for each.
+    args: list[tuple[bytes | None, str]]
+    attributes: dict[str, bytes | None]
+    #: Of an exception group.
+    members: "tuple[str, list[Parts]] | None"
+    text: str
+    line: str
+
+
+def dump(error: BaseException) -> tuple[Parts, str]:
+    """Serialize an exception. Returns its pickled parts and its formatted traceback."""
+    return _parts(error), "".join(traceback.format_exception(error))
+
+
+def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
+    """Rebuild a task's exception, with its traceback and hints for common mistakes.
+
+    With `breaks_pool`, the exception is also made a `BrokenProcessPool`. That is for failures which
+    `ProcessPoolExecutor` reports that way, such as a call that cannot be unpickled.
+    """
+    error = _exception(parts, breaks_pool)
+    if isinstance(error, NameError) and _script.find(("__main__", (error.name or "",))) is not None:
+        trace += (
+            f"Tasks get only the globals that their functions refer to: "
+            f"use {error.name} directly in the task's function"
+        )
+    if type(error) is ValueError and "read-only" in parts.text:
+        trace += "Large arrays, and memmaps on a cluster, are read-only in tasks: modify a copy"
+    if isinstance(error, FileNotFoundError):
+        _note_local_file(error)
+    if isinstance(error, ModuleNotFoundError) and error.name in withheld:
+        error.add_note(
+            f"{withheld[error.name]} was not sent, because its name suggests a secret. To send it, "
+            f"add the comment `# {error.name}` to the script"
+        )
+    error.__cause__ = RemoteTraceback(f"\n{trace}")
+    return error
+
+
+def _note_local_file(error: FileNotFoundError) -> None:
+    # NumPy has the path only in its text.
+    path = error.filename or str(error).removesuffix(" not found.")
+    is_program_of_cluster = "ALLHANDS_CLUSTER" in os.environ
+    if is_program_of_cluster and isinstance(path, str | os.PathLike) and os.path.exists(path):
+        near = os.path.relpath(path)
+        error.add_note(
+            f"This machine has {path}, and the worker does not: call "
+            f"allhands.init(files=[{near!r}]), and open it by that relative path"
+        )
+
+
+def _parts(error: BaseException) -> Parts:
+    kind = type(error)
+    attributes = dict(vars(error))
+    for base in kind.__mro__[:-2]:
+        for name, member in vars(base).items():
+            # The object that lacks an attribute may be of any size.
+            if isinstance(member, MemberDescriptorType) and member is not _OBJECT:
+                with suppress(AttributeError):
+                    value = member.__get__(error)
+                    if value is not None or base.__module__ != "builtins":
+                        attributes[name] = value
+    if isinstance(error, BlockingIOError) and hasattr(error, "characters_written"):
+        attributes["characters_written"] = error.characters_written
+    members, args = None, error.args
+    if isinstance(error, BaseExceptionGroup):
+        members, args = (error.message, list(map(_parts, error.exceptions))), ()
+        del attributes["message"], attributes["exceptions"]
+    reduces = any(
+        base.__module__ != "builtins" and {"__reduce__", "__reduce_ex__"} & vars(base).keys()
+        for base in kind.__mro__
+    )
+    text = _text(str, error)
+    return Parts(
+        _pickled(kind),
+        _pickled(error) if reduces else None,
+        [(_pickled(one), _text(repr, one)[:1000]) for one in args],
+        {name: _pickled(value, error) for name, value in attributes.items()},
+        members,
+        text,
+        f"{kind.__qualname__}: {text}",
+    )
+
+
+_OBJECT = vars(AttributeError)["obj"]
+
+
+def _text(convert: Any, value: object) -> str:
+    with suppress(Exception):
+        return str(convert(value))
+    return f"<{type(value).__name__}>"
+
+
+def _pickled(value: object, within: BaseException | None = None) -> bytes | None:
+    with suppress(Exception):
+        # Exceptions hold others, as `URLError.reason`.
+        if within is not None and isinstance(value, BaseException) and value is not within:
+            return dumps(_Nested(_parts(value)))
+        return dumps(value)
+    return None
+
+
+class _Nested(NamedTuple):
+    parts: Parts
+
+    def __reduce__(self) -> Any:
+        return _exception, (self.parts,)
+
+
+def _loaded(pickled: bytes | None, otherwise: object = None) -> Any:
+    with suppress(Exception):
+        return pickle.loads(pickled or b"")
+    return otherwise
+
+
+def _exception(parts: Parts, breaks_pool: bool = False) -> BaseException:
+    kind = _loaded(parts.kind)
+    with suppress(Exception):
+        error = _make(_breaking(kind) if breaks_pool else kind, parts)
+        try:
+            str(error)
+        except Exception:
+            # Its text needs an attribute that has stayed behind.
+            error = _make(_subclass(type(error), __str__=lambda _: parts.text), parts)
+        return error
+    return TaskError(f"cannot unpickle the exception that a task raised: {parts.line}")
+
+
+def _make(kind: type[BaseException], parts: Parts) -> BaseException:
+    error = _loaded(parts.whole)
+    is_whole = type(error) is kind
+    if not is_whole:
+        # The base that gives it its layout.
+        base: Any = kind
+        while base.__module__ != "builtins":
+            base = base.__base__
+        if parts.members is None:
+            error = base.__new__(kind)
+            error.args = tuple(_loaded(*one) for one in parts.args)
+        else:
+            message, members = parts.members
+            error = BaseExceptionGroup.__new__(kind, message, list(map(_exception, members)))  # type: ignore[type-var]
+    for name, pickled in parts.attributes.items():
+        if not (is_whole and hasattr(error, name)):
+            with suppress(AttributeError, TypeError):
+                object.__setattr__(error, name, _loaded(pickled))
+    assert isinstance(error, BaseException)
+    return error
+
+
+@functools.cache
+def _breaking(kind: type[BaseException]) -> type[BaseException]:
+    if issubclass(BrokenProcessPool, kind):
+        return BrokenProcessPool
+    return kind if issubclass(kind, BrokenProcessPool) else _subclass(kind, BrokenProcessPool)
+
+
+def _subclass(kind: type[BaseException], *more: type, **members: object) -> type[BaseException]:
+    members |= {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    return type(kind.__name__, (kind, *more), members)

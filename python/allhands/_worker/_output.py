@@ -1,0 +1,381 @@
+"""Forwards the log records and warnings of tasks to the program's loggers and filters.
+
+Records and warnings are sent along with the task's result. Short records are also sent at once, so
+that they appear while the task runs. The program logs only the copy that arrives first.
+"""
+
+import functools
+import inspect
+import itertools
+import json
+import logging
+import os
+import pickle
+import sys
+import threading
+import time
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
+
+from allhands import _native
+from allhands._serialize._pickling import dumps
+
+#: Text, category, file and line.
+Warned: TypeAlias = tuple[str, type[Warning], str, int]
+
+#: Different warnings of one task. Nobody reads more.
+WARNINGS_MAX = 100
+
+#: A line of the cluster has 4 KiB, for the text and the fields.
+LINE_BYTES_MAX = 3800
+
+#: The cluster drops lines that come faster than about this many in so many seconds, ...
+BURST_LINES, BURST_SECONDS = 30, 0.2
+#: ... so the others only come with the task's outcome, up to this many.
+HELD_RECORDS_MAX = 100_000
+#: Of those that were sent, the last half minute's come with it. Earlier ones have arrived.
+SENT_RECORDS_MAX = 5_000
+
+#: Names the program's run. A cached result of another run has been heard.
+run = os.urandom(8).hex()
+
+
+class Record(NamedTuple):
+    #: Of the process that has logged it, and the record's number there.
+    id: tuple[str, int]
+    text: str
+    #: Logger, level, file, line, function, process and time.
+    origin: tuple[str, int, str, int, str, int, float]
+    #: Its `extra` fields: each as a pickle if it has one, and as text.
+    extra: dict[str, tuple[bytes, str]]
+    #: The length of the message. The rest of the text is a traceback.
+    length: int
+    #: The handlers that have had it in the executor; see `_name`.
+    handled: list[str]
+
+
+# Cached results hold pickles of this class, so its name cannot change.
+class Said:
+    """The log records and warnings that one task has emitted.
+
+    Some attributes have class-level defaults, because instances pickled by allhands 0.1.0 lack
+    those attributes and may still be in the cache.
+    """
+
+    run = ""
+    #: Set by the first task in a process of an `Executor(1)`: the ids of both.
+    process: tuple[str, bytes] | None = None
+
+    def __init__(self) -> None:
+        self.warned: dict[Warned, None] = {}
+        self.held: list[Record] = []
+        self.sent: deque[Record] | None = None
+
+    def is_empty(self) -> bool:
+        return not (self.warned or self.held or self.sent or self.process)
+
+    def take(self) -> "Said | None":
+        """Return a snapshot to pickle, or None if empty.
+
+        Pickling may emit warnings, which would modify this object while it is being pickled.
+        """
+        if self.is_empty():
+            return None
+        copy = Said()
+        copy.warned, copy.run, copy.process = dict(self.warned), run, self.process
+        copy.held = sorted([*self.held, *(self.sent or ())], key=lambda record: record.id)
+        return copy
+
+    def repeat(self) -> None:
+        if self.process and _first_processes.setdefault(*self.process) != self.process[1]:
+            warnings.warn(_REPLACED, RuntimeWarning, stacklevel=1)
+        for record in self.held if self.run == run else ():
+            if thread.captured is None:
+                _handle(record)
+            elif len(thread.captured.held) < HELD_RECORDS_MAX:
+                thread.captured.held.append(record)
+                _native.note_output()
+        for text, category, file, row in self.warned:
+            message = Warning.__new__(_of_text(category), text)
+            warnings.warn_explicit(
+                message, category, file, row, _module(file), _registries.setdefault(file, {})
+            )
+
+
+class _Thread(threading.local):
+    #: Of the task that runs on this thread.
+    captured: Said | None = None
+
+
+thread = _Thread()
+
+#: Of the task that has this process to itself: what its other threads say is its own.
+_only: Said | None = None
+
+_registries: dict[str, dict[Any, Any]] = {}
+
+_first_processes: dict[str, bytes] = {}
+_REPLACED = (
+    "the process of an Executor(max_workers=1) was replaced, so globals set by earlier calls are "
+    "lost: the process crashed, or the cluster stopped or moved it. Set such globals in an "
+    "initializer"
+)
+
+
+def begin(is_alone: bool) -> Said:
+    """Start collecting records and warnings for a task on this thread."""
+    global _only
+    captured = thread.captured = Said()
+    _only = captured if is_alone else None
+    return captured
+
+
+def end() -> None:
+    global _only
+    thread.captured = _only = None
+
+
+def levels() -> dict[str, int]:
+    """The levels that were set on loggers of this process."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    return {one.name: one.level for one in loggers if isinstance(one, logging.Logger) and one.level}
+
+
+_STANDARD = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+
+
+class _ToProgram(logging.Handler):
+    _burst_began, _burst_lines = 0.0, 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._process, self._numbers = os.urandom(6).hex(), itertools.count()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            text, captured = self.format(record), thread.captured or _only
+            if captured is None:
+                if not _handlers(record.name):
+                    print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
+                return
+            extra = {name: one for name, one in vars(record).items() if name not in _STANDARD}
+            place = record.pathname, record.lineno, record.funcName
+            origin = record.name, record.levelno, *place, record.process or 0, record.created
+            pickled = {name: _both(one) for name, one in extra.items()}
+            handled = [_name(*one) for one in _handlers(record.name)]
+            if logging.root not in _loggers(record.name):
+                handled.append(_NOT_FOR_ROOT)
+            number = next(self._numbers)
+            own = Record(
+                (self._process, number), text, origin, pickled, len(record.message), handled
+            )
+            is_full = len(captured.held) >= HELD_RECORDS_MAX
+            _native.note_output()
+            # Only the task's own thread can send.
+            if thread.captured and (self._may_send() or is_full) and _send(own, extra):
+                captured.sent = captured.sent or deque(maxlen=SENT_RECORDS_MAX)
+                captured.sent.append(own)
+            elif not is_full:
+                captured.held.append(own)
+        except Exception:
+            self.handleError(record)
+
+    def _may_send(self) -> bool:
+        if time.monotonic() - self._burst_began > BURST_SECONDS:
+            self._burst_began, self._burst_lines = time.monotonic(), 0
+        self._burst_lines += 1
+        return self._burst_lines <= BURST_LINES
+
+
+def _loggers(name: str) -> Iterator[logging.Logger]:
+    """The named logger and the ancestors to which it propagates."""
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        yield logger
+        logger = logger.parent if logger.propagate else None
+
+
+def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
+    """Return the handlers of logger `name` and its ancestors, as (logger name, handler) pairs."""
+    found = [(logger.name, one) for logger in _loggers(name) for one in logger.handlers]
+    return [one for one in found if type(one[1]) is not logging.NullHandler]
+
+
+def _name(logger: str, handler: logging.Handler) -> str:
+    """Return an id for a log handler, made of its logger's name and its output file.
+
+    A task's log record is handled on the worker and then again in the program. Comparing handler
+    ids keeps the record from being written to the same file twice.
+    """
+    kind = type(handler)
+    if kind.__name__ == "QueueHandler":
+        return _QUEUED
+    # What any other handler keeps is lost with the executor.
+    is_standard = kind.__module__ in ("logging", "logging.handlers")
+    place = getattr(getattr(handler, "stream", None), "name", None)
+    place = getattr(handler, "baseFilename", place)
+    return f"{logger} {place}" if is_standard and place else ""
+
+
+#: In place of a handler: the program's listener gets the record, or its logger does not propagate.
+_QUEUED, _NOT_FOR_ROOT = "queued", "unpropagated"
+
+
+def process_name(process: int) -> str:
+    return f"AllhandsProcess-{process}"
+
+
+def _both(value: object) -> tuple[bytes, str]:
+    with suppress(Exception):
+        return dumps(value), repr(value)[:200]
+    return b"", repr(value)
+
+
+def _send(record: Record, extra: dict[str, object]) -> bool:
+    """Send a task's log record to the program without waiting for the task to end.
+
+    Returns False if the record is too long or complex for that. Then only the start of its text is
+    sent, for the job history.
+    """
+    logger, level, file, row, function, process, created = record.origin
+    fields = {"level": str(level), "logger": logger, "at": f"{file}:{row}:{function}"}
+    fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}:{record.length}"
+    if record.handled:
+        fields["handled"] = json.dumps(record.handled)
+    is_plain = all(type(one) in (str, int, float, bool, type(None)) for one in extra.values())
+    if extra and is_plain:
+        fields["extra"] = json.dumps(extra)
+    data = record.text.encode(errors="replace")
+    whole = "".join([record.text, *fields.values()])
+    is_whole = is_plain and len(whole.encode(errors="replace")) <= LINE_BYTES_MAX
+    if not is_whole or whole.encode(errors="replace").decode() != whole:
+        # For the history.
+        _native.log(level, data[:LINE_BYTES_MAX].decode(errors="ignore"), [("copy", "short")])
+        return False
+    _native.log(level, record.text, list(fields.items()))
+    return True
+
+
+def capture(is_importing: Callable[[], bool]) -> None:
+    """Make this executor process forward the log records and warnings of its tasks."""
+    os.register_at_fork(after_in_child=end)
+    to_program, call, configure = _ToProgram(), logging.Logger.callHandlers, logging.basicConfig
+
+    # As a handler it would keep tasks from setting up theirs, and miss what is not propagated.
+    def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
+        if self.hasHandlers():
+            call(self, record)
+        to_program.handle(record)
+
+    @functools.wraps(configure)
+    def configure_for_task(**options: Any) -> None:
+        """The version of `logging.basicConfig` that tasks call.
+
+        It does nothing if called without arguments, or while a module is being imported.
+        """
+        if options and not is_importing():
+            configure(**options)
+
+    logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
+    logging.basicConfig = configure_for_task
+    show = warnings.showwarning
+
+    def note(
+        message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
+    ) -> None:
+        captured = thread.captured or _only
+        if captured is None:
+            if not issubclass(category, (DeprecationWarning, ResourceWarning)):
+                show(message, category, filename, lineno, file, line)
+        elif len(captured.warned) < WARNINGS_MAX:
+            captured.warned[str(message), category, filename, lineno] = None
+            _native.note_output()
+
+    warnings.showwarning = note
+    # The program's filters decide.
+    warnings.simplefilter("always")
+
+
+def hear(lines: _native.Lines) -> None:
+    """Pass the log records of tasks to the program's loggers, until the session ends."""
+    while line := lines.next():
+        text, fields = line[0], dict(line[1])
+        if "record" in fields:
+            source, number, process, created, length = fields["record"].split(":")
+            file, row, function = fields["at"].rsplit(":", 2)
+            place = file, int(row), function
+            origin = fields["logger"], int(fields["level"]), *place, int(process), float(created)
+            extra = json.loads(fields.get("extra", "{}"))
+            pickled = {name: (pickle.dumps(one), "") for name, one in extra.items()}
+            handled = json.loads(fields.get("handled", "[]"))
+            _handle(Record((source, int(number)), text, origin, pickled, int(length), handled))
+        elif not fields:
+            logging.getLogger("allhands").warning("%s", text)
+
+
+#: The ids of the latest records, oldest first. The other copy of an earlier one has come too.
+_heard: set[tuple[str, int]] = set()
+_heard_in_order: deque[tuple[str, int]] = deque()
+HEARD_MAX = 2 * HELD_RECORDS_MAX
+
+#: Held while a handler runs, so that a result waits for the records that are being handled.
+_handling = threading.RLock()
+os.register_at_fork(after_in_child=_handling._at_fork_reinit)  # type: ignore[attr-defined]
+
+
+def _handle(record: Record) -> None:
+    name, level, file, row, function, process, created = record.origin
+    logger = logging.getLogger(name)
+    with _handling:
+        if record.id in _heard:
+            return
+        _heard.add(record.id)
+        _heard_in_order.append(record.id)
+        if len(_heard_in_order) > HEARD_MAX:
+            _heard.remove(_heard_in_order.popleft())
+        if logger.isEnabledFor(level) and _QUEUED not in record.handled:
+            text, trace = record.text[: record.length], record.text[record.length :].lstrip("\n")
+            made = logger.makeRecord(logger.name, level, file, row, text, (), None, function)
+            made.exc_text, made.processName = trace or None, process_name(process)
+            made.process, made.created, made.msecs = process, created, created % 1 * 1000 // 1
+            for field, (pickled, text) in record.extra.items():
+                setattr(made, field, text)
+                with suppress(Exception):
+                    setattr(made, field, pickle.loads(pickled))
+            _deliver(logger, made, {*record.handled} - {""})
+
+
+def _deliver(logger: logging.Logger, record: logging.LogRecord, handled: set[str]) -> None:
+    if not handled:
+        logger.handle(record)
+    elif not logger.disabled and logger.filter(record):
+        for owner, handler in _handlers(logger.name):
+            is_barred = owner == logging.root.name and _NOT_FOR_ROOT in handled
+            if (
+                record.levelno >= handler.level
+                and not is_barred
+                and _name(owner, handler) not in handled
+            ):
+                handler.handle(record)
+
+
+@functools.cache
+def _module(file: str) -> str:
+    """The name of the module in `file`, which warning filters match against."""
+    for name, module in list(sys.modules.items()):
+        if inspect.getattr_static(module, "__file__", None) == file:
+            return name
+    return file.removesuffix(".py")
+
+
+def _of_text(category: type[Warning]) -> type[Warning]:
+    """Return a warning class like `category` for which `str(warning)` is just the given message.
+
+    That is `category` itself, or a subclass if `category` overrides `__str__`.
+    """
+    if category.__str__ is Warning.__str__:
+        return category
+    return type(category.__name__, (category,), {"__str__": Warning.__str__})
