@@ -13,7 +13,7 @@ use allhands_common::segment::{DONE, FAILED};
 use allhands_test_support::eventually_async;
 
 use crate::support::{
-    Death, attempt, calls, calls_with, cause, note, number, until, waits_for, with_pool,
+    Death, attempt, calls, calls_with, cause, note, number, waits_for, with_pool,
 };
 
 fn square(n: u64) -> u64 {
