@@ -18,7 +18,7 @@ from types import FunctionType
 from typing import Any, TypeAlias
 
 from allhands import _native
-from allhands._errors import ClusterError, InitializerError
+from allhands._errors import InitializerError
 from allhands._serialize import _script
 from allhands._serialize._arrays import Arrays, Attached, plain_layout
 from allhands._serialize._globals import Lifetime, Sender
@@ -112,7 +112,6 @@ class _Runner:
         self._is_initialized = self._has_settings = False
         self._settings: Parcel | None = None
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
-        self._main_thread = threading.get_ident()
         self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
         #: Of an `Executor(1)` that expects one process, until its program is told of this one.
         self._affinity = os.environ.get("ALLHANDS_AFFINITY") if self._tasks_left < 0 else None
@@ -123,8 +122,6 @@ class _Runner:
         self._ready: Loaded | None = None
 
     def run_single(self, parcels: list[Parcel]) -> Ended:
-        if self._is_intruder():
-            return _raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         captured, self._ready = _output.begin(self._is_alone), None
         retry_when, is_loaded = None, False
         try:
@@ -144,8 +141,6 @@ class _Runner:
 
         A simple result is returned as `(value,)` instead, for the Rust extension to encode.
         """
-        if self._is_intruder():
-            return _row_raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         args, kwargs, parcel, place = row
         captured, self._ready = _output.begin(self._is_alone), None
         try:
@@ -180,7 +175,7 @@ class _Runner:
     def forget(self, batch: bytes) -> None:
         """Drop the function and data that the calls of a finished `Parallel` or `map` shared."""
         loaded = self._batches.pop(batch, None)
-        if loaded is not None and loaded is self._ready and not self._is_intruder():
+        if loaded is not None and loaded is self._ready:
             self._ready = None
             _leave()
 
@@ -198,9 +193,6 @@ class _Runner:
                 _flush()
             else:
                 _leave()
-
-    def _is_intruder(self) -> bool:
-        return self._is_alone and threading.get_ident() != self._main_thread
 
     def _enter_batch(self, batch: bytes) -> Loaded:
         loaded = self._batches.get(batch)
@@ -263,12 +255,6 @@ class _Runner:
                 logger.critical("Exception in initializer:", exc_info=True)
             message = f"the initializer {name_of(function)} raised {error!r}"
             raise InitializerError(message) from error
-
-
-_OLD_WORKER = (
-    "cannot run the task: this outdated worker started it in a process that another task is using, "
-    "which could change the results of both; upgrade the worker"
-)
 
 
 def _leave() -> None:
