@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use allhands_agent::ExecutorEvent;
 use allhands_common::execution::Awaited;
+use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::range::TaskRange;
@@ -16,7 +17,7 @@ use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
 use allhands_common::wire::worker::ChildCall;
 
 use super::{Supervisor, send_notes};
-use crate::pool::handle::StartedTask;
+use crate::pool::handle::{KillReason, StartedTask};
 
 impl Supervisor {
     /// Handles one message. Sets `ready` at the executor's greeting.
@@ -29,14 +30,15 @@ impl Supervisor {
         ready: &mut bool,
     ) -> Result<(), String> {
         match message {
-            FromExecutor::Hello { version, release } => {
-                if version < OLDEST_VERSION {
-                    return Err(format!(
-                        "the program was built with allhands {release} (executor protocol \
-                         {version}; this worker needs at least {OLDEST_VERSION}): build it with a \
-                         newer release"
-                    ));
-                }
+            FromExecutor::Hello { version, release } if version < OLDEST_VERSION => {
+                let message = format!(
+                    "the program was built with allhands {release} (executor protocol {version}; \
+                     this worker needs at least {OLDEST_VERSION}): build it with a newer release, \
+                     and submit these calls again. Calls that had ended keep their results"
+                );
+                self.handle.kill(KillReason::Refused(Cause::Program { message }));
+            }
+            FromExecutor::Hello { .. } => {
                 *ready = true;
                 self.emit(ExecutorEvent::Ready).await;
             }
