@@ -2,9 +2,13 @@
 verify:
     .ci/run
 
+# What is too long for CI: all steps, or those named.
+nightly *steps:
+    .ci/nightly {{steps}}
+
 # Looks for known vulnerabilities of the dependencies.
 audit:
-    cargo deny check advisories
+    .ci/nightly audit
 
 fix:
     cargo clippy --workspace --features services --all-targets --fix --allow-dirty
@@ -16,13 +20,11 @@ sim seeds="0..1000":
 
 # Broadcasts and their faults in simulated time, of other seeds each time.
 transfer cases="300":
-    CASES={{cases}} cargo test --workspace --test nodes sim:: -- --include-ignored --nocapture
+    CASES={{cases}} .ci/nightly transfer
 
-# A rolling upgrade under load. `old` is a checkout of the last release.
-upgrade old:
-    cd {{old}} && cargo test --workspace --no-run
-    cargo test --workspace --no-run
-    tests/upgrade.sh {{old}}
+# A rolling upgrade from the last release, under load.
+upgrade:
+    .ci/nightly upgrade
 
 bench workload *args:
     cargo run --release -p allhands-bench -- {{workload}} {{args}}
@@ -31,23 +33,14 @@ bench workload *args:
 dist *args:
     packaging/dist {{args}}
 
-# Installs that package on a machine that it boots, and runs a program there (as root).
+# Makes that package, installs it on a machine that it boots, and runs a program there (as root).
 test-package:
-    cargo build --release --example quickstart
-    packaging/test target/release/examples/quickstart
+    .ci/nightly package
 
 # From bare machines, which it boots, to a cluster and back (as root), with the oldest Ansible that we claim and with a new one.
-test-ansible: dist
-    cargo build --release --examples --features services
-    python3 -m venv target/ansible-core
-    for version in 2.15.0 2.19.15; do \
-        target/ansible-core/bin/pip install --quiet ansible-core==$version && \
-        PATH="$PWD/target/ansible-core/bin:$PATH" ansible/tests/site.sh target/release/examples || exit; \
-    done
+test-ansible:
+    .ci/nightly ansible
 
 # `allhands up`, the way in through ssh and `allhands scale`, on machines that it boots, with Slurm and a mock of AWS (as root).
 test-up:
-    cargo build --release --bin allhands --example quickstart --example steady --example transfer
-    python3 -m venv target/aws
-    target/aws/bin/pip install --quiet awscli "$(grep ^moto ansible/tests/requirements.txt)"
-    PATH="$PWD/target/aws/bin:$PATH" ansible/tests/up.sh target/release
+    .ci/nightly up

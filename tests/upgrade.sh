@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Upgrades a cluster of the last release to this checkout, one process at a time, while a program of each release checks its
-# results. OLD is a checkout of that release. `cargo test --workspace --no-run` must have run in both.
+# results. OLD is a checkout of that release. `.ci/nightly upgrade` builds both, and then runs this.
 #   tests/upgrade.sh OLD
 set -euo pipefail
 old=$(realpath "${1:?name a checkout of the last release}")/target/debug

@@ -1,0 +1,35 @@
+# shellcheck shell=bash
+# What the scripts of this folder share. They run in the root of the repository.
+
+step() { printf '\n== %s (%s s)\n' "$1" "$SECONDS"; }
+
+as_root() {
+    if ((EUID == 0)); then "$@"; else sudo --preserve-env env "PATH=$PATH" "$@"; fi
+}
+
+# from_debian COMMAND PACKAGE…: installs the packages if the command is missing.
+from_debian() {
+    command -v "$1" >/dev/null && return
+    as_root apt-get update
+    as_root apt-get install --yes --no-install-recommends "${@:2}"
+}
+
+# from_conda COMMAND VERSION: the same, into target/, for a package that has the name of its command.
+from_conda() {
+    command -v "$1" >/dev/null && return
+    local prefix=$PWD/target/$1-$2
+    [[ -x $prefix/bin/$1 ]] || micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "$1=$2"
+    PATH=$PATH:$prefix/bin
+}
+
+deny() {
+    from_conda cargo-deny 0.19.0
+    cargo deny check --hide-inclusion-graph "$@"
+}
+
+# use_venv NAME ARGUMENT…: has pip install these into target/NAME, and puts that first on the PATH.
+use_venv() {
+    python3 -m venv "target/$1"
+    "target/$1/bin/pip" install --quiet --no-compile "${@:2}"
+    PATH=$PWD/target/$1/bin:$PATH
+}
