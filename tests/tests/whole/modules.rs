@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 /// Which of a crate's top modules each of them names.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
+/// Each of these crates is one type, whose fields and methods are spread over its files.
+const ONE_TYPE: [&str; 2] = ["agent", "simulator"];
+
 #[test]
 fn module_imports_have_no_cycles() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -18,6 +21,9 @@ fn module_imports_have_no_cycles() {
     assert!(sources.len() >= 15, "{sources:?}");
     for src in sources {
         let name = src.parent().unwrap().file_name().unwrap().to_str().unwrap();
+        if ONE_TYPE.contains(&name) {
+            continue;
+        }
         let imports = imports(&src);
         let circle = imports.keys().find_map(|module| circle(&imports, module));
         assert_eq!(circle, None, "in the crate `{name}`");

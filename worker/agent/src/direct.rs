@@ -152,6 +152,8 @@ impl Agent {
     pub(crate) fn fetch_arguments(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let stubs: Vec<_> = attempt.stubs().collect();
+        // A stub shows that the log accepts them, even if no leader has said so here.
+        self.direct.is_allowed |= !stubs.is_empty();
         if !stubs.is_empty()
             && let Some(link) = self.link_of(attempt.batch)
         {
