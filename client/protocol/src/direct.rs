@@ -12,7 +12,7 @@ use allhands_common::id::{AttemptId, BatchId};
 use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_PATIENCE_MS, LINK_WAIT_BYTES_MIN};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
-use allhands_common::segment::stub::{Origin, Stub};
+use allhands_common::segment::stub::{self, Origin, Stub};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
@@ -144,7 +144,8 @@ impl Direct {
         let WantArguments { batch, range, .. } = wanted;
         let kept = self.batches.get(&batch).map(|segments| &segments.arguments);
         let real = kept.and_then(|kept| kept.range(..=range.start).next_back());
-        let segment = real.and_then(|(_, real)| real.slice(range)).unwrap_or_default().into();
+        let segment = real.and_then(|(_, real)| real.slice(range));
+        let segment = segment.unwrap_or_else(|| stub::dropped(range.len())).into();
         Arguments { wanted, segment }
     }
 

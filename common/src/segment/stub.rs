@@ -17,6 +17,15 @@ use crate::range::TaskRange;
 /// The codec byte of a stub.
 const CODEC: u8 = u8::MAX;
 
+/// The codec byte of [`dropped`]. No executor knows it.
+pub const DROPPED: u8 = CODEC - 1;
+
+/// Stands for arguments that the client no longer has, because their tasks have ended elsewhere. Executors fail such tasks at
+/// once. It is no stub, so a worker of 0.1.1 goes on waiting for the other arguments of the range.
+pub fn dropped(tasks: u32) -> Bytes {
+    SegmentBuilder::repeated(DROPPED, DONE, &[&[]], tasks)
+}
+
 /// The string of each task of a stub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stub {

@@ -28,7 +28,7 @@ pub struct WantArguments {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Arguments {
     pub wanted: WantArguments,
-    /// Empty if the client no longer has them.
+    /// If the client no longer has them: [`dropped`](crate::segment::stub::dropped), or from a client of 0.1.1, empty.
     pub segment: Bulk,
 }
 

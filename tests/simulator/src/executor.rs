@@ -15,7 +15,7 @@ use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::PIECES_MAX;
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
-use allhands_common::segment::stub::Stub;
+use allhands_common::segment::stub::DROPPED;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentBuilder};
 
 use super::Violation;
@@ -93,7 +93,7 @@ pub(crate) enum Made {
 #[derive(Debug)]
 struct Loaded {
     load: Load,
-    /// `None` for a stub. A real executor fails its tasks; here they run, since their outcomes no longer count.
+    /// `None` if the client has dropped them. A real executor fails its tasks; here they run, since their outcomes no longer count.
     arguments: Vec<(u32, Option<Segment>)>,
     next: u32,
     limit: u32,
@@ -146,7 +146,7 @@ impl Executor {
 }
 
 impl Loaded {
-    /// The first argument of a task, unless it has only a stub.
+    /// The first argument of a task, unless it was dropped.
     fn strings(&self, index: u32) -> Option<Vec<u8>> {
         let at = self.arguments.iter().rfind(|(first, _)| *first <= index);
         let Some((first, segment)) = at else { return Some(Vec::new()) };
@@ -282,12 +282,12 @@ impl World {
         for bytes in &load.segments {
             let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
             let tasks = segment.tasks();
-            let is_stub = Stub::of(&segment).is_some();
-            if is_stub {
+            let is_dropped = segment.codec() == DROPPED;
+            if is_dropped {
                 self.stats.count("tasks whose arguments the client has dropped");
                 self.check_unneeded(load.shared.batch, TaskRange::new(first, first + tasks))?;
             }
-            arguments.push((first, (!is_stub).then_some(segment)));
+            arguments.push((first, (!is_dropped).then_some(segment)));
             first += tasks;
         }
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return Ok(()) };

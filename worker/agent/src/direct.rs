@@ -164,8 +164,8 @@ impl Agent {
         }
     }
 
-    /// Puts arguments in place of their stub. If the client no longer has them, their tasks have ended elsewhere: the
-    /// executors get that stub, and fail at once. The other stubs of the attempt are still waited for.
+    /// Puts arguments in place of their stub. An empty answer leaves the stub, whose tasks have ended elsewhere. The other
+    /// stubs of the attempt are still waited for.
     pub(crate) fn take_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&wanted.attempt);
         let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)

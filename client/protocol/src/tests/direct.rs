@@ -3,8 +3,8 @@
 use allhands_common::id::AttemptId;
 use allhands_common::limit::LINK_PATIENCE_MS;
 use allhands_common::segment::stub::{Origin, Stub};
-use allhands_common::segment::{DONE, SegmentBuilder};
-use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_common::segment::{DONE, Segment, SegmentBuilder};
+use allhands_common::wire::direct::{ClientToWorker, WantArguments, WorkerToClient};
 
 use super::*;
 
@@ -96,4 +96,18 @@ fn batch_fails_if_a_result_that_a_worker_sent_directly_to_the_client_never_arriv
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
     assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");
+}
+
+/// A worker of 0.1.1 would take anything else for the end of all its requests for that range.
+#[test]
+fn dropped_arguments_are_answered_with_a_segment_of_as_many_tasks() {
+    let (mut bench, batch) = opened(Some(0));
+    let wanted = WantArguments { attempt: ATTEMPT, batch, range: TaskRange::new(3, 8) };
+    let asked = WorkerEvent::Received(WorkerToClient::WantArguments(wanted));
+    let answers = bench.step(Event::Worker(LINK, asked));
+    let [Action::Answer { message: ClientToWorker::Arguments(answer), .. }] = &answers[..] else {
+        panic!("{answers:?}")
+    };
+    let segment = Segment::parse(answer.segment.bytes.clone()).unwrap();
+    assert_eq!((segment.tasks(), Stub::of(&segment)), (5, None));
 }
