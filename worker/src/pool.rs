@@ -45,7 +45,6 @@ use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::limit::PIECES_MAX;
 use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::wire::executor::ToExecutor;
-use allhands_os::open_files;
 use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
@@ -123,7 +122,7 @@ impl Pool {
         let handle = match ExecutorHandle::new(&spawn, has_history) {
             Ok(handle) => Rc::new(handle),
             Err(error) => {
-                let stderr_tail = open_files::explain(&error);
+                let stderr_tail = supervisor::explain(&error);
                 tracing::warn!(%executor, cause = stderr_tail, "an executor process did not start");
                 let cause =
                     Cause::ExecutorDied { signal: None, exit: None, stderr_tail, deaths: 1 };

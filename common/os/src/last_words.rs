@@ -9,8 +9,6 @@ use std::mem::MaybeUninit;
 use std::ptr;
 use std::sync::{Once, OnceLock};
 
-use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
-
 thread_local! {
     static WORDS: RefCell<String> = const { RefCell::new(String::new()) };
 }
@@ -19,14 +17,14 @@ thread_local! {
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Has `words` printed if this thread aborts the process while it panics. Call it in a panic hook. Earlier words
-/// stay, because a panic that cannot unwind raises another.
-pub fn leave(words: &str) {
+/// stay, up to `bytes_max` in all, because a panic that cannot unwind raises another.
+pub fn leave(words: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
     // This fails only while the thread ends.
     _ = WORDS.try_with(|all| {
         let mut all = all.borrow_mut();
         all.push_str(words);
-        let excess = all.ceil_char_boundary(all.len().saturating_sub(STDERR_TAIL_BYTES_MAX));
+        let excess = all.ceil_char_boundary(all.len().saturating_sub(bytes_max));
         all.drain(..excess);
     });
     INSTALLED.call_once(|| {

@@ -10,7 +10,6 @@ use std::iter::successors;
 use std::process::Command;
 use std::sync::OnceLock;
 
-use allhands_common::chain::chain;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -52,16 +51,16 @@ pub fn take_back() {
     }
 }
 
-/// Formats an error with its causes, and adds advice if too many files are open.
-pub fn explain(error: &(dyn Error + 'static)) -> String {
+/// What to add to the text of an error: advice if too many files are open, or else nothing.
+pub fn advice(error: &(dyn Error + 'static)) -> String {
     let mut causes = successors(Some(error), |error| (**error).source());
     let is_limit = causes.any(|cause| {
         let cause = cause.downcast_ref().and_then(io::Error::raw_os_error);
         cause == Some(Errno::MFILE.raw_os_error())
     });
     match is_limit {
-        true => format!("{}; the limit for this process is {}: {RAISE}", chain(error), limits().0),
-        false => chain(error),
+        true => format!("; the limit for this process is {}: {RAISE}", limits().0),
+        false => String::new(),
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use allhands_common::failure::Cause;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
+use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_os::last_words;
 
 /// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and repeats add nothing.
@@ -42,7 +43,7 @@ pub fn install() {
         std::panic::set_hook(Box::new(move |info| {
             // On another thread of a task, a long backtrace may push the message out of the quoted output.
             if IN_TASK.get() || crate::is_executor() {
-                last_words::leave(&words(info));
+                last_words::leave(&words(info), STDERR_TAIL_BYTES_MAX);
             }
             if IN_TASK.get() { note(info) } else { before(info) }
         }));

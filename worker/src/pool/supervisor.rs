@@ -163,7 +163,7 @@ impl Supervisor {
         let (listener, mut process) = match self.start(spawn, socket, tmpdir).await {
             Ok(started) => started,
             Err(error) => {
-                let why = open_files::explain(&error);
+                let why = explain(&error);
                 self.kill_as_broken(format!("cannot start {}: {why}", spawn.program.name));
                 return (None, false, String::new());
             }
@@ -320,13 +320,12 @@ impl Supervisor {
                     self.handle.outbox.connect(writing);
                     return Some(reading);
                 }
-                Err(error) => format!(
-                    "cannot send the welcome message to the executor: {}",
-                    open_files::explain(&error)
-                ),
+                Err(error) => {
+                    format!("cannot send the welcome message to the executor: {}", explain(&error))
+                }
             },
             Ok(Err(error)) => {
-                format!("cannot accept the executor's connection: {}", open_files::explain(&error))
+                format!("cannot accept the executor's connection: {}", explain(&error))
             }
             Err(_) => format!(
                 "the program did not reach allhands::init() within {} s: its machine is \
@@ -483,4 +482,9 @@ async fn send_notes(
         // As for `Supervisor::emit`.
         _ = events.send((executor, ExecutorEvent::Notes(notes))).await;
     }
+}
+
+/// An error with its causes, and with advice if too many files are open.
+pub(super) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+    chain(error) + &open_files::advice(error)
 }

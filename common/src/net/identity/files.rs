@@ -1,9 +1,11 @@
 //! Reads and writes the four files of an identity, without verifying them.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+use allhands_os::disk::{Disk as _, RealDisk};
 
 use super::IdentityError;
 
@@ -59,16 +61,11 @@ impl IdentityFiles {
 
     /// Replaces the folder's certificate with a renewed one.
     pub(in crate::net) fn replace_certificate(&self) -> io::Result<()> {
-        let new = self.place.join(NEW);
-        // A process that was killed here may have left one.
-        _ = fs::remove_file(&new);
-        write_new(&new, &self.cert_pem, 0o644)?;
-        fs::rename(new, self.place.join(CERT))
+        let path = self.place.join(CERT);
+        RealDisk.replace(&path, &self.cert_pem)?;
+        fs::set_permissions(path, Permissions::from_mode(0o644))
     }
 }
-
-/// The temporary name of a renewed certificate.
-const NEW: &str = "cert.new";
 
 /// Creates a file that must not exist yet, and syncs it.
 pub(in crate::net) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
