@@ -12,12 +12,12 @@ use crate::blob::BlobRef;
 use crate::limit::{PIECES_MAX, WIDE_PIECES_MAX};
 use variables::Variables;
 
-/// What a batch asks of the leader, of workers and of executors. A new option is a field here, and a line each way in
-/// [`variables`].
+/// What a batch asks of the leader, of workers and of executors. A new option is a field here, with its name, its
+/// text and its size in [`variables`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Variables", into = "Variables")]
 pub struct BatchOptions {
-    /// Extra environment variables of its executors. Nobody on the way reads them.
+    /// Extra environment variables of its executors. The leader reads none of them.
     pub env: Variables,
     /// `None`: its executors serve any job of the program, and run other tasks while one waits.
     pub isolation: Option<Isolation>,

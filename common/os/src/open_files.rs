@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn error_for_too_many_open_files_mentions_ulimit() {
         let error = io::Error::from(Errno::MFILE);
-        assert!(explain(&error).contains("ulimit -Hn"));
-        assert!(!explain(&io::Error::from(Errno::NOENT)).contains("ulimit"));
+        assert!(advice(&error).contains("ulimit -Hn"));
+        assert_eq!(advice(&io::Error::from(Errno::NOENT)), "");
     }
 }

@@ -22,8 +22,8 @@ const FILES_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
 const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 
-/// Most bytes of all options together, without `env` and the text of stamps.
-const FIXED_BYTES_MAX: usize = 512;
+/// Most bytes of one option with its name, without the text of a stamp.
+const OPTION_BYTES_MAX: usize = 128;
 
 /// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
 pub fn root_variable(tree: &str) -> String {
@@ -34,8 +34,18 @@ impl BatchOptions {
     /// An upper bound on the length of the encoding.
     pub fn bytes_max(&self) -> usize {
         let env = self.env.iter().map(|(name, value)| 16 + name.len() + value.len());
-        let stamps = self.trees.python.stamp.iter().chain(&self.trees.files.stamp).map(String::len);
-        FIXED_BYTES_MAX + env.chain(stamps).sum::<usize>()
+        let Trees { python, files } = &self.trees;
+        let stamps = python.stamp.iter().chain(&files.stamp).map(|it| OPTION_BYTES_MAX + it.len());
+        let others = [
+            self.isolation.is_some(),
+            self.affinity.is_some(),
+            self.cache_step.is_some(),
+            self.has_many_threads,
+            python.listing.is_some(),
+            files.listing.is_some(),
+        ];
+        let others = others.map(|is_set| usize::from(is_set) * OPTION_BYTES_MAX);
+        env.chain(stamps).chain(others).sum::<usize>() + 8
     }
 
     /// Sets the option of this name. Returns `false` if there is none, or if the value is none of its values.

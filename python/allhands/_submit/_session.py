@@ -65,7 +65,7 @@ class Session:
             env[_template.VARIABLE] = _template.OF_FORKS
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
-        # A worker of release 0.1.0 would keep its executors for the next run.
+        # No other run of the program gets these executors, or their template.
         env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
         stays = self.is_embedded or metadata or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use allhands_common::failure::Cause;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
-use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_os::last_words;
 
 /// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and repeats add nothing.

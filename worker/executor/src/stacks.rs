@@ -27,7 +27,7 @@ pub(crate) fn enter(cell: &Cell, lane: u32, thread: impl FnOnce() -> Pid) {
 pub(crate) fn describe() -> String {
     let frames = panics::frames(&Backtrace::force_capture().to_string());
     let handler = frames.iter().rposition(|frame| {
-        frame.contains("allhands_os::stack") || frame.contains("store/src/stack.rs")
+        frame.contains("allhands_os::stack") || frame.contains("os/src/stack.rs")
     });
     // The frame after the handler's is the kernel's way back.
     panics::of_user(frames.iter().skip(handler.map_or(0, |at| at + 2)))

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_agent::{ExecutorEvent, Spawn};
+use allhands_common::chain::chain;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor, VERSION, write_frame};
 use allhands_common::wire::note::Note;

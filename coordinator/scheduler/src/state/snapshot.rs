@@ -1,4 +1,4 @@
-//! The state as bytes, alike on all replicas, and its digest.
+//! The state as bytes, alike on all replicas of one release, and its digest.
 
 use alloc::vec::Vec;
 
@@ -79,7 +79,7 @@ impl State {
         }
     }
 
-    /// A digest of the whole state: equal on all replicas that applied the same entries.
+    /// A digest of the whole state: equal on all replicas of one release that applied the same entries.
     pub fn digest(&self) -> [u8; DIGEST_BYTES] {
         let mut digest = [0; DIGEST_BYTES];
         digest.copy_from_slice(&self.to_snapshot()[1..=DIGEST_BYTES]);

@@ -7,6 +7,7 @@ use allhands_common::options::Isolation;
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
+use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event, Fate, Located};
 use bytes::Bytes;
@@ -361,4 +362,20 @@ fn leader_starts_tasks_more_slowly_while_many_blocked_tasks_each_occupy_a_proces
     }
     assert_eq!(waiting, 3);
     assert_eq!(given_out(&leader.wait(150)).len(), 1);
+}
+
+#[test]
+fn task_that_avoids_a_worker_without_memory_does_not_join_a_crowd() {
+    let mut leader = Leader::with_workers(0, 0);
+    leader.register(1, Resources::cpus(1).memory(200), Vec::new());
+    let spec = spec_with(Policy::default(), |it| it.isolation = Some(Isolation::Task));
+    let mut given = runs(&leader.submit_with(0, 20, spec));
+    let needs = [Measurement::Needs(vec![(given[0].1, 150)])].into_iter().collect();
+    leader.worker(1, FromWorker::Measured(needs));
+    while let Some((_, attempt, tasks)) = given.pop() {
+        for index in tasks.start..tasks.end {
+            given.extend(runs(&leader.tell(1, attempt, task(0, index), blocked(&[task(0, 19)]))));
+        }
+    }
+    assert_eq!(runs(&leader.register(2, Resources::cpus(1).memory(100), Vec::new())), []);
 }

@@ -7,7 +7,7 @@ use allhands_common::failure::Failed;
 use allhands_common::id::{
     AttemptId, BatchId, CoordinatorId, JobId, LogIndex, RequestId, SegmentId, Term, WorkerId,
 };
-use allhands_common::policy::Policy;
+use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, Segment};
@@ -181,6 +181,28 @@ impl Leader {
         done.extend(self.append(sequence, range(0, tasks)));
         done.extend(self.client(FromClient::Seal { batch: batch(sequence), tasks }));
         done
+    }
+
+    /// Like [`Self::submit`], for a batch with options.
+    pub(crate) fn submit_with(
+        &mut self,
+        sequence: u32,
+        tasks: u32,
+        spec: BatchSpec,
+    ) -> Vec<Action> {
+        self.client(FromClient::OpenBatch {
+            batch: batch(sequence),
+            sequence,
+            call: sequence,
+            job: JobId(0),
+            spec: spec.into(),
+            context: Bytes::new().into(),
+            tasks,
+            segment: arguments(range(0, tasks)).into(),
+            sealed: true,
+            kept: false,
+            dependencies: Vec::new(),
+        })
     }
 
     pub(crate) fn open(&mut self, job: JobId, sequence: u32, policy: Policy) -> Vec<Action> {
