@@ -121,7 +121,7 @@ impl Metrics {
             states.into_iter().map(|(state, count)| (vec![("state", state.into())], count));
         self.gauge("workers", "Workers", states);
         let refuse = status.workers.iter().filter(|worker| worker.refuses.is_some()).count();
-        let help = "Workers that recently failed to run a program: `allhands status` shows why";
+        let help = "Workers that recently failed to run a program, or that a job has excluded: `allhands status` shows why";
         self.number("workers_refusing", help, refuse as u64);
         let there = status.workers.iter().filter(|worker| worker.present);
         let slots = there.map(|worker| u64::from(worker.resources.cpus)).sum();

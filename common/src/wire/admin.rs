@@ -381,7 +381,7 @@ pub struct WorkerView {
     pub resources: Resources,
     /// Number of tasks assigned to it.
     pub tasks: u64,
-    /// Why it recently could not run a program, such as a full disk.
+    /// Why it recently could not run a program, such as a full disk, or why a job has excluded it.
     pub refuses: Option<String>,
     /// Set if it was lost. Its tasks have then gone to other workers.
     pub lost: Option<Loss>,

@@ -17,6 +17,7 @@
 //! | dependencies between tasks, and waits for outcomes | `graph` |
 //! | where blobs are, and which workers fetch or keep them | `blobs` |
 //! | the load of workers, orders to them, and their loss | `workers` |
+//! | on which workers a function fails, although it succeeds elsewhere | `health` |
 //! | messages to clients, and the delivery of outcomes | `clients` |
 //! | cache look-ups, and computing equal cached calls only once | `single_flight` |
 //! | that a named run replaces an earlier one | `named_runs` |
@@ -30,6 +31,7 @@ mod clients;
 mod effects;
 mod graph;
 mod handlers;
+mod health;
 mod named_runs;
 mod place;
 mod single_flight;
@@ -47,13 +49,14 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::Question;
 
-use crate::{Action, Command, Event, State};
+use crate::{Action, Command, Event, Exception, State};
 use attempts::Attempts;
 use backlog::Backlog;
 use blobs::Blobs;
 use clients::Clients;
 use graph::Graph;
 use graph::failures::Failures;
+use health::Health;
 use place::affinity::Affinities;
 use place::balance::Balancing;
 use single_flight::{Answer, SingleFlight};
@@ -120,6 +123,7 @@ pub struct Dispatcher {
     balancing: Balancing,
     affinities: Affinities,
     usages: Usages,
+    health: Health,
 }
 
 impl Dispatcher {
@@ -143,6 +147,7 @@ impl Dispatcher {
             balancing: Balancing::default(),
             affinities: Affinities::default(),
             usages: Usages::default(),
+            health: Health::default(),
             config,
         };
         for worker in state.workers.keys() {
@@ -151,6 +156,13 @@ impl Dispatcher {
         }
         for id in state.batches.keys() {
             dispatcher.task_handler(state).watch_batch(*id, place::ANY);
+        }
+        // Tasks that run again wait for a success of their function.
+        for batch in state.batches.values() {
+            let mut exceptions = batch.progress().into_iter().flat_map(|it| it.exceptions.values());
+            if exceptions.any(Exception::has_failed) {
+                dispatcher.health.watch(batch);
+            }
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
             dispatcher.timers.watch_job(state, *job);
@@ -184,6 +196,7 @@ impl Dispatcher {
             self.single_flight.ask_cache(&mut self.timers, now, out);
             self.pump(now, state, out);
         }
+        self.tell_notices(state, out);
         self.blob_handler().tell_placements(out);
         self.workers.flush_orders(&mut self.timers, now, out);
         self.clients.flush_notices(&mut self.timers, now, state, out);

@@ -25,6 +25,17 @@ pub(crate) struct Climate {
     pub(crate) false_start: u32,
     /// Chance that tasks of a batch misbehave at all.
     pub(crate) bad_tasks: u32,
+    /// What is wrong with the first worker until faults end.
+    pub(crate) sickness: Option<Sickness>,
+}
+
+/// What a bad worker does with each task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sickness {
+    Panics,
+    Crashes,
+    /// It takes many seconds.
+    Stalls,
 }
 
 /// What can go wrong besides messages.
@@ -71,8 +82,13 @@ impl Climate {
                 *every = rng.skewed(300 * MS..8 * SECOND);
             }
         }
+        let faults_end = rng.within(3 * SECOND..12 * SECOND);
+        // Separate random numbers, so that the rest of the seed is not affected.
+        let mut own = Rng::new(faults_end);
+        let kinds = [Sickness::Panics, Sickness::Crashes, Sickness::Stalls];
         Self {
-            faults_end: rng.within(3 * SECOND..12 * SECOND),
+            sickness: (!calm && own.chance(400)).then(|| own.pick(&kinds)),
+            faults_end,
             delay_max: rng.pick(&[MS, 5 * MS, 50 * MS, 200 * MS]),
             commit_max: rng.pick(&[MS, 5 * MS, 30 * MS, 150 * MS]),
             lose: if noisy { rng.within(0..100) as u32 } else { 0 },
@@ -92,6 +108,8 @@ impl Climate {
     pub(crate) fn is_calm(&self) -> bool {
         use Fault::{LeaderChange, WorkerCrash, WorkerCut, WorkerDrain, WorkerPause};
         let worse = [WorkerCrash, WorkerPause, WorkerCut, WorkerDrain, LeaderChange];
-        !worse.iter().any(|fault| self.has(*fault)) && self.lose + self.repeat + self.overtake == 0
+        self.sickness.is_none()
+            && !worse.iter().any(|fault| self.has(*fault))
+            && self.lose + self.repeat + self.overtake == 0
     }
 }

@@ -334,8 +334,13 @@ impl World {
                 return Err(Violation { rule: "a task gets its own argument", what });
             }
             let (shared, handed) = (loaded.load.shared.clone(), loaded.last.clone());
+            let is_sick = number == 0 && self.now < self.climate.faults_end;
+            let sickness = self.climate.sickness.filter(|_| is_sick);
+            if sickness.is_some() {
+                self.stats.count("fault: tasks on a bad worker");
+            }
             let (execution, fate, run_us) =
-                self.oracle.start(self.now, &shared, index, attempt, &self.climate)?;
+                self.oracle.start(self.now, &shared, index, attempt, &self.climate, sickness)?;
             let task = TaskId { batch, index };
             self.oracle.check_start(task, execution, handed.as_ref())?;
             self.stats.count("executions");

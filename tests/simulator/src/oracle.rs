@@ -25,10 +25,13 @@ use allhands_scheduler::{Effect, State};
 
 use super::Violation;
 use super::cache;
-use super::climate::{Climate, MS};
+use super::climate::{Climate, MS, SECOND, Sickness};
 use super::executor::Running;
 use super::truth::{self, Truths};
 use super::workload::{Fate, Plan};
+
+/// How much longer a task takes on a worker that stalls.
+const STALL: u64 = 6 * SECOND;
 
 /// One run of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -317,6 +320,7 @@ impl Oracle {
         index: u32,
         attempt: AttemptId,
         climate: &Climate,
+        sickness: Option<Sickness>,
     ) -> Result<(ExecutionId, Fate, u64), Violation> {
         let batch = shared.batch;
         let unknown = || broken("only what was submitted runs", format!("{batch}:{index}"));
@@ -364,7 +368,12 @@ impl Oracle {
             let what = format!("{batch}:{index}, now as {attempt}: {task:?}");
             return Err(broken("a task runs no more than its attempts say", what));
         }
-        let (fate, run_us) = model.plan.fate(index, task.starts);
+        let (fate, run_us) = match (sickness, model.plan.fate(index, task.starts)) {
+            (None, own) => own,
+            (Some(Sickness::Panics), _) => (Fate::Panic, 50),
+            (Some(Sickness::Crashes), _) => (Fate::Death, 50),
+            (Some(Sickness::Stalls), (fate, run_us)) => (fate, run_us + STALL),
+        };
         task.starts += 1;
         task.failures += u32::from(matches!(fate, Fate::Panic | Fate::Err));
         task.rounds += u32::from(fate == Fate::Again);

@@ -57,6 +57,7 @@ fn simulated_cluster_keeps_its_invariants_and_is_deterministic_for_every_seed() 
         "fault: messages overtaken",
         "fault: executors killed by their task",
         "fault: executors killed by the kernel",
+        "fault: tasks on a bad worker",
         "evictions",
         "fault: false starts of executors",
         "fault: direct links cut",

@@ -56,6 +56,10 @@ impl Attempts {
         self.next.number
     }
 
+    pub(super) const fn next_id(&self) -> AttemptId {
+        self.next
+    }
+
     fn new_id(&mut self) -> AttemptId {
         let id = self.next;
         self.next.number += 1;

@@ -24,6 +24,7 @@ use super::handlers::TaskHandler;
 use super::place::ANY;
 use super::place::limits::{could_start, passed};
 use super::place::memory::MemoryNeed;
+use super::place::retries::Tries;
 use super::place::shares::Sharing;
 use super::place::size::Cost;
 use super::workers::Workers;
@@ -75,6 +76,7 @@ pub(super) struct ActiveBatch {
     /// Measured run time of a task.
     pub(super) cost: Cost,
     pub(super) memory: MemoryNeed,
+    pub(super) tries: Tries,
     /// Its position in the queue, while it is queued.
     position: Option<QueuePosition>,
     /// Its long results that are still on workers.
@@ -96,12 +98,16 @@ impl ActiveBatch {
             attempts: BTreeSet::new(),
             cost: Cost::default(),
             memory: MemoryNeed::default(),
+            tries: Tries::default(),
             position: None,
             unfetched: Unfetched::default(),
         };
         if let Some(progress) = batch.progress() {
             for (index, exception) in &progress.exceptions {
                 active.delay(*index, exception.not_before);
+                if exception.has_failed() && !batch.has_ended(*index) {
+                    active.tries.note(*index);
+                }
             }
             for started in &progress.started {
                 active.hold(started.range);
@@ -213,6 +219,7 @@ impl ActiveBatch {
         self.awaiting_cache.remove(range);
         self.wait_no_more(range);
         self.memory.end(range);
+        self.tries.end(range);
         for times in [&mut self.delayed, &mut self.ready] {
             times.extract_if(range.start..range.end, |_, _| true).for_each(drop);
         }

@@ -32,6 +32,7 @@ impl Dispatcher {
             | Effect::Trust { .. } => {}
             Effect::JobOver(summary) => {
                 self.affinities.forget(summary.job);
+                self.health.forget_job(summary.job);
                 self.workers.forget_job(summary.job);
                 self.usages.forget_job(now, summary.job);
             }
@@ -230,6 +231,7 @@ impl Dispatcher {
         }
         if !state.jobs.contains_key(&job) {
             self.backlog.forget_job(job);
+            self.health.forget_job(job);
             self.workers.forget_job(job);
         }
         self.task_handler(state).release(id, ANY);

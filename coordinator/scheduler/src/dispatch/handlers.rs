@@ -8,6 +8,7 @@ use super::backlog::Backlog;
 use super::blobs::Blobs;
 use super::clients::Clients;
 use super::graph::Graph;
+use super::health::Health;
 use super::single_flight::SingleFlight;
 use super::timers::Timers;
 use super::view::messages::TaskMessages;
@@ -52,6 +53,7 @@ pub(super) struct AttemptHandler<'a> {
     pub(super) timers: &'a mut Timers,
     pub(super) blobs: &'a mut Blobs,
     pub(super) messages: &'a mut TaskMessages,
+    pub(super) health: &'a mut Health,
 }
 
 /// Chooses workers for tasks. Changes nothing.
@@ -63,6 +65,9 @@ pub(super) struct Placer<'a> {
     pub(super) attempts: &'a Attempts,
     pub(super) blobs: &'a Blobs,
     pub(super) graph: &'a Graph,
+    pub(super) health: &'a Health,
+    /// When this leader began.
+    pub(super) began: Instant,
 }
 
 /// Finds out what tasks wait for. Changes nothing.
@@ -113,12 +118,23 @@ impl Dispatcher {
             timers: &mut self.timers,
             blobs: &mut self.blobs,
             messages: &mut self.messages,
+            health: &mut self.health,
         }
     }
 
     pub(super) const fn placer<'a>(&'a self, now: Instant, state: &'a State) -> Placer<'a> {
-        let Self { workers, backlog, attempts, blobs, graph, .. } = self;
-        Placer { now, state, workers, backlog, attempts, blobs, graph }
+        let Self { workers, backlog, attempts, blobs, graph, health, .. } = self;
+        Placer {
+            now,
+            state,
+            workers,
+            backlog,
+            attempts,
+            blobs,
+            graph,
+            health,
+            began: self.timers.began(),
+        }
     }
 
     pub(super) const fn wait_search<'a>(&'a self, state: &'a State) -> WaitSearch<'a> {

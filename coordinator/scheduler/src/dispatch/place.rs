@@ -6,9 +6,10 @@
 //! |---|---|---|
 //! | rank | [`load`] | the least loaded worker with room comes first |
 //! | | [`locality`] | unless another has the tasks' data, and is worth waiting for |
-//! | | [`unlent`] | unless that one has failed to get the data before |
 //! | filter | [`crowds`] | not a worker with many waiting processes of the same function |
 //! | | [`memory`] | not a worker that lacks the memory which the tasks were measured to need |
+//! | | [`streaks`] | for a new task, not a worker on which the function keeps failing |
+//! | | [`retries`] | for a task that runs again, not a worker on which it has failed |
 //! | pin | [`affinity`] | the worker that earlier calls of the same affinity went to |
 //! | | [`threads`] | a worker that runs the call already, if `n_jobs` leaves no threads for another |
 //!
@@ -26,14 +27,15 @@ mod load;
 mod locality;
 pub(super) mod memory;
 mod pump;
+pub(super) mod retries;
 pub(super) mod shares;
 pub(super) mod size;
+mod streaks;
 pub(super) mod threads;
-mod unlent;
 pub(super) mod unplaceable;
 
 use allhands_common::id::{BatchId, JobId, WorkerId};
-use allhands_common::range::TaskRange;
+use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 
 use super::Dispatcher;
@@ -48,12 +50,12 @@ pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
 /// The batch whose turn it is.
 #[derive(Debug, Clone, Copy)]
-struct Candidate {
-    class: ClassId,
-    batch: BatchId,
-    job: JobId,
+pub(super) struct Candidate {
+    pub(super) class: ClassId,
+    pub(super) batch: BatchId,
+    pub(super) job: JobId,
     /// Whether the batch's pending tasks make a short range.
-    short: bool,
+    pub(super) short: bool,
 }
 
 /// A rule's refusal for now. Every event repeats the question, and so does this time, if there is one.
@@ -78,40 +80,80 @@ impl Dispatcher {
         roomy: WorkerId,
     ) -> Result<(Assignment, TaskRange), Wait> {
         let (first, within) = self.near_data(now, state, candidate, roomy)?;
-        let placer = self.placer(now, state);
-        let (first, within) = placer.avoid_unlent(candidate, first, within);
-
-        let worker = placer.first_fit(
-            candidate,
-            first,
-            &[&placer.without_crowd(candidate), &placer.with_memory(candidate)],
-        )?;
-
+        let (worker, within, is_new) = self.placer(now, state).filter(candidate, first, within)?;
         let worker = self.affinities.pin(state, &self.workers, candidate, worker)?;
-        let Candidate { class, batch, .. } = candidate;
-        let assignment = self.placer(now, state).assignment(class, batch, worker);
-        Ok((assignment.ok_or(Wait(None))?, within))
+        let (Candidate { class, batch, .. }, placer) = (candidate, self.placer(now, state));
+        let assignment = placer.assignment(class, batch, worker).ok_or(Wait(None))?;
+
+        let probe = is_new.then(|| placer.probe(candidate, assignment.worker, within)).flatten();
+        let Some(((probe, one), batch)) = probe.zip(state.batches.get(&batch)) else {
+            return Ok((assignment, within));
+        };
+        self.attempt_handler(now, state).note_probe(batch, assignment.worker, probe);
+        Ok((assignment, one))
     }
 }
 
 impl Placer<'_> {
-    /// `first` if it passes all filters, or else the least loaded worker with room that does. If none does, the shortest wait.
-    fn first_fit(
+    /// The first tasks `within` for which a worker passes all filters: `first`, or else the least loaded with room. Also returns
+    /// whether those tasks are new. If there are none, the shortest wait.
+    fn filter(
         &self,
         candidate: Candidate,
         first: WorkerId,
-        filters: &[&dyn Filter],
-    ) -> Result<WorkerId, Wait> {
+        within: TaskRange,
+    ) -> Result<(WorkerId, TaskRange, bool), Wait> {
+        let (crowd, memory) = (self.without_crowd(candidate), self.with_memory(candidate));
         let mut soonest = None;
-        let mut fits = |worker: &WorkerId| {
-            let refusal = filters.iter().find_map(|filter| filter(*worker).err());
-            soonest = soonest.into_iter().chain(refusal.and_then(|Wait(until)| until)).min();
-            refusal.is_none()
-        };
-        if fits(&first) {
-            return Ok(first);
+        for (tasks, tried) in self.parts(candidate, within) {
+            let filters: [&dyn Filter; _] = match tried {
+                None => [&crowd, &memory, &self.without_streak(candidate)],
+                Some(tried) => [&crowd, &memory, &self.elsewhere(candidate, tried)],
+            };
+            let mut fits = |worker: &WorkerId| {
+                let refusal = filters.iter().find_map(|filter| filter(*worker).err());
+                soonest = soonest.into_iter().chain(refusal.and_then(|Wait(until)| until)).min();
+                refusal.is_none()
+            };
+            let is_first = fits(&first).then_some(first);
+            if let Some(worker) = is_first.or_else(|| self.workers.with_room(candidate).find(fits))
+            {
+                return Ok((worker, tasks, tried.is_none()));
+            }
         }
-        self.workers.with_room(candidate).find(fits).ok_or(Wait(soonest))
+        Err(Wait(soonest))
+    }
+
+    /// The workers that could run a task of the batch sooner or later, so that it may wait for them.
+    fn able(&self, candidate: Candidate) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        let memory_bytes = self.memory_need(candidate.class, candidate.batch);
+        self.workers.class(candidate.class).into_iter().flat_map(move |class| {
+            // A blocked task keeps its GPU and its memory, and may wait for this very task.
+            let frees_all = class.need.is_plain() || !self.graph.has_blocked();
+            let all = class.below(u32::MAX).filter_map(|id| Some((id, self.workers.get(&id)?)));
+            all.filter(move |(_, worker)| {
+                worker.total.memory_bytes >= memory_bytes
+                    && (frees_all || self.has_room(candidate, worker))
+            })
+        })
+    }
+
+    fn has_room(&self, Candidate { class, job, short, .. }: Candidate, worker: &Worker) -> bool {
+        self.workers.class(class).is_some_and(|it| worker.has_room(&it.need, Some(job), short))
+    }
+
+    /// Whether `worker` would get the tasks `open` of a batch, if they were pending.
+    pub(super) fn would_get(
+        &self,
+        candidate: Candidate,
+        open: &RangeSet,
+        worker: WorkerId,
+    ) -> bool {
+        let first = self.backlog.get(&candidate.batch).zip(open.first());
+        match first.and_then(|(active, first)| active.tries.get(first.start)) {
+            Some(tried) => self.elsewhere(candidate, tried)(worker).is_ok(),
+            None => self.without_streak(candidate)(worker).is_ok(),
+        }
     }
 }
 

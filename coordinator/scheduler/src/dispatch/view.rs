@@ -46,7 +46,9 @@ impl Dispatcher {
                 tasks: held(id),
                 refuses: worker_state
                     .and_then(|worker| worker.refused.values().next())
-                    .map(|refusal| shown(&refusal.cause.to_string())),
+                    .map(|refusal| refusal.cause.to_string())
+                    .or_else(|| self.health.exclusion(*id))
+                    .map(|why| shown(&why)),
                 lost: None,
             }
         });

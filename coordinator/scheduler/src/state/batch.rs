@@ -132,6 +132,11 @@ impl Exception {
         self.suspect || self.rounds > 0 || self.tries() > 0
     }
 
+    /// Whether it has failed or killed its executor since its last round.
+    pub const fn has_failed(&self) -> bool {
+        self.failures > 0 || self.deaths > 0
+    }
+
     /// How often it was tried since its last round.
     const fn tries(&self) -> u32 {
         self.failures + self.deaths as u32 + self.losses as u32

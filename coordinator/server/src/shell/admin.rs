@@ -402,6 +402,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             let lines = workers.iter().map(|(worker, lacks)| format!("worker {worker}: {lacks}"));
             std::iter::once("no worker can run the task".into()).chain(lines).collect()
         }
+        Explanation::Avoids { workers } => {
+            let lines =
+                workers.iter().map(|(worker, why)| format!("not on worker {worker}: {why}"));
+            std::iter::once("the task waits for a slot".into()).chain(lines).collect()
+        }
         Explanation::Queued { before, holders } => {
             let own = format!("the task waits for a slot, behind {before} task(s) of its batch");
             let held = holders

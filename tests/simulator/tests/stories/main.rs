@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod affinity;
+mod bad_workers;
 mod blobs;
 mod cached;
 mod cancels;

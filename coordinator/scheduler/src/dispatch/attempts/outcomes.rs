@@ -16,7 +16,10 @@ use bytes::Bytes;
 
 use super::report::{Origin, RunInfo, propose_finish};
 use crate::dispatch::handlers::AttemptHandler;
-use crate::state::Batch;
+use crate::dispatch::health::Function;
+use crate::dispatch::place::affinity::affinity;
+use crate::dispatch::place::retries::Tried;
+use crate::state::{Batch, error};
 use crate::{Action, Charge};
 
 /// A task that is run again instead of ending.
@@ -33,7 +36,7 @@ struct Retry {
 enum RetryReason {
     /// The task itself failed.
     Failed,
-    /// Its worker could not provide its data. The retry is delayed, or the same worker would be asked again.
+    /// Its worker could not provide its data. The retry is delayed, in case no other worker can take it.
     Unlent,
     /// A blob that it maps is lost and is being recomputed.
     Lost(BlobId),
@@ -82,12 +85,22 @@ impl AttemptHandler<'_> {
         if failed + rounds > 0 {
             self.records.without_value(origin.attempt, range, failed, rounds);
         }
+        if failed < range.len() {
+            self.note_success(batch_state, origin, values(&segment, range), failed);
+        } else {
+            let task = TaskId { batch, index: range.start };
+            let error = error(task, batch_state.spec.label(), &segment, 0).cause;
+            self.note_failures(batch_state, origin, (task, error), failed);
+        }
         if batch_state.unfinished(range).is_empty() {
             self.unsettle(origin, range);
             return self.task_handler().put_back(batch, range);
         }
         let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
-        let again = to_try_again(batch_state, origin, range, &segment, &for_good, is_made_again);
+        let has_exclusions = self.health.of(batch_state).is_some_and(Function::has_exclusions);
+        let spoiled = has_exclusions.then_some(|index| self.spoiled(batch_state, origin, index));
+        let again =
+            to_try_again(batch_state, origin, range, &segment, &for_good, is_made_again, spoiled);
         if again.is_empty() {
             return propose_finish(origin, range, segment.bytes().clone(), info, out);
         }
@@ -125,6 +138,22 @@ impl AttemptHandler<'_> {
             };
             self.charge(origin, index, charge, wait, out);
         }
+    }
+
+    /// How many of the workers on which a task has failed, now included, are excluded. Those tries do not count, unless no other
+    /// worker could have had them.
+    pub(super) fn spoiled(&self, batch: &Batch, origin: Origin, index: u32) -> u32 {
+        let Some(function) = self.health.of(batch) else { return 0 };
+        let tried = self.backlog.get(&origin.batch).and_then(|active| active.tries.get(index));
+        let earlier = tried.into_iter().flat_map(Tried::workers).filter(|it| *it != origin.worker);
+        let spoiled = earlier.chain([origin.worker]).filter(|it| function.is_excluded(*it)).count();
+        let has_other = || {
+            let job = self.state.job_of(batch)?;
+            let class = self.workers.known_class(&job.program, &batch.spec.policy.resources)?;
+            self.workers.class(class)?.below(u32::MAX).find(|id| !function.is_excluded(*id))
+        };
+        let may_move = spoiled > 0 && affinity(self.state, origin.batch).is_none();
+        if may_move && has_other().is_some() { spoiled as u32 } else { 0 }
     }
 
     /// Drops reported outcomes without committing them, and tells the worker that it may do so too.
@@ -211,7 +240,8 @@ fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet
 }
 
 /// The tasks of a segment that are run again. Own failures are retried as the policy says, and `Unlent` at least
-/// [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit.
+/// [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit. `spoiled` counts a task's tries on
+/// excluded workers, if there are any such workers.
 fn to_try_again(
     batch: &Batch,
     origin: Origin,
@@ -219,6 +249,7 @@ fn to_try_again(
     segment: &Segment,
     for_good: &RangeSet,
     is_made_again: impl Fn(&BlobId) -> bool,
+    spoiled: Option<impl Fn(u32) -> u32>,
 ) -> Vec<Retry> {
     let policy = &batch.spec.policy;
     let mut again = Vec::new();
@@ -231,7 +262,8 @@ fn to_try_again(
         _ => (0, RetryReason::Failed),
     };
     for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
-        let is_tried = policy.idempotent && (tag != FAILED || policy.retries > 0);
+        let is_tried =
+            policy.idempotent && (tag != FAILED || policy.retries > 0 || spoiled.is_some());
         if (tag != AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
             continue;
         }
@@ -253,6 +285,8 @@ fn to_try_again(
                 }
                 _ => (0, RetryReason::Failed),
             };
+            let spoiled = spoiled.as_ref().filter(|_| !for_good.contains(index));
+            let retries = retries.saturating_add(spoiled.map_or(0, |spoiled| spoiled(index)));
             let exception = batch.exception(index);
             let counted = retries > 0 && exception.charged >= origin.attempt;
             if !batch.has_ended(index) && (counted || exception.failures < retries) {

@@ -3,6 +3,7 @@
 //! A report may be a duplicate, or come from an attempt that was given up. It is fully handled only for tasks that the
 //! attempt still has. For other tasks, only values are accepted, and only if the task is unfinished.
 
+use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
 use allhands_common::bulk::Bulk;
@@ -13,6 +14,7 @@ use allhands_common::limit::EXECUTOR_DEATHS_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
+use allhands_common::wire::history::kept;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::{Ended, Order, RangeEnd};
 use bytes::Bytes;
@@ -21,8 +23,12 @@ use super::Attempt;
 use super::outcomes::values;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::place::retries::PROOF_PATIENCE;
 use crate::state::Batch;
 use crate::{Action, Charge, Command};
+
+/// The most deaths that do not count. The log counts a task's deaths in a byte.
+const SPOILED_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
@@ -159,6 +165,13 @@ impl AttemptHandler<'_> {
                 // That a task is too large is recorded only if it fails.
                 if !matches!(cause, Cause::Unplaceable { .. }) {
                     self.records.note_failure(self.state, batch, range, &cause);
+                    let task = TaskId { batch, index: range.start };
+                    self.note_failures(
+                        batch_state,
+                        origin,
+                        (task, kept(&cause.to_string())),
+                        range.len(),
+                    );
                 }
                 for index in range.start..range.end {
                     self.killed(batch_state, origin, index, cause.clone(), out);
@@ -321,15 +334,19 @@ impl AttemptHandler<'_> {
         let policy = &batch.spec.policy;
         let exception = batch.exception(index);
         let one = TaskRange::new(index, index + 1);
-        if cause.is_users() && policy.idempotent && exception.failures < policy.retries {
+        let spoiled = self.spoiled(batch, origin, index);
+        let retries = policy.retries.saturating_add(spoiled);
+        if cause.is_users() && policy.idempotent && exception.failures < retries {
             let task = TaskId { batch: origin.batch, index };
             let wait = policy.backoff.spread(exception.failures + 1, task);
             return self.charge(origin, index, Charge::Failure, wait, out);
         }
-        let deaths = exception.deaths + 1;
+        let deaths = exception.deaths.saturating_add(1);
         let cause = match cause {
             Cause::ExecutorDied { signal, exit, stderr_tail, .. } => {
-                if policy.idempotent && deaths < EXECUTOR_DEATHS_MAX {
+                if policy.idempotent
+                    && u32::from(deaths) < u32::from(EXECUTOR_DEATHS_MAX) + spoiled.min(SPOILED_MAX)
+                {
                     return self.charge(origin, index, Charge::Death, 0, out);
                 }
                 Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
@@ -387,14 +404,21 @@ impl AttemptHandler<'_> {
         wait_ms: u64,
         out: &mut Vec<Action>,
     ) {
-        let Origin { batch, attempt, .. } = origin;
+        let Origin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
         active.held.remove(one);
-        if self.state.batches.get(&batch).is_none_or(|batch_state| batch_state.has_ended(index)) {
-            return;
-        }
+        let unfinished = self.state.batches.get(&batch).filter(|it| !it.has_ended(index));
+        let Some(batch_state) = unfinished else { return };
         active.deciding.insert(one);
+        match charge {
+            Charge::Failure | Charge::Death => {
+                let streak = self.health.watch(batch_state).and_then(|it| it.streak(worker));
+                active.tries.note(index).on(worker, streak, self.now + PROOF_PATIENCE);
+            }
+            Charge::Round => active.tries.end(one),
+            Charge::Loss | Charge::Suspicion | Charge::Return => {}
+        }
         let not_before = self.timers.cluster_time(self.now).after(wait_ms);
         let command = Command::Charge { batch, index, attempt, charge, not_before };
         out.push(Action::Propose(command));

@@ -25,7 +25,7 @@ impl Blobs {
         self.check_directory(workers, clients)?;
         self.check_claims_of_jobs(state)?;
         self.check_claims_of_calls(state)?;
-        self.needs.check(clients, state)
+        self.needs.check(clients)
     }
 
     /// Checks that the indexes by blob, worker and session agree and are bounded.

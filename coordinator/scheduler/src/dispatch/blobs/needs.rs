@@ -19,7 +19,6 @@ use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
 use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::place::ANY;
 
 /// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks are placed as if they
 /// mapped nothing.
@@ -31,12 +30,7 @@ pub(in crate::dispatch) struct Needs {
     batches: SortedMap<BatchId, BatchNeeds>,
     /// Number of runs per session, if it has any.
     runs_of: SortedMap<SessionId, usize>,
-    /// Per task, the worker that could not provide its data (`Cause::Unlent`). The retry goes elsewhere if another has room.
-    unlent: SortedMap<(BatchId, u32), WorkerId>,
 }
-
-/// Maximum number of entries in `Needs::unlent`: 1 MiB.
-const UNLENT_MAX: usize = 1 << 14;
 
 /// What the tasks of one batch map.
 #[derive(Debug)]
@@ -135,7 +129,6 @@ impl Needs {
 
     /// Forgets the needs of tasks that have ended.
     pub(in crate::dispatch) fn ended(&mut self, batch: BatchId, range: TaskRange) {
-        self.forget_unlent(batch, range);
         let Some(wanted) = self.batches.get_mut(&batch) else { return };
         let before = wanted.runs.len();
         let touched = wanted.runs.range(..range.end).rev();
@@ -166,7 +159,6 @@ impl Needs {
 
     /// Forgets a batch that is over or was refused.
     pub(in crate::dispatch) fn forget(&mut self, batch: BatchId) {
-        self.forget_unlent(batch, ANY);
         if let Some(wanted) = self.batches.remove(&batch) {
             self.discount(wanted.session, wanted.runs.len());
         }
@@ -177,31 +169,6 @@ impl Needs {
         if self.runs_of.remove(&session).is_some() {
             self.batches.retain(|_, wanted| wanted.session != session);
         }
-    }
-
-    fn forget_unlent(&mut self, batch: BatchId, range: TaskRange) {
-        if self.unlent.is_empty() {
-            return;
-        }
-        let gone = self.unlent.range((batch, range.start)..(batch, range.end));
-        let gone: Vec<(BatchId, u32)> = gone.map(|(task, _)| *task).collect();
-        gone.iter().for_each(|task| _ = self.unlent.remove(task));
-    }
-
-    /// Whether any task has a worker to avoid.
-    pub(in crate::dispatch) fn has_unlent(&self) -> bool {
-        !self.unlent.is_empty()
-    }
-
-    /// The first task of `range` whose data `worker` could not provide.
-    pub(in crate::dispatch) fn first_unlent(
-        &self,
-        batch: BatchId,
-        range: TaskRange,
-        worker: WorkerId,
-    ) -> Option<u32> {
-        let mut tasks = self.unlent.range((batch, range.start)..(batch, range.end));
-        tasks.find(|(_, unlent)| **unlent == worker).map(|((_, index), _)| *index)
     }
 
     fn discount(&mut self, session: SessionId, runs: usize) {
@@ -308,9 +275,6 @@ impl Blobs {
         for (_, parts) in self.needs.pieces(batch, TaskRange::new(task, task + 1)) {
             let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.forget(worker, part.blob));
-        }
-        if self.needs.unlent.len() < UNLENT_MAX {
-            self.needs.unlent.insert((batch, task), worker);
         }
     }
 }

@@ -38,7 +38,7 @@ impl Affinities {
 }
 
 /// Calls of tasks inherit the option, but are placed freely.
-pub(super) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
+pub(in crate::dispatch) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
     let batch = state.batches.get(&batch).filter(|batch| batch.depth() == 0)?;
     Some((batch.job, batch.spec.options.affinity?))
 }

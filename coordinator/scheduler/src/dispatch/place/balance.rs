@@ -8,13 +8,14 @@ use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
+use super::Candidate;
 use super::affinity::affinity;
 use super::locality::Retractable;
 use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;
 use crate::dispatch::workers::classes::ClassId;
-use crate::dispatch::workers::{ALL_SLOTS, Workers};
+use crate::dispatch::workers::{ALL_SLOTS, Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 
 /// How long an idle worker waits before others are asked to give back.
@@ -43,12 +44,15 @@ pub(in crate::dispatch) struct Balancing {
 }
 
 impl Workers {
-    /// A worker that could start a task of `class` at once.
-    fn idle_worker(&self, class: ClassId) -> Option<WorkerId> {
-        let class = self.class(class)?;
-        class
-            .below(ALL_SLOTS)
-            .find(|id| self.get(id).is_some_and(|worker| worker.is_idle_for(&class.need, None)))
+    /// The workers that could start a task of `class` at once.
+    pub(in crate::dispatch) fn idle_workers(
+        &self,
+        class: ClassId,
+    ) -> impl Iterator<Item = WorkerId> {
+        self.class(class).into_iter().flat_map(move |class| {
+            let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
+            class.below(ALL_SLOTS).filter(move |id| self.get(id).is_some_and(is_idle))
+        })
     }
 }
 
@@ -96,7 +100,7 @@ impl Placer<'_> {
         let has_idle_slot = || {
             let mut classes = self.workers.classes();
             self.workers.idle_slots() > 0
-                && classes.any(|(class, _)| self.workers.idle_worker(*class).is_some())
+                && classes.any(|(class, _)| self.workers.idle_workers(*class).next().is_some())
         };
         self.workers.iter().len() > 1
             && !self.attempts.all().is_empty()
@@ -108,7 +112,7 @@ impl Placer<'_> {
         let idle_workers: SortedMap<ClassId, WorkerId> = self
             .workers
             .classes()
-            .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))
+            .filter_map(|(class, _)| Some((*class, self.workers.idle_workers(*class).next()?)))
             .collect();
         let (mut idle_lenders, mut idle_and_warm) = (SortedMap::new(), SortedMap::new());
         let asked_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
@@ -138,6 +142,10 @@ impl Placer<'_> {
                 let lender = || self.workers.idle_lender(class, job);
                 *idle_lenders.entry((class, job)).or_insert_with(lender)
             });
+            let candidate = Candidate { class, batch: attempt.batch, job, short: false };
+            let would_get = |id: &WorkerId| self.would_get(candidate, &attempt.open, *id);
+            let other = || self.workers.idle_workers(class).find(would_get);
+            let idle = idle.and_then(|idle| Some(idle).filter(would_get).or_else(other));
             let Some(idle) = idle.filter(|id| *id != attempt.worker) else { continue };
             let Some(worker) = self.workers.get(&attempt.worker) else { continue };
             let fixed = attempt.chained

@@ -3,7 +3,7 @@
 use allhands_common::id::WorkerId;
 use allhands_common::resources::Resources;
 
-use super::Candidate;
+use super::{Candidate, Filter};
 use crate::dispatch::workers::{Worker, Workers};
 
 /// Number of workers examined before a class counts as full. They are sorted by load, so later ones seldom have room.
@@ -19,12 +19,18 @@ impl Workers {
         })
     }
 
-    /// The least loaded worker with room for the range: to run it at once or, with `may_queue`, next. While the job
+    /// The least loaded worker that passes `filter` and has room for the range: to run it at once or, with `may_queue`, next. While the job
     /// is slow to start somewhere, idle warm workers come first.
-    pub(super) fn roomy_worker(&self, candidate: Candidate, may_queue: bool) -> Option<WorkerId> {
+    pub(super) fn roomy_worker(
+        &self,
+        candidate: Candidate,
+        may_queue: bool,
+        filter: impl Filter,
+    ) -> Option<WorkerId> {
         let Candidate { class: id, job, short, .. } = candidate;
+        let passes = |id: &WorkerId| filter(*id).is_ok();
         if self.is_starting(job)
-            && let Some(warm) = self.idle_and_warm(id, job).next()
+            && let Some(warm) = self.idle_and_warm(id, job).find(passes)
         {
             return Some(warm);
         }
@@ -32,16 +38,17 @@ impl Workers {
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
         let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
         let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, short);
-        let roomy = class.below(Worker::full_load(short)).take(looked_at).find(has_room);
+        let roomy =
+            class.below(Worker::full_load(short)).filter(passes).take(looked_at).find(has_room);
         // The loads by which workers are sorted include lent slots.
         let is_idle =
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
         let able = self.lenders().filter(|(_, worker)| worker.suits(&class.need, &class.program));
-        let idle = roomy.filter(is_idle).or_else(|| self.idle_lender(id, job));
+        let idle = roomy.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
         // Several slots are seldom idle at once, unless a worker has the range to save them for.
         if !may_queue && class.need.cpus == 1 {
             return idle;
         }
-        idle.or(roomy).or_else(|| able.map(|(id, _)| id).find(has_room))
+        idle.or(roomy).or_else(|| able.map(|(id, _)| id).filter(passes).find(has_room))
     }
 }

@@ -42,7 +42,7 @@ const PIECES_LOOKED_AT_MAX: usize = 64;
 const PIECES_OF_RANGE_MAX: usize = 64;
 
 /// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
-pub(super) const HOLDERS_LOOKED_AT_MAX: usize = 8;
+const HOLDERS_LOOKED_AT_MAX: usize = 8;
 
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
 const ATTEMPTS_LOOKED_AT_MAX: usize = 64;

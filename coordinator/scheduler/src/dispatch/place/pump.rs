@@ -27,10 +27,15 @@ impl Dispatcher {
                 continue;
             }
             let candidate = Candidate { class, batch, job, short };
-            let Some(roomy) = self.workers.roomy_worker(candidate, may_queue) else {
+            // A failing worker is idle, and would make each waiting batch of the job look placeable.
+            let placer = self.placer(now, state);
+            let roomy =
+                self.workers.roomy_worker(candidate, may_queue, placer.without_streak(candidate));
+            let has_failed = placer.function(candidate).is_some();
+            let Some(roomy) = roomy else {
                 shares.iter().for_each(|shares| self.make_way(now, shares, job));
-                // Other jobs of the class may fit on the slots that this one lends.
-                full.push((class, self.workers.is_starting(job).then_some(job)));
+                // Other jobs of the class may fit on the slots that this one lends or avoids.
+                full.push((class, (has_failed || self.workers.is_starting(job)).then_some(job)));
                 self.task_handler(state).note_no_room(now, class);
                 continue;
             };

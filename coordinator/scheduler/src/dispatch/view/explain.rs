@@ -5,15 +5,20 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
+use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::record::End;
 
 use crate::State;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::place::Candidate;
 use crate::state::{Batch, Fate, FaultKind};
 
 /// Jobs that are named as the holders of slots: a line of a terminal.
 const HOLDERS_MAX: usize = 3;
+
+/// Workers that are named as avoided.
+const AVOIDED_MAX: usize = 8;
 
 /// Where a task stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +88,11 @@ pub enum Explanation {
     /// No worker can run it.
     Unplaceable {
         /// Each worker's name, and what it lacks.
+        workers: Vec<(String, String)>,
+    },
+    /// It waits for a slot, but not on these workers.
+    Avoids {
+        /// Each worker's name, and why.
         workers: Vec<(String, String)>,
     },
     /// It waits for a slot.
@@ -232,14 +242,47 @@ impl Dispatcher {
             let workers = self.workers.obstacles(&job.program, &policy.resources).collect();
             return Explanation::Unplaceable { workers };
         }
+        let workers = self.avoided(now, state, batch, task).unwrap_or_default();
+        if !workers.is_empty() {
+            return Explanation::Avoids { workers };
+        }
         let before = match self.backlog.get(&task.batch) {
             Some(active) => {
-                let ahead = allhands_common::range::TaskRange::new(0, task.index);
+                let ahead = TaskRange::new(0, task.index);
                 active.pending.intersection(ahead).map(|range| range.len()).sum()
             }
             None => task.index,
         };
         Explanation::Queued { before, holders: self.holders(state, batch.job) }
+    }
+
+    /// The names of the workers that a pending task avoids, and why.
+    fn avoided(
+        &self,
+        now: Instant,
+        state: &State,
+        batch: &Batch,
+        task: TaskId,
+    ) -> Option<Vec<(String, String)>> {
+        let need = &batch.spec.policy.resources;
+        let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
+        let candidate = Candidate { class, batch: task.batch, job: batch.job, short: false };
+        let (placer, one) =
+            (self.placer(now, state), RangeSet::of(TaskRange::new(task.index, task.index + 1)));
+        let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
+        let why = |worker| match tried.is_some_and(|tried| tried.workers().any(|it| it == worker)) {
+            true => Some("the task was tried there".into()),
+            false => self.health.of(batch)?.why(batch.spec.label(), worker),
+        };
+        let able = self.workers.class(class)?.below(u32::MAX);
+        let named = able.filter_map(|worker| Some((worker, why(worker)?)));
+        let avoided = named.filter(|(worker, _)| !placer.would_get(candidate, &one, *worker));
+        Some(
+            avoided
+                .take(AVOIDED_MAX)
+                .map(|(worker, why)| (state.worker_name(worker), why))
+                .collect(),
+        )
     }
 
     /// The jobs beside `own` that hold the most slots.

@@ -4,16 +4,17 @@
 //! A new leader starts empty.
 
 use alloc::collections::VecDeque;
+use alloc::format;
 use alloc::vec::Vec;
 
-use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{Note, TaskMessage};
+use allhands_common::wire::note::{Level, Line, Note, PRINTED, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -42,6 +43,8 @@ const NOTE_BYTES: usize = 48;
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
     jobs: SortedMap<JobId, OfJob>,
+    /// What the leader has to tell programs at the end of this step.
+    notices: Vec<(JobId, Note)>,
 }
 
 #[derive(Debug, Default)]
@@ -101,6 +104,18 @@ impl TaskMessages {
         }
     }
 
+    /// Has the program of `job` print `text` on its standard error. It is kept with the lines of `task`.
+    pub(in crate::dispatch) fn notice(
+        &mut self,
+        job: JobId,
+        task: TaskId,
+        attempt: AttemptId,
+        text: &str,
+    ) {
+        let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED, &"stderr")]);
+        self.notices.push((job, Note { task, attempt, said: TaskMessage::Line(line) }));
+    }
+
     /// Forgets the progress of tasks that have left their attempt.
     pub(in crate::dispatch) fn ended(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
         let messages = self.jobs.get_mut(&job).filter(|messages| !messages.progress.is_empty());
@@ -129,11 +144,7 @@ impl Dispatcher {
                 theirs && attempt.open.contains(note.task.index)
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            self.messages.note(self.records.now, job, &note);
-            if let TaskMessage::Line(line) = &note.said {
-                let Note { task, attempt, .. } = note;
-                self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
-            }
+            self.keep_note(job, &note);
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
             let Some(message_budget) = self.clients.message_budget(session) else { continue };
             // A `Dropped` note is short, and is never dropped itself.
@@ -151,6 +162,23 @@ impl Dispatcher {
         }
         for (session, notes) in told {
             self.clients.tell(session, ToClient::Notes(notes), out);
+        }
+    }
+
+    /// Stores and sends the leader's own notices. They are few, so no rate limit drops them.
+    pub(in crate::dispatch) fn tell_notices(&mut self, state: &State, out: &mut Vec<Action>) {
+        for (job, note) in core::mem::take(&mut self.messages.notices) {
+            let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
+            self.keep_note(job, &note);
+            self.clients.tell(session, ToClient::Notes(alloc::vec![note]), out);
+        }
+    }
+
+    fn keep_note(&mut self, job: JobId, note: &Note) {
+        self.messages.note(self.records.now, job, note);
+        if let Note { task, attempt, said: TaskMessage::Line(line) } = note {
+            let (task, attempt) = (*task, *attempt);
+            self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
         }
     }
 

@@ -5,17 +5,12 @@ use alloc::format;
 use allhands_common::sorted::SortedMap;
 use allhands_common::violation::{Violation, broken};
 
-use super::{Needs, SESSION_RUNS_MAX, UNLENT_MAX};
-use crate::State;
+use super::{Needs, SESSION_RUNS_MAX};
 use crate::dispatch::clients::Clients;
 
 impl Needs {
     /// Runs do not overlap, are counted, and belong to sessions that are known.
-    pub(in crate::dispatch) fn check(
-        &self,
-        clients: &Clients,
-        state: &State,
-    ) -> Result<(), Violation> {
+    pub(in crate::dispatch) fn check(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what| broken("what tasks map is of one piece", what);
         let mut counts = SortedMap::new();
         for (batch, wanted) in &self.batches {
@@ -36,19 +31,6 @@ impl Needs {
         }
         if let Some(session) = counts.keys().find(|id| !clients.knows(id)) {
             return wrong(format!("session {session} is not known"));
-        }
-        let waits = |(batch, index): &(_, u32)| {
-            let batch_state =
-                state.batches.get(batch).filter(|batch_state| batch_state.stopped().is_none());
-            batch_state.is_some_and(|batch_state| {
-                *index < batch_state.tasks && !batch_state.has_ended(*index)
-            })
-        };
-        if let Some((batch, index)) = self.unlent.keys().find(|task| !waits(task)) {
-            return wrong(format!("{batch}:{index} is not tried again, wherever"));
-        }
-        if self.unlent.len() > UNLENT_MAX {
-            return wrong(format!("{} tasks could not be provided for", self.unlent.len()));
         }
         match counts.iter().find(|(_, runs)| **runs > SESSION_RUNS_MAX) {
             Some((session, runs)) => wrong(format!("{runs} runs of session {session}")),

@@ -1,0 +1,178 @@
+//! A task that runs again goes to a worker on which it has not failed, and waits for one if the cluster has one.
+//!
+//! Bad workers may be several, and not known yet. So at first the task takes only a worker on which its function has succeeded,
+//! if there is one or may soon be.
+
+use alloc::collections::BTreeMap;
+use core::time::Duration;
+
+use allhands_common::id::WorkerId;
+use allhands_common::range::TaskRange;
+use allhands_common::time::Instant;
+use smallvec::SmallVec;
+
+use super::affinity::affinity;
+use super::{Candidate, Filter, Wait};
+use crate::dispatch::handlers::Placer;
+use crate::dispatch::health::Function;
+use crate::dispatch::workers::Worker;
+
+/// How long after its failure a task waits for a worker on which its function has succeeded. Processes start in less.
+pub(in crate::dispatch) const PROOF_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Runs of pending tasks that are examined for one range.
+const RUNS_LOOKED_AT_MAX: usize = 16;
+
+/// The longest range of tasks that run again. Each of them is examined.
+const RANGE_TASKS_MAX: usize = 256;
+
+/// The unfinished tasks of a batch that have been tried.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Tries(BTreeMap<u32, Tried>);
+
+/// Where a task has been tried. A new leader knows only that it has.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Tried {
+    /// The workers, last one last, each with the streak that its failure was part of.
+    on: SmallVec<[(WorkerId, Option<u64>); 1]>,
+    /// Until when it waits for a proof. `None`: counted from this leader's start.
+    patient_until: Option<Instant>,
+}
+
+impl Tries {
+    pub(in crate::dispatch) fn of(
+        &self,
+        range: TaskRange,
+    ) -> impl DoubleEndedIterator<Item = (u32, &Tried)> {
+        self.0.range(range.start..range.end).map(|(index, tried)| (*index, tried))
+    }
+
+    pub(in crate::dispatch) fn get(&self, index: u32) -> Option<&Tried> {
+        self.0.get(&index)
+    }
+
+    /// Notes that a task was tried, wherever.
+    pub(in crate::dispatch) fn note(&mut self, index: u32) -> &mut Tried {
+        self.0.entry(index).or_default()
+    }
+
+    pub(in crate::dispatch) fn end(&mut self, range: TaskRange) {
+        self.0.extract_if(range.start..range.end, |_, _| true).for_each(drop);
+    }
+}
+
+impl Tried {
+    /// Notes a try on `worker`, after which the task waits for a proof `until` then.
+    pub(in crate::dispatch) fn on(
+        &mut self,
+        worker: WorkerId,
+        streak: Option<u64>,
+        until: Instant,
+    ) {
+        self.on.retain(|(other, _)| *other != worker);
+        self.on.push((worker, streak));
+        self.patient_until = Some(until);
+    }
+
+    pub(in crate::dispatch) fn workers(&self) -> impl DoubleEndedIterator<Item = WorkerId> {
+        self.on.iter().map(|(worker, _)| *worker)
+    }
+
+    pub(in crate::dispatch) fn streaks(&self) -> impl Iterator<Item = (WorkerId, u64)> {
+        self.on.iter().filter_map(|(worker, streak)| Some((*worker, (*streak)?)))
+    }
+}
+
+/// How well a worker suits a task that runs again, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fit {
+    Proven,
+    Sound,
+    /// The function has a streak of failures there.
+    Doubtful,
+    Tried,
+    TriedLast,
+    Excluded,
+}
+
+impl Fit {
+    fn of(tried: &Tried, function: Option<&Function>, worker: WorkerId) -> Self {
+        match (tried.workers().rev().position(|other| other == worker), function) {
+            (_, Some(function)) if function.is_excluded(worker) => Self::Excluded,
+            (Some(0), _) => Self::TriedLast,
+            (Some(_), _) => Self::Tried,
+            (None, Some(function)) if function.has_streak(worker) => Self::Doubtful,
+            (None, Some(function)) if function.is_proven(worker) => Self::Proven,
+            (None, _) => Self::Sound,
+        }
+    }
+}
+
+impl Placer<'_> {
+    /// The first pending tasks `within`, in parts that have been tried alike or not at all. Tasks that run again come first, and
+    /// hold up no others.
+    pub(super) fn parts(
+        &self,
+        candidate: Candidate,
+        within: TaskRange,
+    ) -> SmallVec<[(TaskRange, Option<&Tried>); 1]> {
+        let has_choice = || {
+            self.workers.class(candidate.class).is_some_and(|class| class.able.len() > 1)
+                && affinity(self.state, candidate.batch).is_none()
+        };
+        let active = self.backlog.get(&candidate.batch);
+        let Some(active) = active.filter(|active| !active.tries.0.is_empty() && has_choice())
+        else {
+            return [(within, None)].into();
+        };
+        let last = active.pending.iter().next_back().map(|last| last.intersection(within));
+        let runs = active.pending.intersection(within).take(RUNS_LOOKED_AT_MAX).chain(last);
+        let (mut parts, mut fresh) = (SmallVec::new(), None);
+        for run in runs.filter(|run| !run.is_empty()) {
+            let mut tried = active.tries.of(run);
+            let Some((start, first)) = tried.next() else {
+                fresh.get_or_insert(run);
+                continue;
+            };
+            let behind = tried.next_back().map_or(start, |(last, _)| last) + 1;
+            let around = [TaskRange::new(run.start, start), TaskRange::new(behind, run.end)];
+            fresh = fresh.or(around.into_iter().find(|part| !part.is_empty()));
+            let alike = (start..).zip(active.tries.of(run)).take(RANGE_TASKS_MAX).take_while(
+                |(next, (index, other))| next == index && other.workers().eq(first.workers()),
+            );
+            parts.push((TaskRange::new(start, start + alike.count() as u32), Some(first)));
+        }
+        parts.extend(fresh.map(|part| (part, None)));
+        parts
+    }
+
+    /// Refuses a worker if the cluster has one that suits the task better.
+    pub(super) fn elsewhere(&self, candidate: Candidate, tried: &Tried) -> impl Filter {
+        let function = self.function(candidate);
+        let fit = move |worker| Fit::of(tried, function, worker);
+        let until = tried.patient_until.unwrap_or(self.began + PROOF_PATIENCE);
+        let promises_proof = |(id, worker): (WorkerId, &Worker)| match fit(id) {
+            Fit::Proven => true,
+            Fit::Sound => self.runs_function(candidate, worker),
+            Fit::Doubtful | Fit::Tried | Fit::TriedLast | Fit::Excluded => false,
+        };
+        let is_patient = self.now < until && self.able(candidate).any(promises_proof);
+        let fits = || self.able(candidate).map(|(id, _)| fit(id));
+        let least = match is_patient {
+            true => Fit::Proven,
+            false if fits().any(|fit| fit <= Fit::Sound) => Fit::Sound,
+            false => fits().min().unwrap_or(Fit::Excluded),
+        };
+        move |worker| (fit(worker) <= least).then_some(()).ok_or(Wait(is_patient.then_some(until)))
+    }
+
+    fn runs_function(&self, candidate: Candidate, worker: &Worker) -> bool {
+        let label = |batch| self.state.batches.get(batch).map(|batch| batch.spec.label());
+        let mut attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
+        attempts.any(|attempt| {
+            attempt.job == candidate.job
+                && attempt.occupies()
+                && label(&attempt.batch) == label(&candidate.batch)
+        })
+    }
+}
