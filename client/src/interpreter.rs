@@ -160,10 +160,12 @@ impl Settings {
         policy: Policy,
         env: Vec<(String, String)>,
         call: Option<CallNumber>,
+        speculates: bool,
     ) -> Result<Self> {
-        let of_single = Arc::new(ParallelOptions::new(&policy, env.clone().into(), call.clone()));
+        let of_batches = BatchOptions { speculates, ..env.clone().into() };
+        let of_single = Arc::new(ParallelOptions::new(&policy, of_batches, call.clone()));
         let mut options = Options::of(policy);
-        (options.env, options.call) = (env, call);
+        (options.env, options.call, options.speculates) = (env, call, speculates);
         options.check(None).map_err(|reason| RunError::new(reason, Finished::default()))?;
         Ok(Self { options, of_single })
     }

@@ -28,9 +28,17 @@ pub struct BatchOptions {
     /// Whether its executors can have a wide cell, for many threads.
     pub has_many_threads: bool,
     pub trees: Trees,
+    /// Whether a task that takes far longer than its peers starts again on an idle worker.
+    pub speculates: bool,
 }
 
 impl BatchOptions {
+    /// These options without those that are only for the leader. The calls of tasks inherit the rest.
+    #[must_use]
+    pub fn of_executors(&self) -> Self {
+        Self { cache_step: None, speculates: false, ..self.clone() }
+    }
+
     /// The most pieces of an executor with so many threads. Calls that arrive one by one are a piece each, and may all have to
     /// run at once.
     pub const fn pieces_max(&self, threads: u32) -> usize {

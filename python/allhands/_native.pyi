@@ -83,6 +83,7 @@ class Options:
         resources: tuple[int, int, dict[str, int]] | None = None,
         priority: int = 0,
         idempotent: bool = True,
+        speculate: bool = False,
         group: str | None = None,
         record: bool = True,
         defer: str | None = None,

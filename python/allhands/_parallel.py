@@ -108,6 +108,7 @@ class Parallel:
         queue_timeout : the longest time that a call may wait for a slot.
         priority : calls with a higher number start first. The default is 0.
         idempotent : `False` fails a call whose process or worker is lost, instead of rerunning it.
+        speculate : `True` starts a call again on an idle worker if it takes far longer than others.
         group : a label for `allhands.cancel_group`.
         env : a dict of environment variables for the calls.
         record : `False` keeps the calls out of the cluster's timeline.

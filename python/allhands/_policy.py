@@ -54,6 +54,7 @@ class SharedPolicy(TypedDict, total=False):
     queue_timeout: float | timedelta | None
     priority: int
     idempotent: bool
+    speculate: bool
     group: str | None
     env: Mapping[str, str]
     record: bool
@@ -77,6 +78,11 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
             settings[name] = seconds(name, options[name])
     if not -(2**15) <= settings.get("priority", 0) < 2**15:
         raise ValueError(f"priority must be from -32768 to 32767, not {settings['priority']}")
+    if settings.get("speculate") and not settings.get("idempotent", True):
+        raise ValueError(
+            "speculate=True starts a slow call a second time, which idempotent=False forbids: "
+            "remove one of the two"
+        )
     for name, value in settings.get("env", {}).items():
         if not isinstance(value, str) or not name or "=" in name or "\0" in name + value:
             raise ValueError(
@@ -101,13 +107,14 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
     return settings
 
 
-_AS_GIVEN = ("priority", "idempotent", "group", "env", "record")
+_AS_GIVEN = ("priority", "idempotent", "speculate", "group", "env", "record")
 
 _TYPES: dict[str, tuple[Any, str]] = {
     "resources": (Mapping | None, "a dict"),
     "retries": (Integral | Retries | None, "an integer or Retries"),
     "priority": (Integral, "an integer"),
     "idempotent": (bool, "True or False"),
+    "speculate": (bool, "True or False"),
     "group": (str | None, "a string"),
     "env": (Mapping, "a dict"),
     "record": (bool, "True or False"),

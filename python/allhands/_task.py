@@ -368,6 +368,8 @@ def task(function: Any = None, /, **options: Unpack[_Options]) -> Any:
         Calls with a higher number start first: from -32768 to 32767, by default 0.
     idempotent : bool
         `False` fails the task if its process or worker is lost, instead of rerunning it.
+    speculate : bool
+        `True` starts a call again on an idle worker if it takes far longer than others.
     group : str, optional
         A label for `allhands.cancel_group`.
     env : dict of str, optional

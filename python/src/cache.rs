@@ -68,7 +68,8 @@ impl Results {
     }
 
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let settings = Settings::new(Policy::default(), Vec::new(), None).map_err(of_cluster)?;
+        let settings =
+            Settings::new(Policy::default(), Vec::new(), None, false).map_err(of_cluster)?;
         let call = self.call(missing(), key, &settings);
         py.detach(|| memory()?.forget(&call)).map_err(of_cluster)
     }

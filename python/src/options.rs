@@ -34,7 +34,7 @@ impl Options {
     #[new]
     #[pyo3(signature = (
         env, *, retries=None, delay=0.0, timeout=0.0, deadline=0.0, queue_timeout=0.0, resources=None,
-        priority=0, idempotent=true, group=None, record=true, defer=None, n_jobs=-1, cap=None,
+        priority=0, idempotent=true, speculate=false, group=None, record=true, defer=None, n_jobs=-1, cap=None,
         threads=false, batch_size=None
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords")]
@@ -48,6 +48,7 @@ impl Options {
         resources: Option<(u32, u64, BTreeMap<String, u32>)>,
         priority: i16,
         idempotent: bool,
+        speculate: bool,
         group: Option<String>,
         record: bool,
         defer: Option<String>,
@@ -80,8 +81,12 @@ impl Options {
             policy.resources =
                 custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count));
         }
-        let settings =
-            Settings::new(policy, env.into_iter().collect(), cap.map(|cap| cap.0.clone()));
+        let settings = Settings::new(
+            policy,
+            env.into_iter().collect(),
+            cap.map(|cap| cap.0.clone()),
+            speculate,
+        );
         Ok(Self { settings: settings.map_err(invalid)?, defer })
     }
 }

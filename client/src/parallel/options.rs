@@ -52,6 +52,7 @@ pub(crate) struct Options {
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
     /// Whether a Rust program prefers threads. An interpreter's executors have a lower limit on them.
     pub(super) has_many_threads: bool,
+    pub(crate) speculates: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program takes these calls up.
     pub(crate) resume: Option<String>,
@@ -105,6 +106,7 @@ impl Options {
             options.env.push(initializer.variable(cluster, named)?);
         }
         options.has_many_threads |= self.has_many_threads;
+        options.speculates |= self.speculates;
         Ok(options)
     }
 
@@ -121,6 +123,7 @@ impl Options {
             files: Vec::new(),
             initializer: None,
             has_many_threads: false,
+            speculates: false,
             name: None,
             resume: None,
             any_build: None,
@@ -179,6 +182,7 @@ impl Options {
         if executor::is_executor() {
             self.warn_in_task();
         }
+        check_speculation(self.speculates, policy)?;
         if policy.n_jobs == 0 {
             return Err(Reason::Option(
                 "n_jobs(0) is invalid: use n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
@@ -250,6 +254,17 @@ impl Options {
             )),
             None => Ok(()),
         }
+    }
+}
+
+/// Refuses to speculate with calls that must not run twice.
+pub(super) const fn check_speculation(speculates: bool, policy: &Policy) -> Result<(), Reason> {
+    match speculates && !policy.idempotent {
+        true => Err(Reason::Option(
+            "`speculate` starts a slow call a second time, which a call that is not `idempotent` \
+             forbids: remove one of the two options",
+        )),
+        false => Ok(()),
     }
 }
 
@@ -396,6 +411,15 @@ impl<M: OnError> Parallel<M> {
     /// [`retries`](Self::retries) has no effect.
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.options.policy.idempotent = idempotent;
+        self
+    }
+
+    /// Sets whether a call that takes far longer than its peers starts again on an idle worker. The default is `false`.
+    ///
+    /// The first result counts, and the other call is cancelled. Both run at once, so their side effects overlap.
+    /// It cannot be combined with [`idempotent(false)`](Self::idempotent).
+    pub fn speculate(mut self, speculate: bool) -> Self {
+        self.options.speculates = speculate;
         self
     }
 

@@ -376,6 +376,7 @@ impl Run {
         let entry = call.entry;
         let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
         let policy = policy_of(&self.defaults.policy, call)?;
+        super::options::check_speculation(self.defaults.options.speculates, &policy)?;
         let shared = &self.defaults.shared;
         let function = || described(entry, name, shared.label(entry));
         for (place, part) in self.parts.iter_mut().enumerate() {

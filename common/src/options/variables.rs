@@ -21,6 +21,7 @@ const PYTHON_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
 const FILES_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
 const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
+const SPECULATE: &str = "ALLHANDS_SPECULATE";
 
 /// Most bytes of one option with its name, without the text of a stamp.
 const OPTION_BYTES_MAX: usize = 128;
@@ -41,6 +42,7 @@ impl BatchOptions {
             self.affinity.is_some(),
             self.cache_step.is_some(),
             self.has_many_threads,
+            self.speculates,
             python.listing.is_some(),
             files.listing.is_some(),
         ];
@@ -54,6 +56,10 @@ impl BatchOptions {
             *option = value;
             option.is_some()
         }
+        fn flag(option: &mut bool, value: &str) -> bool {
+            *option = value == "1";
+            *option
+        }
         match name {
             ISOLATION => set(&mut self.isolation, isolation(value)),
             AFFINITY => set(&mut self.affinity, u64::from_str_radix(value, 16).ok()),
@@ -62,10 +68,8 @@ impl BatchOptions {
             FILES_TREE => set(&mut self.trees.files.stamp, Some(value.into())),
             PYTHON_LISTING => set(&mut self.trees.python.listing, listing(value)),
             FILES_LISTING => set(&mut self.trees.files.listing, listing(value)),
-            MANY_THREADS => {
-                self.has_many_threads = true;
-                true
-            }
+            MANY_THREADS => flag(&mut self.has_many_threads, value),
+            SPECULATE => flag(&mut self.speculates, value),
             _ => false,
         }
     }
@@ -91,8 +95,15 @@ impl From<Variables> for BatchOptions {
 
 impl From<BatchOptions> for Variables {
     fn from(options: BatchOptions) -> Self {
-        let BatchOptions { mut env, isolation, affinity, cache_step, has_many_threads, trees } =
-            options;
+        let BatchOptions {
+            mut env,
+            isolation,
+            affinity,
+            cache_step,
+            has_many_threads,
+            trees,
+            speculates,
+        } = options;
         let Trees { python, files } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
         let all = [
@@ -104,6 +115,7 @@ impl From<BatchOptions> for Variables {
             (PYTHON_LISTING, python.listing.map(listing)),
             (FILES_LISTING, files.listing.map(listing)),
             (MANY_THREADS, has_many_threads.then(|| "1".into())),
+            (SPECULATE, speculates.then(|| "1".into())),
         ];
         env.extend(
             all.into_iter()
@@ -184,6 +196,7 @@ mod tests {
             ("ALLHANDS_PYTHON_TREE_LISTING", &listing_text),
             ("ALLHANDS_FILES_TREE_LISTING", &listing_text),
             ("ALLHANDS_MANY_THREADS", "1"),
+            ("ALLHANDS_SPECULATE", "1"),
         ]));
         let tree = |stamp: &str| Tree { stamp: Some(stamp.into()), listing: Some(listing) };
         let options = BatchOptions {
@@ -192,6 +205,7 @@ mod tests {
             affinity: Some(0x7f),
             cache_step: Some(CacheStep::Upload { task_us: u32::MAX }),
             has_many_threads: true,
+            speculates: true,
             trees: Trees { python: tree("a"), files: tree("b") },
         };
         assert_eq!(encoded(&options), released);

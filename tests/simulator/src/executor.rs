@@ -360,6 +360,9 @@ impl World {
                 self.oracle.check_cap(batch)?;
             }
             self.check_arrays(batch)?;
+            if shared.spec.options.speculates && self.runs_of(task) > 1 {
+                self.stats.count("copies of stragglers");
+            }
             if let Some(node) = self.oracle.node(task) {
                 self.begin(number, id, running, node, (&given, handed))?;
                 continue;
@@ -379,6 +382,12 @@ impl World {
         let waits = planned && self.rng.chance(500);
         self.finish_loads(number, id, waits);
         Ok(())
+    }
+
+    /// How many executors run a task now.
+    fn runs_of(&self, TaskId { batch, index }: TaskId) -> usize {
+        let all = self.workers.iter().flat_map(|worker| worker.executors.values());
+        all.flat_map(Executor::running).filter(|it| (it.batch, it.index) == (batch, index)).count()
     }
 
     pub(crate) fn task_ends(

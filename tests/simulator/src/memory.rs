@@ -4,7 +4,7 @@ use allhands_agent::{AgentEvent, ExecutorEvent, ExecutorSample, Sample};
 use allhands_common::failure::Cause;
 
 use super::Violation;
-use super::climate::{MS, SECOND};
+use super::climate::{MS, SECOND, Sickness};
 use super::rng::{Rng, mix};
 use super::world::{Happening, World};
 
@@ -14,15 +14,19 @@ const SALT: u64 = 0x6d65_6d6f;
 impl World {
     pub(crate) fn plan_samples(&mut self, seed: u64) {
         let mut rng = Rng::new(mix(seed ^ SALT));
-        if !self.climate.is_calm() && rng.chance(400) {
+        // The leader learns of stragglers from samples.
+        let stalls = self.climate.sickness == Some(Sickness::Stalls);
+        if stalls || !self.climate.is_calm() && rng.chance(400) {
             self.plan(rng.skewed(MS..SECOND), Happening::Sample(rng.next()));
         }
     }
 
     /// Gives each worker a sample. The last one finds all memory free.
     pub(crate) fn sample(&mut self, seed: u64) -> Result<(), Violation> {
-        let (mut rng, is_short) = (Rng::new(seed), self.now < self.climate.faults_end);
-        if is_short {
+        let (mut rng, has_faults) = (Rng::new(seed), self.now < self.climate.faults_end);
+        // A task that is killed for memory does not become a straggler.
+        let is_short = has_faults && self.climate.sickness != Some(Sickness::Stalls);
+        if has_faults {
             self.plan(self.now + rng.skewed(10 * MS..SECOND), Happening::Sample(rng.next()));
         }
         for number in 0..self.workers.len() {

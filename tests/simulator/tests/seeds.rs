@@ -58,6 +58,7 @@ fn simulated_cluster_keeps_its_invariants_and_is_deterministic_for_every_seed() 
         "fault: executors killed by their task",
         "fault: executors killed by the kernel",
         "fault: tasks on a bad worker",
+        "copies of stragglers",
         "evictions",
         "fault: false starts of executors",
         "fault: direct links cut",

@@ -5,7 +5,6 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
-use allhands_common::options::BatchOptions;
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
@@ -169,7 +168,7 @@ impl Agent {
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
-        let mut options = BatchOptions { cache_step: None, ..shared.spec.options.clone() };
+        let mut options = shared.spec.options.of_executors();
         // The calls of a task name the same variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {

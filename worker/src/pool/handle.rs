@@ -131,7 +131,7 @@ impl ExecutorHandle {
                 idempotent: shared.spec.policy.idempotent,
                 context: shared.context.clone(),
                 kept: shared.kept,
-                env: shared.spec.options.clone().into(),
+                env: shared.spec.options.of_executors().into(),
                 recorded: self.has_history && shared.spec.policy.record,
             }));
         }

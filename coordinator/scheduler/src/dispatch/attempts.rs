@@ -5,6 +5,7 @@ mod give;
 mod outcomes;
 mod reconcile;
 pub(super) mod report;
+mod speculation;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -12,7 +13,7 @@ use alloc::format;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
-use allhands_common::range::RangeSet;
+use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::violation::{Violation, broken};
@@ -125,7 +126,9 @@ impl Attempts {
         for (id, attempt) in self.all() {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
-            if !listed && (!attempt.open.is_empty() || !attempt.owed.is_empty()) {
+            if !listed
+                && [&attempt.open, &attempt.copied, &attempt.owed].iter().any(|set| !set.is_empty())
+            {
                 return broken(
                     "an unfinished attempt must be in its worker's list of attempts",
                     format!("attempt {id}"),
@@ -151,8 +154,8 @@ impl Attempts {
     }
 }
 
-/// Tasks assigned to a worker. Each task is in at most one of `open`, `owed` and `settling`. The attempt is removed when all
-/// three are empty.
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `copied`, `owed` and `settling`. The attempt is removed
+/// when all are empty.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) batch: BatchId,
@@ -163,6 +166,8 @@ pub(super) struct Attempt {
     pub(super) open: RangeSet,
     /// The open tasks that have started and wait for the outcomes of other tasks.
     pub(super) blocked: RangeSet,
+    /// Tasks that still run here, but have been given up for a copy elsewhere (`speculation`). They keep their slot.
+    pub(super) copied: RangeSet,
     /// The resources that the attempt currently holds on its worker.
     pub(super) hold: Hold,
     /// Tasks that the worker has finished, and whose outcomes have not arrived yet.
@@ -218,11 +223,16 @@ impl Attempt {
 
     /// The value that `hold` should have, given the open and blocked tasks.
     pub(super) fn due(&self) -> Hold {
-        match self.open.len() {
+        match self.open.len() + self.copied.len() {
             0 => Hold::Nothing,
             open if open > self.blocked.len() => Hold::All,
             _ => Hold::AllButSlots,
         }
+    }
+
+    /// The tasks that are queued or running on its worker.
+    fn on_worker(&self) -> impl Iterator<Item = TaskRange> {
+        self.open.iter().chain(self.copied.iter())
     }
 
     /// Whether it occupies slots.
@@ -240,7 +250,7 @@ impl Attempt {
     }
 
     fn is_over(&self) -> bool {
-        self.open.is_empty() && self.owed.is_empty() && self.settling.is_empty()
+        [&self.open, &self.copied, &self.owed, &self.settling].iter().all(|set| set.is_empty())
     }
 }
 

@@ -66,6 +66,8 @@ pub(super) struct ActiveBatch {
     pub(super) ready: BTreeMap<u32, ClusterTime>,
     /// Whether any of its tasks has ever blocked on another task after starting.
     pub(super) has_blocked: bool,
+    /// Whether any of its tasks has ever run in two attempts at once.
+    pub(super) has_copies: bool,
     /// Tasks that wait until a log entry about them is applied.
     pub(super) deciding: RangeSet,
     /// Tasks that wait for a cache look-up, or for another task with the same key.
@@ -92,6 +94,7 @@ impl ActiveBatch {
             waiting: BTreeMap::new(),
             ready: BTreeMap::new(),
             has_blocked: false,
+            has_copies: false,
             deciding: RangeSet::new(),
             awaiting_cache: RangeSet::new(),
             ranges: 0,

@@ -86,7 +86,12 @@ impl Dispatcher {
                 self.clients.deliver(state, batch, out);
             }
             Effect::Repeated { batch } => self.clients.tell_appended(state, batch, 0),
-            Effect::Ended { batch, range } => self.ended(state, batch, range, out),
+            Effect::Ended { batch, range } => {
+                if self.backlog.get(&batch).is_some_and(|active| active.has_copies) {
+                    self.attempt_handler(now, state).call_off(batch, range);
+                }
+                self.ended(state, batch, range, out);
+            }
             Effect::CalledOff { batch, range } => {
                 self.attempt_handler(now, state).call_off(batch, range)
             }

@@ -35,6 +35,7 @@ mod resources;
 mod rounds;
 mod runs;
 mod shares;
+mod speculation;
 mod starts;
 mod starts_agent;
 mod support;

@@ -58,7 +58,11 @@ impl AttemptHandler<'_> {
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
             let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) else { continue };
-            let parts: Vec<TaskRange> = attempt_state.open.intersection(range).collect();
+            let parts: Vec<TaskRange> = attempt_state
+                .on_worker()
+                .map(|it| it.intersection(range))
+                .filter(|it| !it.is_empty())
+                .collect();
             if parts.is_empty() {
                 continue;
             }
@@ -98,8 +102,8 @@ impl AttemptHandler<'_> {
             return;
         };
         let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
-        let wanted: u32 = attempt.open.iter().map(|range| batch.unfinished(range).len()).sum();
-        let order = if wanted == attempt.open.len() {
+        let wanted: u32 = attempt.on_worker().map(|range| batch.unfinished(range).len()).sum();
+        let order = if wanted == attempt.open.len() + attempt.copied.len() {
             attempt.called_off = false;
             return;
         } else if wanted == 0 {
@@ -122,7 +126,7 @@ impl AttemptHandler<'_> {
             let (worker, open) = (attempt_state.worker, attempt_state.open.clone());
             if attempt_state.sent == UNSENT {
                 open.iter().for_each(|range| self.withdraw(attempt, range, false));
-            } else if !open.is_empty() {
+            } else if attempt_state.on_worker().next().is_some() {
                 self.workers.order(worker, Order::Cancel { attempt });
             }
         }

@@ -91,6 +91,7 @@ impl AttemptHandler<'_> {
                 worker,
                 open: RangeSet::of(range),
                 blocked: RangeSet::new(),
+                copied: RangeSet::new(),
                 hold: Hold::All,
                 owed: RangeSet::new(),
                 settling: RangeSet::new(),

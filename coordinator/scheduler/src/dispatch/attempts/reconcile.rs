@@ -29,6 +29,7 @@ impl AttemptHandler<'_> {
         inventory: &[Held],
         out: &mut Vec<Action>,
     ) {
+        self.reconcile_originals(id, inventory);
         let Some(worker) = self.workers.get(&id) else { return };
         let listed: HashMap<AttemptId, RangeSet> = list(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
@@ -206,6 +207,7 @@ impl AttemptHandler<'_> {
                 worker,
                 open,
                 blocked,
+                copied: RangeSet::new(),
                 hold: Hold::Nothing,
                 owed,
                 settling: RangeSet::new(),

@@ -56,6 +56,9 @@ impl AttemptHandler<'_> {
     ) {
         let Ended { attempt, batch, range, how } = ended;
         let origin = Origin { batch, attempt, worker };
+        if self.attempts.get(&attempt).is_some_and(|it| it.worker == worker) {
+            self.forget_originals(attempt, range);
+        }
         match how {
             RangeEnd::Blocked { on, run_us } => {
                 return self.blocked(origin, range.start, on, run_us);

@@ -6,7 +6,7 @@
 //! waits as before.
 
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::policy::{Policy, Prefer};
+use allhands_common::policy::{BatchSpec, Prefer};
 
 use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::place::size::Cost;
@@ -25,8 +25,7 @@ impl ActiveBatch {
         cost: Cost,
     ) -> u32 {
         let next = first + 1;
-        let Some(links) =
-            batch.links().filter(|_| self.waits(next) && may_chain(&batch.spec.policy))
+        let Some(links) = batch.links().filter(|_| self.waits(next) && may_chain(&batch.spec))
         else {
             return next;
         };
@@ -43,8 +42,9 @@ impl ActiveBatch {
 }
 
 /// Whether tasks of this policy may be chained. Policies that count, delay or identify single tasks prevent it.
-fn may_chain(policy: &Policy) -> bool {
+fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     policy.idempotent
+        && !options.speculates
         && policy.prefer == Prefer::Processes
         && policy.batch_size.is_none()
         && policy.recurs.is_none()

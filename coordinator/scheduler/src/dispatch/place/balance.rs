@@ -154,8 +154,10 @@ impl Placer<'_> {
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
-            // Ask for all tasks if the range waits for a start, or may be queued. Otherwise ask for half.
-            let waits = warm.is_some() || worker.slots_held(Some(job)) > worker.total.cpus;
+            // Ask for all tasks if the range waits for a start or behind a straggler, or may be queued. Otherwise ask for half.
+            let waits = warm.is_some()
+                || !attempt.copied.is_empty()
+                || worker.slots_held(Some(job)) > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
             if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {

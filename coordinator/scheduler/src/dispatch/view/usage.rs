@@ -1,12 +1,12 @@
 //! What runs now and what it uses, as workers have last said. A new leader starts from nothing.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::time::Duration;
 
-use allhands_common::id::{JobId, WorkerId};
+use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::shown;
 use allhands_common::wire::history::kept;
@@ -22,7 +22,7 @@ const LIST_HOLDS: Duration = Duration::from_secs(3);
 
 /// A straggler has run this many times as long as its peers did, and at least [`STRAGGLER_MS_MIN`].
 const STRAGGLER_TIMES: u64 = 5;
-const STRAGGLER_MS_MIN: u64 = 3000;
+pub(in crate::dispatch) const STRAGGLER_MS_MIN: u64 = 3000;
 
 /// Functions that are told apart: of one job, and in an answer about all jobs.
 const FUNCTIONS_OF_JOB_MAX: usize = 64;
@@ -32,6 +32,8 @@ const FUNCTIONS_SHOWN_MAX: usize = 1000;
 pub(in crate::dispatch) struct Usages {
     workers: BTreeMap<WorkerId, List>,
     functions: BTreeMap<JobId, BTreeMap<String, Used>>,
+    /// The jobs whose programs were told of a straggler.
+    advised: BTreeSet<JobId>,
 }
 
 #[derive(Debug)]
@@ -61,8 +63,17 @@ impl Usages {
         }
     }
 
+    pub(in crate::dispatch) fn is_advised(&self, job: JobId) -> bool {
+        self.advised.contains(&job)
+    }
+
+    pub(in crate::dispatch) fn note_advised(&mut self, job: JobId) {
+        self.advised.insert(job);
+    }
+
     pub(in crate::dispatch) fn forget_job(&mut self, now: Instant, job: JobId) {
         self.functions.remove(&job);
+        self.advised.remove(&job);
         self.workers.retain(|_, list| now < list.at + LIST_HOLDS);
     }
 
@@ -70,6 +81,17 @@ impl Usages {
         let fresh = self.workers.iter().filter(move |(_, list)| now < list.at + LIST_HOLDS);
         fresh.map(|(id, list)| (*id, list))
     }
+}
+
+/// A task that takes far longer than its peers did.
+#[derive(Debug)]
+pub(in crate::dispatch) struct Straggler {
+    pub(in crate::dispatch) job: JobId,
+    pub(in crate::dispatch) task: TaskId,
+    pub(in crate::dispatch) attempt: AttemptId,
+    pub(in crate::dispatch) call: String,
+    pub(in crate::dispatch) age_ms: u64,
+    pub(in crate::dispatch) peers_us: u64,
 }
 
 /// A listed task that has not ended since.
@@ -132,24 +154,70 @@ impl Dispatcher {
         oldest
     }
 
-    fn open_tasks<'a>(&'a self, now: Instant, state: &'a State) -> impl Iterator<Item = Open<'a>> {
-        self.usages.lists(now).flat_map(move |(worker, list)| {
-            list.tasks.iter().filter_map(move |running| {
-                let attempt = self.attempts.get(&running.attempt).filter(|attempt| {
-                    let index = running.task.index;
-                    attempt.worker == worker
-                        && attempt.open.contains(index)
-                        && !attempt.blocked.contains(index)
-                })?;
-                let batch = state.batches.get(&attempt.batch)?;
-                let peers_us =
-                    self.backlog.cost(state, attempt.batch, batch).task_ns.map(|ns| ns / 1000);
-                // The list's own age does not count: the task may have ended, with its outcome on the way.
-                let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_TIMES);
-                let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
-                let late_ms = now.since(list.at).as_millis() as u64;
-                Some(Open { job: attempt.job, worker, running, late_ms, peers_us })
+    /// The stragglers in a worker's list.
+    pub(in crate::dispatch) fn stragglers_on<'a>(
+        &'a self,
+        now: Instant,
+        state: &'a State,
+        worker: WorkerId,
+    ) -> impl Iterator<Item = Straggler> {
+        let listed = self.usages.workers.get(&worker).into_iter();
+        listed.flat_map(move |list| self.open_in(now, state, worker, list)).filter_map(|one| {
+            let Running { task, attempt, age_ms, .. } = *one.running;
+            let peers_us = one.peers_us?;
+            Some(Straggler {
+                job: one.job,
+                task,
+                attempt,
+                call: one.running.call.clone(),
+                age_ms,
+                peers_us,
             })
+        })
+    }
+
+    /// How many attempts of a job run a straggler. `None` if one of its running tasks is none.
+    pub(in crate::dispatch) fn straggling_ranges(
+        &self,
+        now: Instant,
+        state: &State,
+        job: JobId,
+    ) -> Option<usize> {
+        let theirs = self.open_tasks(now, state).filter(|one| one.job == job);
+        let attempts = theirs.map(|one| one.peers_us.and(Some(one.running.attempt)));
+        Some(attempts.collect::<Option<BTreeSet<_>>>()?.len())
+    }
+
+    fn open_tasks<'a>(&'a self, now: Instant, state: &'a State) -> impl Iterator<Item = Open<'a>> {
+        self.usages
+            .lists(now)
+            .flat_map(move |(worker, list)| self.open_in(now, state, worker, list))
+    }
+
+    fn open_in<'a>(
+        &'a self,
+        now: Instant,
+        state: &'a State,
+        worker: WorkerId,
+        list: &'a List,
+    ) -> impl Iterator<Item = Open<'a>> {
+        list.tasks.iter().filter_map(move |running| {
+            let attempt = self.attempts.get(&running.attempt).filter(|attempt| {
+                let index = running.task.index;
+                attempt.worker == worker
+                    && attempt.open.contains(index)
+                    && !attempt.blocked.contains(index)
+            })?;
+            let batch = state.batches.get(&attempt.batch)?;
+            let measured = self.backlog.cost(state, attempt.batch, batch).task_ns;
+            // The peers may have ended under an earlier leader. Then a needless copy is better than a job that hangs.
+            let unmeasured = (batch.spec.options.speculates && batch.ended() > 0).then_some(0);
+            let peers_us = measured.or(unmeasured).map(|ns| ns / 1000);
+            // The list's own age does not count: the task may have ended, with its outcome on the way.
+            let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_TIMES);
+            let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
+            let late_ms = now.since(list.at).as_millis() as u64;
+            Some(Open { job: attempt.job, worker, running, late_ms, peers_us })
         })
     }
 }

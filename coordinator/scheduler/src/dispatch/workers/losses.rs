@@ -17,6 +17,7 @@ use super::Workers;
 use crate::dispatch::attempts::UNSENT;
 use crate::dispatch::attempts::report::Origin;
 use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::place::ANY;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, Charge, Command, State};
 
@@ -147,6 +148,7 @@ impl Dispatcher {
 impl AttemptHandler<'_> {
     /// Gives up an attempt. Outcomes that it has already reported are still committed.
     fn lose_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
+        self.forget_originals(id, ANY);
         let Some(attempt) = self.attempts.get(&id) else { return };
         let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
         let unsent = attempt.sent == UNSENT;

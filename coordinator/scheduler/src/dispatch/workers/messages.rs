@@ -77,7 +77,8 @@ impl Dispatcher {
                         Measurement::Needs(needs) => self.note_needs(now, id, &needs),
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
-                            self.usages.note_running(now, id, load, tasks)
+                            self.usages.note_running(now, id, load, tasks);
+                            self.handle_stragglers(now, state, id);
                         }
                     }
                 }

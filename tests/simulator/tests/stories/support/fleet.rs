@@ -101,6 +101,11 @@ impl Fleet {
         self.leader.state.batches[&batch(0)].progress().unwrap().failed
     }
 
+    /// The calls that run now, on all workers.
+    pub(crate) fn running(&self) -> usize {
+        self.machines.values().map(|machine| machine.running.len()).sum()
+    }
+
     /// Another leader takes over.
     pub(crate) fn change_leader(mut self) -> Self {
         self.leader = self.leader.succeed();

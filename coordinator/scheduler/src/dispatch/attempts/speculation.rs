@@ -1,0 +1,168 @@
+//! A straggler starts again on an idle worker, if its batch speculates. If not, its program is told of that option.
+//!
+//! The task leaves its attempt and is pending again, as if its worker were lost. But the original goes on, and keeps its slot.
+//! Its value is accepted like any late one, and whichever of the two has not ended the task is cancelled.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
+use allhands_common::range::TaskRange;
+use allhands_common::time::Instant;
+use allhands_common::wire::admin::shown;
+use allhands_common::wire::worker::{ALL_TASKS, Held};
+
+use super::Attempt;
+use super::report::Origin;
+use crate::State;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::place::affinity::affinity;
+use crate::dispatch::view::usage::{STRAGGLER_MS_MIN, Straggler};
+use crate::state::Batch;
+
+/// Each further copy waits this many times as long as the one before. A copy may hang as well, but more likely the task is long.
+const PATIENCE_GROWTH: u64 = 8;
+
+impl Dispatcher {
+    /// Acts on the stragglers that a worker has just listed, if their jobs have nothing else for idle slots.
+    pub(in crate::dispatch) fn handle_stragglers(
+        &mut self,
+        now: Instant,
+        state: &State,
+        worker: WorkerId,
+    ) {
+        let mut idle_slots = self.workers.idle_slots();
+        let stragglers: Vec<Straggler> = self.stragglers_on(now, state, worker).collect();
+        for straggler in stragglers {
+            let Straggler { job, task, attempt, .. } = straggler;
+            let Some(batch) = state.batches.get(&task.batch) else { continue };
+            let has_other_work = self.backlog.queues().jobs().any(|(_, other)| other == job);
+            let is_pinned = affinity(state, task.batch).is_some();
+            if idle_slots == 0
+                || has_other_work
+                || is_pinned
+                || !self.has_idle_worker_for(attempt, task)
+            {
+                continue;
+            }
+            self.retract_behind(now, state, worker, job);
+            if !batch.spec.options.speculates || !batch.spec.policy.idempotent {
+                self.advise(now, state, worker, &straggler);
+            } else if !self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
+                idle_slots -=
+                    u32::from(self.attempt_handler(now, state).copy(batch, worker, &straggler));
+            }
+        }
+    }
+
+    /// Asks for the job's tasks that wait behind a straggler. Balancing misses those whose slots another range has taken.
+    fn retract_behind(&mut self, now: Instant, state: &State, worker: WorkerId, job: JobId) {
+        let held = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
+        let may_move = |it: &Attempt| {
+            it.job == job
+                && it.occupies()
+                && it.may_retract(now)
+                && affinity(state, it.batch).is_none()
+        };
+        let asked = held.filter(|id| self.attempts.get(id).is_some_and(may_move));
+        for id in asked.copied().collect::<Vec<_>>() {
+            self.attempts.retract(&mut self.workers, now, id, ALL_TASKS);
+        }
+    }
+
+    /// Whether a worker is idle that has not had the task.
+    fn has_idle_worker_for(&self, attempt: AttemptId, task: TaskId) -> bool {
+        let Some(attempt) = self.attempts.get(&attempt) else { return false };
+        let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
+        let had_it =
+            |id| id == attempt.worker || tried.is_some_and(|it| it.workers().any(|on| on == id));
+        self.workers.idle_workers(attempt.class).any(|id| !had_it(id))
+    }
+
+    /// Tells a program, once, that its job waits only for stragglers.
+    fn advise(&mut self, now: Instant, state: &State, worker: WorkerId, straggler: &Straggler) {
+        let Straggler { job, task, attempt, ref call, age_ms, peers_us } = *straggler;
+        if self.usages.is_advised(job) || !self.has_only_stragglers(now, state, job) {
+            return;
+        }
+        self.usages.note_advised(job);
+        let (name, call) = (state.worker_name(worker), shown(call));
+        let (age_s, peers_s) = (age_ms / 1000, peers_us as f64 / 1e6);
+        let text = format!(
+            "the job waits only for slow calls: {call} has run for {age_s} s on worker {name}, where \
+             others took {peers_s:.1} s. `allhands stack {job}` shows what it does. If the machine is \
+             the cause, the option `speculate` starts such calls again on another"
+        );
+        self.messages.notice(job, task, attempt, &text);
+    }
+
+    fn has_only_stragglers(&self, now: Instant, state: &State, job: JobId) -> bool {
+        let ranges = self.backlog.queues().running().get(&job).copied().unwrap_or(0);
+        self.straggling_ranges(now, state, job).is_some_and(|slow| slow >= ranges as usize)
+    }
+}
+
+impl AttemptHandler<'_> {
+    /// Makes a straggler pending for other workers. Returns `false` if it is too early for another copy.
+    fn copy(&mut self, batch: &Batch, worker: WorkerId, straggler: &Straggler) -> bool {
+        let Straggler { task, attempt, age_ms, .. } = *straggler;
+        let one = TaskRange::new(task.index, task.index + 1);
+        let attempts = self.backlog.get(&task.batch).into_iter().flat_map(|it| &it.attempts);
+        let others = attempts.filter_map(|id| self.attempts.get(id));
+        let originals = others.filter(|other| other.copied.contains(task.index));
+        if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(PATIENCE_GROWTH)) {
+            return false;
+        }
+        // The worker will look idle once the original is cancelled. Its streak keeps further copies away.
+        let origin = Origin { batch: task.batch, attempt, worker };
+        self.note_failures(batch, origin, (task, "it ran far longer than its peers".into()), 1);
+        let streak = self.health.of(batch).and_then(|function| function.streak(worker));
+        if let Some(active) = self.backlog.get_mut(&task.batch) {
+            active.has_copies = true;
+            active.tries.note(task.index).on(worker, streak, self.now);
+        }
+        if let Some(attempt) = self.attempts.by_id.get_mut(&attempt) {
+            attempt.copied.insert(one);
+        }
+        self.withdraw(attempt, one, false);
+        self.task_handler().put_back(task.batch, one);
+        true
+    }
+
+    /// Forgets the originals among `range`, which have ended or are blocked. A blocked one gets no answers, and is cancelled
+    /// like any attempt that the leader does not know.
+    pub(in crate::dispatch) fn forget_originals(&mut self, id: AttemptId, range: TaskRange) {
+        let attempt = self.attempts.by_id.get_mut(&id);
+        let Some(attempt) = attempt.filter(|it| it.copied.intersection(range).next().is_some())
+        else {
+            return;
+        };
+        attempt.copied.remove(range);
+        let batch = attempt.batch;
+        self.occupy(id);
+        self.forget_if_over(id);
+        self.backlog.deactivate(self.state, batch);
+    }
+
+    /// Likewise for those that a worker's inventory does not show as running.
+    pub(super) fn reconcile_originals(&mut self, worker: WorkerId, inventory: &[Held]) {
+        let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
+        let originals =
+            attempts.filter_map(|id| Some((*id, self.attempts.get(id)?))).flat_map(|(id, it)| {
+                it.copied
+                    .iter()
+                    .flat_map(|range| range.start..range.end)
+                    .map(move |index| (id, index))
+            });
+        let runs = |(id, index): &(AttemptId, u32)| {
+            inventory.iter().filter(|held| held.attempt == *id).any(|held| {
+                held.open.iter().any(|open| open.contains(*index))
+                    && held.blocked.iter().all(|blocked| blocked.index != *index)
+            })
+        };
+        for (id, index) in originals.filter(|original| !runs(original)).collect::<Vec<_>>() {
+            self.forget_originals(id, TaskRange::new(index, index + 1));
+        }
+    }
+}
