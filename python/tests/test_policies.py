@@ -89,6 +89,13 @@ def test_resources_and_env_options_apply_to_tasks(run, tmp_path, cluster):
 
 
 @each_way
+def test_speculate_is_accepted_unless_calls_must_not_run_twice(run):
+    assert run(operator.neg, range(3), speculate=True) == [0, -1, -2]
+    with pytest.raises(ValueError, match="speculate=True starts a slow call a second time"):
+        run(operator.neg, range(3), speculate=True, idempotent=False)
+
+
+@each_way
 def test_cancel_group_cancels_the_calls_in_that_group(run):
     def stop(_):
         allhands.cancel_group("night")

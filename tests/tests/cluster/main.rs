@@ -12,6 +12,7 @@ mod support;
 use libtest_mimic::{Arguments, Trial};
 
 mod arrays;
+mod bad_workers;
 mod batch;
 mod cached;
 mod detached;
@@ -74,6 +75,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::worker_drains_without_a_leader,
         faults::disconnected_program_gets_an_outcome_for_every_call,
         faults::embedded_cluster_survives_a_paused_program,
+        bad_workers::no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs,
         tunnel::program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tunnel,
         tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
         scale::scaling_workers_up_and_down_preserves_the_last_copy_of_an_array,

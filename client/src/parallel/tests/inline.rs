@@ -34,6 +34,7 @@ fn invalid_options_fail_the_call() {
         (Parallel::new().n_jobs(0), "n_jobs(0)"),
         (inline().batch_size(0), "batch_size(0)"),
         (inline().pre_dispatch(0), "pre_dispatch(0)"),
+        (inline().speculate(true).idempotent(false), "`speculate`"),
     ] {
         let error = parallel.run(calls()).unwrap_err();
         assert!(error.to_string().contains(says), "{error}");

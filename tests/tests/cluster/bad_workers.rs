@@ -1,0 +1,52 @@
+//! One of two workers is bad: its calls fail, crash or hang.
+
+use std::time::Duration;
+
+use allhands::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use crate::batch::{connect, warm_up};
+use crate::support::Dev;
+
+const CALLS: u64 = 60;
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+enum Bad {
+    Fails,
+    Crashes,
+    Hangs,
+}
+
+#[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
+fn work(bad: Bad, n: u64) -> u64 {
+    let is_bad = std::env::temp_dir().iter().any(|part| part == "worker-1");
+    match is_bad.then_some(bad) {
+        None => std::thread::sleep(Duration::from_millis(20)),
+        Some(Bad::Fails) => panic!("a stale file handle"),
+        Some(Bad::Crashes) => std::process::abort(),
+        Some(Bad::Hangs) => std::thread::sleep(Duration::from_secs(3600)),
+    }
+    n
+}
+
+pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    for bad in [Bad::Fails, Bad::Crashes, Bad::Hangs] {
+        let cluster = connect(&dev);
+        warm_up(&dev, &cluster);
+        let parallel = Parallel::new().on(&cluster);
+        let parallel = match bad {
+            Bad::Fails => parallel.retries(1),
+            Bad::Crashes => parallel,
+            Bad::Hangs => parallel.speculate(true),
+        };
+        let results = parallel.run((0..CALLS).map(|n| delayed(work)(bad, n))).unwrap();
+        assert_eq!(results, Vec::from_iter(0..CALLS), "{bad:?}");
+        if let Bad::Fails = bad {
+            let status = dev.status().unwrap();
+            let workers = status["workers"].as_array().unwrap();
+            let why: Vec<_> = workers.iter().filter_map(|one| one["refuses"].as_str()).collect();
+            assert!(matches!(why[..], [why] if why.contains("a stale file handle")), "{status}");
+        }
+    }
+}
