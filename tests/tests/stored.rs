@@ -84,7 +84,6 @@ async fn stored_programs_run_as_they_should() {
         cpus,
         options: env.into(),
         gpus: Vec::new(),
-        gpus_in_all: 0,
         job: None,
     });
     let (_, event) = events.recv().await.unwrap();

@@ -33,6 +33,8 @@ pub(crate) fn be_reporter(directory: &str) {
     let parallel = Parallel::new().on(&cluster).env("NAMED", "yes");
     let names = ["LC_PAPER", "TZ", "NAMED", "SECRET"].map(String::from);
     println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
+    let names = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"].map(String::from);
+    println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
     println!("{:?}", parallel.map([12_000], |n: u64| depth(n, &[0; 1024])).unwrap());
     let with_gpu = delayed(variable)("CUDA_VISIBLE_DEVICES".into());
     let with_gpu = with_gpu.resources(Resources::cpus(1).with("gpu", 1));
@@ -45,6 +47,7 @@ pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     kill_9(dev.pid("worker-1"));
     let _worker = dev.start_again_as("worker-1", |mut command| {
         command.args(["--resource", "gpu=1"]).env("CUDA_VISIBLE_DEVICES", "5,6");
+        command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command
     });
     let report = || {
@@ -59,6 +62,7 @@ pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     let (out, _) = report();
     assert!(out.contains(r#"[Some("de_DE"), Some("Asia/Tokyo"), Some("yes"), None]"#), "{out}");
     assert!(out.contains("[12000]") && out.contains(r#"gpu Some("5")"#), "{out}");
+    assert!(out.contains(r#"[Some("5,6"), Some("PCI_BUS_ID")]"#), "the worker's GPUs: {out}");
     let is_logged = |line: &str| line.contains("WARN") && line.contains(":3: SECRET is read");
     assert!(out.lines().any(is_logged), "the line names its task: {out}");
     // The first run has said that the program travels.

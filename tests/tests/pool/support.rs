@@ -110,7 +110,6 @@ impl Rig {
             cpus: 1,
             options: env.into(),
             gpus: Vec::new(),
-            gpus_in_all: 0,
             job: None,
         });
     }

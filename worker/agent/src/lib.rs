@@ -258,8 +258,6 @@ pub struct Spawn {
     pub options: BatchOptions,
     /// Indices of the GPUs that it sees. Empty if its tasks ask for none.
     pub gpus: Vec<u32>,
-    /// How many GPUs the worker has announced.
-    pub gpus_in_all: u32,
     /// The only job that it serves, if its tasks are isolated.
     pub job: Option<JobId>,
 }

@@ -251,7 +251,6 @@ impl Agent {
             cpus: kind.cpus,
             options: kind.options.clone(),
             gpus: gpus.clone(),
-            gpus_in_all: gpus::count(&self.config.resources),
             job: kind.job,
         }));
         let phase = self.first_phase(now, &kind);

@@ -157,10 +157,8 @@ impl PoolConfig {
                 command.env(variable, &cpus);
             }
         }
-        if let Some(visible) = gpus::visible(&spawn.gpus, spawn.gpus_in_all) {
-            command.env(gpus::VARIABLE, visible);
-        }
         command
+            .envs(gpus::narrowed(&spawn.gpus))
             // Only the worker may notify systemd.
             .env_remove("NOTIFY_SOCKET")
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
@@ -190,7 +188,7 @@ impl Stored {
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
-        command.envs(self.variables.iter().cloned());
+        command.envs(gpus::of_worker()).envs(self.variables.iter().cloned());
         if let Users::OfIdentities(_) = self.users {
             // Libraries ask for these first, and fail if the machine does not know the user either.
             command.envs([("USER", &**owner), ("LOGNAME", owner)]);

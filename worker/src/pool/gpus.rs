@@ -1,50 +1,99 @@
-//! The value of `CUDA_VISIBLE_DEVICES` for an executor whose tasks ask for GPUs.
+//! The variables that tell an executor which GPUs it may use. Without them it would see all of the machine, so it never gets
+//! fewer of them than its worker has.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
-/// The variable by which CUDA learns which GPUs there are.
-pub(super) const VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
+/// The list of GPUs for CUDA. HIP reads it too, unless it has its own.
+const CUDA: &str = "CUDA_VISIBLE_DEVICES";
+const HIP: &str = "HIP_VISIBLE_DEVICES";
 
-/// The GPUs that this worker sees: those that its own variable names, or all of the machine.
-fn there() -> Vec<String> {
-    if let Ok(named) = std::env::var(VARIABLE) {
-        return named.split(',').map(|name| name.trim().to_owned()).collect();
+/// The list for the driver below HIP. The indices of the two above count within it.
+const ROCR: &str = "ROCR_VISIBLE_DEVICES";
+
+/// The variables that hide GPUs, or decide what an index means.
+const SELECTING: [&str; 6] =
+    [CUDA, HIP, ROCR, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"];
+
+/// Those of them that this worker has.
+pub(super) fn of_worker() -> impl Iterator<Item = (&'static str, OsString)> {
+    SELECTING.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
+}
+
+/// The variables that narrow the worker's GPUs to those with these indices. There are none without an index.
+pub(super) fn narrowed(gpus: &[u32]) -> Vec<(&'static str, String)> {
+    narrowed_with(gpus, |name| std::env::var(name).ok(), device_count)
+}
+
+fn narrowed_with(
+    gpus: &[u32],
+    variable: impl Fn(&str) -> Option<String>,
+    device_count: impl FnOnce() -> usize,
+) -> Vec<(&'static str, String)> {
+    if gpus.is_empty() {
+        return Vec::new();
     }
+    let [cuda, hip, rocr] = [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(listed));
+    let cuda = cuda.or_else(|| hip.clone()).unwrap_or_else(|| {
+        let count = rocr.map_or_else(device_count, |rocr| rocr.len());
+        // If no device is known, the worker's offer is taken at its word.
+        let count =
+            if count == 0 { gpus.iter().max().map_or(0, |gpu| *gpu as usize + 1) } else { count };
+        (0..count).map(|index| index.to_string()).collect()
+    });
+    let lists = [(CUDA, Some(cuda)), (HIP, hip)].into_iter();
+    lists.filter_map(|(name, there)| Some((name, chosen(gpus, &there?)))).collect()
+}
+
+/// The GPUs that a variable names. An invalid entry hides all from there on.
+fn listed(value: &str) -> Vec<String> {
+    let names = value.split(',').map(str::trim);
+    names.take_while(|name| !name.is_empty() && !name.starts_with('-')).map(Into::into).collect()
+}
+
+/// A worker that offers more GPUs than are `there` means shares of them, which go round.
+fn chosen(gpus: &[u32], there: &[String]) -> String {
+    let is_chosen = |at: &usize| gpus.iter().any(|gpu| *gpu as usize % there.len() == *at);
+    (0..there.len()).filter(is_chosen).map(|at| &*there[at]).collect::<Vec<_>>().join(",")
+}
+
+/// How many of NVIDIA's GPUs the machine has.
+fn device_count() -> usize {
     let is_gpu = |name: &OsStr| {
         let number = name.to_str().and_then(|name| name.strip_prefix("nvidia"));
         number.is_some_and(|number| number.parse::<u32>().is_ok())
     };
     let devices = std::fs::read_dir("/dev").into_iter().flatten().flatten();
-    let count = devices.filter(|device| is_gpu(&device.file_name())).count();
-    (0..count).map(|number| number.to_string()).collect()
-}
-
-/// The variable's value for these GPU indices, of `in_all` announced GPUs. `None` leaves the variable alone.
-pub(super) fn visible(gpus: &[u32], in_all: u32) -> Option<String> {
-    named(gpus, in_all, &there())
-}
-
-fn named(gpus: &[u32], in_all: u32, there: &[String]) -> Option<String> {
-    // A worker that announces more GPUs than it has means shares of them.
-    if gpus.is_empty() || !there.is_empty() && there.len() < in_all as usize {
-        return None;
-    }
-    let name = |gpu: &u32| there.get(*gpu as usize).cloned().unwrap_or_else(|| gpu.to_string());
-    Some(gpus.iter().map(name).collect::<Vec<_>>().join(","))
+    devices.filter(|device| is_gpu(&device.file_name())).count()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// The values for an executor with `gpus`, on a worker that has the variables `set` and so many `devices`.
+    fn values(gpus: &[u32], set: &[(&str, &str)], devices: usize) -> Vec<String> {
+        let variable = |name: &str| Some(set.iter().find(|one| one.0 == name)?.1.to_owned());
+        narrowed_with(gpus, variable, || devices).into_iter().map(|(_, value)| value).collect()
+    }
+
     #[test]
     fn gpu_indices_map_to_the_devices_visible_to_the_worker() {
-        let there = ["4", "GPU-8932"].map(String::from);
-        assert_eq!(named(&[1], 2, &there).as_deref(), Some("GPU-8932"));
-        assert_eq!(named(&[0, 1], 2, &there).as_deref(), Some("4,GPU-8932"));
-        assert_eq!(named(&[1], 2, &[]).as_deref(), Some("1"));
-        assert_eq!(named(&[0], 1, &there).as_deref(), Some("4"), "the other is not announced");
-        assert_eq!(named(&[], 2, &there), None);
-        assert_eq!(named(&[5], 8, &there), None, "four tasks share one");
+        let two = [(CUDA, "4, GPU-8932")];
+        assert_eq!(values(&[1], &two, 8), ["GPU-8932"]);
+        assert_eq!(values(&[0, 1], &two, 8), ["4,GPU-8932"]);
+        assert_eq!(values(&[], &two, 8), [""; 0]);
+        assert_eq!(values(&[1], &[], 0), ["1"]);
+        assert_eq!(values(&[1], &[(HIP, "2,3")], 0), ["3", "3"]);
+        assert_eq!(values(&[3], &[(ROCR, "6,7")], 0), ["1"]);
+    }
+
+    #[test]
+    fn shares_of_gpus_stay_within_the_devices_visible_to_the_worker() {
+        let of = |gpus, value| values(gpus, &[(CUDA, value)], 8).concat();
+        assert_eq!([&[2], &[3]].map(|gpu| of(gpu, "GPU-aa,MIG-bb")), ["GPU-aa", "MIG-bb"]);
+        assert_eq!(of(&[1, 2, 3], "5,6,"), "5,6", "no device is named twice");
+        assert_eq!(of(&[2], "5,-1,6"), "5");
+        assert_eq!(values(&[1], &[(CUDA, "")], 8), [""]);
+        assert_eq!(values(&[5], &[], 2), ["1"]);
     }
 }
