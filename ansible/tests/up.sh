@@ -8,7 +8,7 @@
 # PATH, and powers node-1 and node-2 off. `environment.sh` runs the steps that need a venv.
 # shellcheck disable=SC2016,SC2029 # the machines expand what is quoted
 set -euo pipefail
-readonly STEPS=(prepare quick mend idle refusals logout far speed slurm scale cloud)
+readonly STEPS=(prepare quick mend idle refusals logout far speed slurm gpus scale cloud)
 built=$(realpath -- "${1:?where is the build?}")
 cd "$(dirname "$0")/.."
 
@@ -360,6 +360,7 @@ start_slurm() {
     done
     root node-4 test ! -e /etc/slurm/slurm.conf || return 0
     for node in node-3 node-4; do
+        root "$node" 'mkdir -p /etc/slurm && mknod /dev/nvidia0 c 1 3 && mknod /dev/nvidia1 c 1 5 && echo "Name=gpu Type=fake File=/dev/nvidia[0-1]" >/etc/slurm/gres.conf'
         root "$node" 'dpkg -i debs/*.deb >/dev/null 2>&1 && yes | head -c 1024 >/etc/munge/munge.key && cat >/etc/slurm/slurm.conf' <<END
 ClusterName=test
 SlurmctldHost=node-4(10.77.0.14)
@@ -372,7 +373,8 @@ SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU_Memory
 SlurmdParameters=config_overrides
 ReturnToService=2
-NodeName=node-[3-4] NodeAddr=10.77.0.[13-14] CPUs=2 RealMemory=2000
+GresTypes=gpu
+NodeName=node-[3-4] NodeAddr=10.77.0.[13-14] CPUs=2 RealMemory=2000 Gres=gpu:fake:2
 PartitionName=all Nodes=ALL Default=YES State=UP
 END
     done
@@ -402,6 +404,39 @@ END
     allhands status | grep memory=500MiB || fail "$(allhands status)"
     wait $!
     down
+}
+
+# in_job OPTIONS GPUS MEMORY: the workers of such a job see so many GPUs in all, and one offers that memory. The devices are fakes.
+in_job() {
+    local job node seen=0
+    echo "sbatch $1"
+    job=$(ssh node-3 "sbatch --parsable --output said $1" <<'END'
+#!/bin/sh
+export PATH=/usr/local/bin:/usr/bin:/bin
+eval "$(allhands up --dir cluster)" && allhands status
+echo over
+sleep 600
+END
+    )
+    await ssh node-3 grep -qsx over said
+    ssh node-3 grep "memory=$3" said || fail "$(ssh node-3 cat said)"
+    for node in node-3 node-4; do
+        ((seen += $(root "$node" 'cat /proc/$(pgrep -f "allhands[^ ]* [w]orker")/environ' | grep -z ^CUDA_VISIBLE_DEVICES= | tr -cd 0-9 | wc -c))) || true
+    done
+    ((seen == $2)) || fail "the workers see $seen GPUs"
+    ssh node-3 SQUEUE_PARTITION=other allhands down --dir cluster
+    ! root node-4 pgrep allhands || fail "the step goes on"
+    ssh node-3 "scancel $job; rm said"
+    await is_clean
+}
+
+step_gpus() {
+    start_slurm
+    in_job "--nodes 2 --gpus 4 --mem 600 --export NONE" 4 600MiB
+    in_job "--nodes 2 --gpus fake:3 --mem-per-gpu 300" 3 600MiB
+    in_job "--nodes 2 --ntasks 4 --gpus-per-task 1 --mem 600" 4 600MiB
+    in_job "--nodes 2 --gpus 4 --ntasks-per-gpu 1 --mem 600" 4 600MiB
+    in_job "--nodes 2 --gpus-per-node 1 --cpus-per-gpu 2 --mem 600 --array 0" 2 600MiB
 }
 
 has_workers() { (($(ready | wc -w) == $1)); }

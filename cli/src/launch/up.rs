@@ -112,18 +112,19 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
 /// Adds the hosts of the command line or of the allocation to the known ones. Returns their numbers.
 fn enrol(command: &Up, folder: &mut Folder) -> anyhow::Result<Vec<u32>> {
     let job = slurm::job().filter(|_| command.hosts.is_empty());
-    let nodes = job.as_ref().map(|_| slurm::nodes()).transpose()?.unwrap_or_default();
-    let nodes = nodes.into_iter().map(|name| Destination { name, address: None });
+    let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
+    let nodes = nodes.into_iter().map(|(name, gpus)| (Destination { name, address: None }, gpus));
+    let hosts = command.hosts.iter().map(|host| (host.clone(), 0));
     let saved = &mut folder.saved;
     saved.idle_timeout = command.idle_timeout.unwrap_or(saved.idle_timeout);
     saved.dedicated |= command.dedicated;
     let mut named = Vec::new();
-    for Destination { name, address } in nodes.chain(command.hosts.iter().cloned()) {
+    for (Destination { name, address }, gpus) in nodes.chain(hosts) {
         let at = saved.hosts.iter().position(|host| host.name == name).unwrap_or_else(|| {
             saved.numbers += 1;
             let (number, job) = (saved.numbers, job.clone());
             let base = command.host_dir.clone();
-            saved.hosts.push(Host { number, name, job, base, ..Host::default() });
+            saved.hosts.push(Host { number, name, job, gpus, base, ..Host::default() });
             saved.hosts.len() - 1
         });
         let host = &mut saved.hosts[at];

@@ -8,7 +8,9 @@ use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{Again, allhands, eventually, kill_9, output, processes_of, run, with_ssh};
+use crate::support::{
+    Again, Dev, allhands, eventually, kill_9, output, processes_of, run, with_ssh, with_stand_in,
+};
 
 /// The host's name says how it behaves. Each has a banner that lacks its newline.
 const SSH: &str = r#"
@@ -172,4 +174,85 @@ fn idle_cluster_shuts_itself_down() {
     let (_, _, stderr) = laptop.up("--dedicated --idle-timeout 2s a=127.0.0.1");
     assert!(laptop.path(".allhands-up/cluster").exists(), "{stderr}");
     laptop.await_clean_hosts();
+}
+
+/// Job 7 is the last task of an array, so Slurm answers for task 8 too.
+const SLURM: [(&str, &str); 3] = [
+    (
+        "scontrol",
+        r#"
+case $* in
+"show hostnames") printf 'a\nb\nc\n' ;;
+"show hostnames a,b") printf 'a\nb\n' ;;
+"--details show job 7") printf '%s\n' "JobId=8 ArrayJobId=7" "  Nodes=a Mem=9 GRES=gpu:9(IDX:0-8)" "" "JobId=7 ArrayJobId=7" \
+    "  Nodes=a,b CPU_IDs=0 Mem=1000 GRES=gpu:t4:2(IDX:0,2)" "  Nodes=c CPU_IDs=0 Mem=500 GRES=" "  MinMemoryNode=0" ;;
+esac
+"#,
+    ),
+    (
+        "squeue",
+        r#"
+[ -z "$SQUEUE_PARTITION" ] || exit 0
+case $* in
+*"%A %T"*) printf '8 COMPLETING\n7 RUNNING\n' ;;
+*"%A %L"*) printf '8 UNLIMITED\n7 0:00\n' ;;
+esac
+"#,
+    ),
+    ("srun", r#"echo "$* ${SLURM_GPUS:-unset}" >>"$HOME/steps"; exit 1"#),
+];
+
+fn in_slurm_job(laptop: &Laptop, words: &str) -> Command {
+    let mut command = laptop.command(words);
+    for (name, script) in SLURM {
+        with_stand_in(&mut command, laptop.0.path(), name, script);
+    }
+    command.envs([("SLURM_JOB_ID", "7"), ("SLURM_GPUS", "4"), ("SQUEUE_PARTITION", "other")]);
+    command
+}
+
+#[test]
+fn slurm_step_asks_for_the_gpus_of_its_node_and_all_variables() {
+    let laptop = Laptop::new();
+    let (_, _, stderr) = run(in_slurm_job(&laptop, "up").env("SLURM_HET_SIZE", "2"));
+    assert!(stderr.contains("only its first component"), "{stderr}");
+    let steps = fs::read_to_string(laptop.path("steps")).unwrap();
+    for step in [
+        "--export=ALL --gpus=2 --jobid=7 --nodelist=a sh unset",
+        "--export=ALL --gpus=2 --jobid=7 --nodelist=b sh unset",
+        "--export=ALL --jobid=7 --nodelist=c sh 4",
+    ] {
+        assert!(steps.contains(step), "{steps}");
+    }
+}
+
+#[test]
+fn down_command_does_not_take_a_running_slurm_job_for_ended() {
+    let laptop = Laptop::new();
+    let saved = r#"{"id": "x", "numbers": 1, "coordinators": [], "dedicated": false, "idle_timeout": {"secs": 9, "nanos": 0},
+        "hosts": [{"number": 1, "name": "a", "job": "7", "worker_flags": []}]}"#;
+    fs::create_dir(laptop.path(".allhands-up")).unwrap();
+    fs::write(laptop.path(".allhands-up/up.json"), saved).unwrap();
+    let (code, _, stderr) = run(&mut in_slurm_job(&laptop, "down"));
+    assert!(code == Some(1) && stderr.contains("cannot stop a"), "{stderr}");
+}
+
+#[test]
+fn worker_in_a_slurm_job_has_the_memory_of_its_node_and_the_time_of_its_array_task() {
+    let (laptop, dev) = (Laptop::new(), Dev::start(&["--coordinators", "1", "--workers", "0"]));
+    output(allhands(["init"]).arg(dev.dir()).args(["--add", "worker:node"]));
+    let addresses = fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let worker = || {
+        let mut worker = in_slurm_job(&laptop, &format!("worker --join {}", addresses.trim()));
+        worker.arg("--identity").arg(dev.dir().join("node")).arg("--dir").arg(laptop.path("node"));
+        worker.env("SLURMD_NODENAME", "b");
+        worker
+    };
+    let running = Again::start(&mut worker(), &laptop.path("node.log"));
+    eventually("the worker", || (dev.workers_ready() == 1).then_some(()));
+    let status = output(&mut dev.ask(["status"]));
+    assert!(status.contains("memory=1000MiB"), "{status}");
+    drop(running);
+    let mut late = Again::start(worker().arg("--idle-timeout=1h"), &laptop.path("node.log"));
+    assert!(eventually("its end", || late.0.try_wait().unwrap()).success());
 }

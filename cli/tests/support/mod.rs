@@ -41,11 +41,17 @@ pub(crate) fn output(command: &mut Command) -> String {
 
 /// Puts a shell script in the place of `ssh`, in a folder of `dir`.
 pub(crate) fn with_ssh(command: &mut Command, dir: &Path, script: &str) {
+    with_stand_in(command, dir, "ssh", script);
+}
+
+/// Puts a shell script in the place of the program `name`, in a folder of `dir`.
+pub(crate) fn with_stand_in(command: &mut Command, dir: &Path, name: &str, script: &str) {
     let bin = dir.join("bin");
-    if std::fs::create_dir(&bin).is_ok() {
+    if !bin.join(name).exists() {
+        std::fs::create_dir_all(&bin).unwrap();
         // Another process writes it: a file that is open here cannot be run while another thread forks.
-        let write = r#"printf '#!/bin/sh\n%s' "$1" >ssh && chmod +x ssh"#;
-        output(Command::new("sh").args(["-c", write, "sh", script]).current_dir(&bin));
+        let write = r#"printf '#!/bin/sh\n%s' "$1" >"$0" && chmod +x "$0""#;
+        output(Command::new("sh").args(["-c", write, name, script]).current_dir(&bin));
     }
     command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
 }

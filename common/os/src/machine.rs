@@ -111,7 +111,9 @@ impl Allocation {
     fn of(variable: impl Fn(&str) -> Option<u64>) -> Self {
         let cores = variable("SLURM_CPUS_ON_NODE");
         let of_cores = || Some(variable("SLURM_MEM_PER_CPU")?.saturating_mul(cores?));
-        let mebibytes = variable("SLURM_MEM_PER_NODE").or_else(of_cores);
+        let of_gpus =
+            || Some(variable("SLURM_MEM_PER_GPU")?.saturating_mul(variable("SLURM_GPUS_ON_NODE")?));
+        let mebibytes = variable("SLURM_MEM_PER_NODE").or_else(of_cores).or_else(of_gpus);
         Self {
             cores: cores.and_then(|cores| u32::try_from(cores).ok()),
             memory_bytes: mebibytes.map(|mebibytes| mebibytes.saturating_mul(1 << 20)),
@@ -236,6 +238,8 @@ mod tests {
         assert_eq!(node, Allocation { cores: Some(8), memory_bytes: Some(2000 << 20) });
         let each = of(&[("SLURM_CPUS_ON_NODE", 8), ("SLURM_MEM_PER_CPU", 500)]);
         assert_eq!(each.memory_bytes, Some(4000 << 20));
+        let each = of(&[("SLURM_GPUS_ON_NODE", 2), ("SLURM_MEM_PER_GPU", 500)]);
+        assert_eq!(each.memory_bytes, Some(1000 << 20));
         assert_eq!(of(&[]), Allocation { cores: None, memory_bytes: None });
     }
 

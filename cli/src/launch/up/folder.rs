@@ -52,6 +52,9 @@ pub(super) struct Host {
     pub(super) name: String,
     /// The Slurm job whose node it is.
     pub(super) job: Option<String>,
+    /// How many GPUs that job has there.
+    #[serde(default)]
+    pub(super) gpus: u32,
     pub(super) address: Option<String>,
     /// `--host-dir`, or else where its directory was made.
     pub(super) base: Option<String>,

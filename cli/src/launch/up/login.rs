@@ -39,6 +39,18 @@ const ADVICE: [(&str, &str); 3] = [
     ("Host key verification", "check the host's key with `ssh HOST`"),
 ];
 
+/// The variables by which a step inherits how its job has asked for GPUs. They do not fit one task on one node.
+const GPU_REQUESTS: [&str; 8] = [
+    "SLURM_GPUS",
+    "SLURM_GPUS_PER_NODE",
+    "SLURM_GPUS_PER_SOCKET",
+    "SLURM_GPUS_PER_TASK",
+    "SLURM_NTASKS_PER_GPU",
+    "SLURM_GPU_BIND",
+    "SLURM_TRES_PER_TASK",
+    "SLURM_TRES_BIND",
+];
+
 /// Held until a shell answers, so that one `ssh` at a time asks about a host key or for a password.
 static TERMINAL: Mutex<()> = Mutex::new(());
 
@@ -202,6 +214,13 @@ fn shell(host: &Host) -> Command {
     // The step has all that the job has on its node, and leaves it to the job's other steps too.
     srun.args(["--overlap", "--whole", "--cpu-bind=none", "--mpi=none", "--job-name=allhands"]);
     srun.args(["--nodes=1", "--ntasks=1", "--ntasks-per-node=1"]);
+    // After `sbatch --export=NONE` it would not even have a `PATH`.
+    srun.arg("--export=ALL");
+    if host.gpus > 0 {
+        // `--gres=gpu:N` is refused if another node of the job has fewer.
+        srun.arg(format!("--gpus={}", host.gpus));
+        GPU_REQUESTS.iter().for_each(|name| _ = srun.env_remove(name));
+    }
     srun.args([format!("--jobid={job}"), format!("--nodelist={}", host.name), "sh".into()]);
     // It outlives this command, and must not get the Ctrl-C of later ones.
     srun.process_group(0);
