@@ -13,6 +13,7 @@
 //! socket's path must be short.
 
 mod bulk;
+mod fitness;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -58,6 +59,13 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         command.user_ids.is_none() || rustix::process::geteuid().is_root(),
         "cannot use --user-ids: only root may change users; start the worker as root, or leave the flag out"
     );
+    if let Some(ids) = &command.user_ids {
+        fitness::check_ids("--user-ids", [ids.clone(), ids.clone()])?;
+    } else if let Some((user, group)) = command.user.as_ref().map(uid_and_gid).transpose()? {
+        fitness::check_ids("--user", [user..=user, group..=group])?;
+    }
+    // Before a token is spent.
+    fitness::check_programs(&command.dir.join("programs"))?;
     // An executor that runs as another user must reach its program and its socket.
     let mode = if changes_user(command) { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;

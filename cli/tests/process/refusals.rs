@@ -2,7 +2,9 @@
 
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use rustix::thread::{CapabilitySet, capabilities};
 use tempfile::TempDir;
 
 use crate::support::{Dev, allhands, output, run};
@@ -159,4 +161,48 @@ fn query_fails_for_credentials_of_another_cluster_or_for_an_unknown_job() {
     let (code, _, error) = run(&mut dev.ask(["explain", "17"]));
     assert_eq!(code, Some(2));
     assert!(error.contains("BATCH:INDEX"), "{error}");
+}
+
+/// What a worker with `flag` and no identity says as root of a namespace with one user, after the shell command `first`.
+fn worker_in_a_namespace(first: &str, flag: &str) -> Option<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let inside = |script: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-c", script, crate::COMMAND]);
+        command.env("DIR", dir.path()).env_remove("RUST_LOG").output().ok()
+    };
+    // Some systems let nobody make one.
+    inside(first).filter(|ended| ended.status.success())?;
+    let worker = r#"exec "$0" worker --join 127.0.0.1:1 --dir "$DIR/new""#;
+    Some(String::from_utf8(inside(&format!("{first} && {worker} {flag}"))?.stderr).unwrap())
+}
+
+#[test]
+fn worker_that_could_run_no_task_names_the_flag_at_its_start() {
+    for (first, flag, says) in [
+        ("true", "--user-ids=70000-79999", "cannot use --user-ids: the worker's user namespace"),
+        ("true", "--user=0:7", "has only the ids 0-0"),
+        (r#"mount -t tmpfs -o noexec none "$DIR""#, "", "mounted noexec; give another --dir"),
+    ] {
+        let Some(error) = worker_in_a_namespace(first, flag) else { continue };
+        assert!(error.contains(says), "{error}");
+    }
+}
+
+#[test]
+fn worker_warns_if_it_may_not_look_at_its_tasks_which_its_unit_allows() {
+    let needed = CapabilitySet::SYS_PTRACE | CapabilitySet::SETPCAP;
+    if !capabilities(None).unwrap().effective.contains(needed) {
+        return;
+    }
+    let unit = include_str!("../../../packaging/units/allhands-worker.service");
+    let granted = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
+    let granted = format!("-all,{}", granted.unwrap().replace("CAP_", "+").replace(' ', ","));
+    for (set, warns) in [("-sys_ptrace", true), (&granted.to_lowercase(), false)] {
+        let (dir, mut worker) = (tempfile::tempdir().unwrap(), Command::new("setpriv"));
+        worker.args(["--bounding-set", set, crate::COMMAND]).env_remove("RUST_LOG");
+        worker.args(["worker", "--join=127.0.0.1:1", "--user=7:7", "--dir"]).arg(dir.path());
+        let (_, _, error) = run(&mut worker);
+        assert_eq!(error.contains("lacks CAP_SYS_PTRACE"), warns, "{error}");
+    }
 }

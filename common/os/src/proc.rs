@@ -41,6 +41,17 @@ pub fn first_ephemeral_port() -> Option<u16> {
     text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()
 }
 
+/// The user ids and the group ids that exist in this process's user namespace. `None` if the kernel has no such namespaces.
+pub fn mapped_ids() -> Option<[Vec<Range<u64>>; 2]> {
+    let range = |line: &str| {
+        let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
+        let first = numbers.next()??;
+        Some(first..first + numbers.nth(1)??)
+    };
+    let read = |file| Some(text(file)?.lines().filter_map(range).collect());
+    Some([read("self/uid_map")?, read("self/gid_map")?])
+}
+
 /// A path of an open file, which is a link to its name.
 pub fn descriptor(file: BorrowedFd<'_>) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
