@@ -8,6 +8,9 @@ use std::sync::LazyLock;
 
 use rustix::system::sysinfo;
 
+/// The statistics of ZFS's cache, if the machine has one.
+const ZFS_CACHE: &str = "/proc/spl/kstat/zfs/arcstats";
+
 /// How many cores it may use.
 pub fn cores() -> u32 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -20,7 +23,7 @@ pub fn memory_bytes() -> u64 {
     let machine = sysinfo();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
     // A group without a limit has `max`, or a number larger than any machine's memory.
-    let limits = own_limits().into_iter().filter_map(|file| text(&file).trim().parse().ok());
+    let limits = own_limits().into_iter().filter_map(|file| limit(&file, text));
     limits.chain(Allocation::of(variable).memory_bytes).fold(all, u64::min)
 }
 
@@ -31,7 +34,7 @@ pub struct Room {
     pub total_bytes: u64,
     /// With the caches that the kernel can drop.
     pub free_bytes: u64,
-    /// Whether the machine has free swap.
+    /// Whether the machine has free swap, and the control groups may use it.
     pub may_swap: bool,
 }
 
@@ -55,13 +58,17 @@ impl Gauge {
         let machine = text("/proc/meminfo".as_ref());
         let bytes = |name| field(&machine, name).unwrap_or(0) << 10;
         let (total_bytes, free_bytes) = (bytes("MemTotal:"), bytes("MemAvailable:"));
+        let free_bytes = free_bytes + spare_zfs_bytes(&text(ZFS_CACHE.as_ref()));
         let mut room = Room { total_bytes, free_bytes, may_swap: bytes("SwapFree:") > 0 };
         let number = |file: &Path| text(file).trim().parse::<u64>().ok();
         for file in &self.limits {
-            let Some(limit) = number(file).filter(|limit| *limit < total_bytes) else { continue };
-            let (used, caches) = match file.ends_with("memory.max") {
-                true => ("memory.current", ["active_file", "inactive_file"]),
-                false => ("memory.usage_in_bytes", ["total_active_file", "total_inactive_file"]),
+            room.may_swap = room.may_swap && !is_swap_used_up(file, number);
+            let Some(limit) = limit(file, &text).filter(|limit| *limit < total_bytes) else {
+                continue;
+            };
+            let (used, caches): (_, &[&str]) = match file.ends_with("memory.max") {
+                true => ("memory.current", &["active_file", "inactive_file", "slab_reclaimable"]),
+                false => ("memory.usage_in_bytes", &["total_active_file", "total_inactive_file"]),
             };
             let stat = text(&file.with_file_name("memory.stat"));
             let cached: u64 = caches.iter().filter_map(|name| field(&stat, name)).sum();
@@ -71,6 +78,41 @@ impl Gauge {
         }
         room
     }
+}
+
+/// The limit of the control group that has this limit `file`. Beyond `memory.high` the kernel kills nobody, but slows all down.
+fn limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
+    let high = file.ends_with("memory.max").then(|| file.with_file_name("memory.high"));
+    [file]
+        .into_iter()
+        .chain(high.as_deref())
+        .filter_map(|file| text(file).trim().parse().ok())
+        .min()
+}
+
+/// Whether the control group that has this limit `file` may swap no more.
+fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
+    let number = |name| number(&file.with_file_name(name));
+    let is_used_up = || match file.ends_with("memory.max") {
+        true => Some(number("memory.swap.max")? <= number("memory.swap.current")?),
+        // Version 1 counts memory and swap together. Without a limit, both have the same huge number.
+        false => {
+            let both = number("memory.memsw.limit_in_bytes").filter(|both| *both < 1 << 62)?;
+            let used = number("memory.memsw.usage_in_bytes")?
+                .saturating_sub(number("memory.usage_in_bytes")?);
+            Some(both.saturating_sub(number("memory.limit_in_bytes")?) <= used)
+        }
+    };
+    is_used_up().unwrap_or(false)
+}
+
+/// What ZFS gives back of its cache on demand, from lines of `NAME TYPE VALUE`. `MemAvailable` leaves it out.
+fn spare_zfs_bytes(statistics: &str) -> u64 {
+    let value = |name| {
+        let line = statistics.lines().find(|line| line.split(' ').next() == Some(name))?;
+        line.split_whitespace().nth(2)?.parse::<u64>().ok()
+    };
+    value("size").zip(value("c_min")).map_or(0, |(size, least)| size.saturating_sub(least))
 }
 
 /// How many processes the kernel has killed for lack of memory: in this process's control group, or else on the machine.
@@ -226,6 +268,44 @@ mod tests {
         assert_eq!(read(&["/2/a/memory.max"]), (8192, 6144));
         assert_eq!(read(&["/2/a/memory.max", "/2/memory.max"]), (2000, 600));
         assert_eq!(read(&["/1/memory.limit_in_bytes"]), (2000, 409));
+    }
+
+    /// The room in the group with the file `limit`, on a machine with 6,144 of 8,192 bytes free, and with swap.
+    fn room(limit: &str, files: &[(&str, &str)]) -> Room {
+        let machine = [("/proc/meminfo", "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 1 kB\n")];
+        Gauge { limits: vec![limit.into()] }.read_with(|file| {
+            let found = files.iter().chain(&machine).find(|one| file == Path::new(one.0));
+            found.map_or("", |one| one.1).into()
+        })
+    }
+
+    #[test]
+    fn throttling_limit_counts_and_so_do_the_caches_of_the_kernel_and_of_zfs() {
+        for max in ["max", "3000"] {
+            let used = [("memory.current", "1900"), ("memory.stat", "slab_reclaimable 300")];
+            let room = room(
+                "memory.max",
+                &[("memory.max", max), ("memory.high", "2000"), used[0], used[1]],
+            );
+            assert_eq!((room.total_bytes, room.free_bytes), (2000, 400));
+        }
+        let zfs = "name  type data\nc_min    4    100\nsize     4    1100\nl2_size  4    9\n";
+        assert_eq!(room("memory.max", &[(ZFS_CACHE, zfs)]).free_bytes, 7144);
+    }
+
+    #[test]
+    fn control_group_may_be_denied_the_machines_swap() {
+        let unified = |max| {
+            room("memory.max", &[("memory.swap.max", max), ("memory.swap.current", "5")]).may_swap
+        };
+        assert_eq!(["max", "6", "5", "0"].map(unified), [true, true, false, false]);
+        let split = |(limit, both)| {
+            let limits = [("memory.limit_in_bytes", limit), ("memory.memsw.limit_in_bytes", both)];
+            let used = [("memory.usage_in_bytes", "10"), ("memory.memsw.usage_in_bytes", "15")];
+            room("memory.limit_in_bytes", &[limits, used].concat()).may_swap
+        };
+        let none = "9223372036854771712";
+        assert_eq!([(none, none), ("20", "26"), ("20", "25")].map(split), [true, true, false]);
     }
 
     #[test]
