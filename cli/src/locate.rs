@@ -65,7 +65,8 @@ impl Query {
             folder.display()
         );
         // A gateway may know names that this machine does not.
-        let places = if Gateway::of(&identity).is_empty() { resolve } else { parse }(&addresses)?;
+        let gateways = Gateway::of(&identity, |warning| tracing::warn!("{warning}"));
+        let places = if gateways.is_empty() { resolve } else { parse }(&addresses)?;
         Ok(Operator::new(identity, places, self.patience)?)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
@@ -50,7 +50,13 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
         Ok((view, way))
     })?;
     if let Some((coordinator, gateway)) = way {
-        return forward(coordinator, &view.links[&coordinator], &gateway, query.json);
+        let link = &view.links[&coordinator];
+        return forward(
+            link,
+            &gateway.host,
+            |options| gateway.ssh(options),
+            |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json),
+        );
     }
     output::say("Open one of these login links. Each works once, within five minutes:");
     output::print(&view, query.json)
@@ -85,7 +91,7 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
     }
     // `allhands up` and the playbooks name the coordinators' own hosts, in order.
     let (mut gateways, members) =
-        (Gateway::of(operator.identity()), operator.ask(&Question::Members));
+        (Gateway::of(operator.identity(), drop), operator.ask(&Question::Members));
     match members.await? {
         Answer::Members(members) if members.all.len() == gateways.len() => {
             let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();
@@ -98,8 +104,13 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
     }
 }
 
-/// Prints the link with a local address, and serves that until this process is ended.
-fn forward(coordinator: u64, link: &str, gateway: &Gateway, json: bool) -> anyhow::Result<()> {
+/// Shows the link with a local address, and serves that through `ssh` to `host` until this process is ended.
+fn forward(
+    link: &str,
+    host: &str,
+    ssh: impl FnOnce(&[&str]) -> Command,
+    mut show: impl FnMut(String) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     const READY: &str = "allhands-forwards";
     let far = link
         .split('/')
@@ -108,30 +119,69 @@ fn forward(coordinator: u64, link: &str, gateway: &Gateway, json: bool) -> anyho
     let near: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (ports, login) =
         (format!("{near}:{far}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
-    let mut ssh = gateway.ssh(&["-o", "ExitOnForwardFailure=yes", "-o", &login, "-L", &ports]);
+    // The forwards of the user's configuration come along, and may fail. So the failure of this one is read from its output.
+    let mut ssh =
+        ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
+    let refused = format!("cannot listen to port: {}", near.port());
+    // One pipe keeps the order: `ssh` listens before it runs the command.
+    let (said, says) = std::io::pipe()?;
     // `cat` ends with its input, so with this process.
-    ssh.arg(format!("echo {READY}; cat")).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut ssh = ssh.spawn().context("cannot start ssh")?;
+    ssh.arg(format!("echo {READY}; cat"))
+        .stdin(Stdio::piped())
+        .stderr(says.try_clone()?)
+        .stdout(says);
+    let mut ssh = { ssh }.spawn().context("cannot start ssh")?;
     let _input = ssh.stdin.take();
-    let lines = ssh.stdout.take().into_iter().flat_map(|out| BufReader::new(out).split(b'\n'));
-    for _ in lines.map_while(Result::ok).filter(|line| line.ends_with(READY.as_bytes())) {
+    for line in BufReader::new(said).split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line);
+        let line = line.trim_end();
+        ensure!(
+            !line.ends_with(&refused),
+            "cannot forward the dashboard: another process has just taken {near}; run this again"
+        );
+        if !line.ends_with(READY) {
+            output::say(output::printable(line));
+            continue;
+        }
         output::say(format_args!(
-            "Open this login link. It works once, within five minutes, and goes through `ssh {}` \
-             until Ctrl-C:",
-            gateway.host
+            "Open this login link. It works once, within five minutes, and goes through `ssh {host}` \
+             until Ctrl-C:"
         ));
-        let links = [(coordinator, link.replacen(far, &near.to_string(), 1))].into();
-        output::print(&LinksView { links }, json)?;
+        show(link.replacen(far, &near.to_string(), 1))?;
     }
-    bail!(
-        "cannot forward the dashboard: `ssh {}` has ended ({}); run this again",
-        gateway.host,
-        ssh.wait()?
-    )
+    bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
 }
 
 impl Display for LinksView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.links.values().try_for_each(|link| writeln!(f, "{link}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Like `ssh` if the port `TAKEN` is in use, or else the one that it was asked to forward.
+    const SSH: &str = r#"
+        printf 'channel_setup_fwd_listener_tcpip: cannot listen to port: %s\r\n' "${TAKEN:-$(echo "$*" | cut -d : -f 2)}" >&2
+        case $* in *ExitOnForwardFailure=no*) echo allhands-forwards ;; esac"#;
+
+    #[test]
+    fn link_is_shown_unless_its_own_port_is_taken() {
+        for (taken, links, says) in [("22", 1, "has ended"), ("", 0, "has just taken")] {
+            let ssh = |options: &[&str]| {
+                let mut ssh = Command::new("sh");
+                ssh.args(["-c", SSH, "ssh"]).args(options).env("TAKEN", taken);
+                ssh
+            };
+            let mut shown = Vec::new();
+            let error = forward("http://far:1/", "a", ssh, |link| {
+                shown.push(link);
+                Ok(())
+            });
+            let error = error.unwrap_err().to_string();
+            assert!(shown.len() == links && error.contains(says), "{shown:?}: {error}");
+        }
     }
 }

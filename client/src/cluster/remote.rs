@@ -6,6 +6,7 @@ use std::time::Duration;
 use allhands_calls::error::Error as ClusterError;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
+use allhands_session::notice::notice;
 use allhands_session::thread::PATIENCE;
 use allhands_session::thread::{Absence, JobSpec, Source, start};
 
@@ -48,7 +49,7 @@ impl RemoteBuilder {
     pub fn connect(self) -> Result<Cluster> {
         entered::check()?;
         let identity = Identity::load(&self.identity);
-        let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::of(one).is_empty());
+        let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::of(one, notice).is_empty());
         let places = resolve(&self.addresses, has_gateways)?;
         let identity = identity.map_err(|error| {
             let directory = self.identity.display().to_string();

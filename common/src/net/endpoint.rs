@@ -115,7 +115,8 @@ impl Endpoint {
             Traffic::Bulk => Handle::current().metrics().num_workers().min(BULK_SOCKETS_MAX),
         };
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
-        let gateways = Gateway::of(&identity);
+        // Whoever has loaded the identity has warned.
+        let gateways = Gateway::of(&identity, drop);
         let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
         let tunnel = tunnel.transpose().map_err(failed)?;
         let crypto = tls::client(&identity).map_err(|source| BindError::Tls { source })?;

@@ -157,7 +157,10 @@ impl Login {
 
     /// Explains why no answer comes.
     fn failure(&mut self, otherwise: &str) -> anyhow::Error {
-        self.end();
+        self.log_out();
+        // Each of these fails only if the process has ended.
+        _ = self.process.kill();
+        _ = self.process.wait();
         let log_text =
             String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
         // Through a jump host, the cause is followed by a line that only says that the connection has closed.
@@ -174,23 +177,22 @@ impl Login {
         anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.name)))
     }
 
+    /// An `ssh` that stays is the master of the user's other sessions, and ends with them.
     #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
-    fn end(&mut self) {
-        // Each of these fails only if the process has ended.
+    fn log_out(&mut self) {
+        // It fails only if the process has ended.
         _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
         let deadline = Instant::now() + LOGOUT_DEADLINE;
         while matches!(self.process.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
-        _ = self.process.kill();
-        _ = self.process.wait();
     }
 }
 
 impl Drop for Login {
     fn drop(&mut self) {
         if !self.is_step {
-            self.end();
+            self.log_out();
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The SSH hosts through which a cluster can be reached, as its directory names them.
 
-use std::fmt;
+use std::path::Path;
 use std::process::Command;
+use std::{fmt, fs, io};
 
 use crate::net::access::Role;
 use crate::net::identity::Identity;
@@ -21,19 +22,20 @@ pub struct Gateway {
 
 impl Gateway {
     /// The gateways of the cluster's directory in which the folder of `identity` lies. Daemons have none.
-    pub fn of(identity: &Identity) -> Vec<Self> {
+    /// `warn` gets a sentence for the user if the file, or a line of it, cannot be read.
+    pub fn of(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
         let is_person = matches!(identity.own().role, Role::Client | Role::Admin);
         let directory = identity.place().parent();
         let directory = directory.filter(|one| is_person && one.join(ADDRESSES_FILE).is_file());
-        let text = directory.and_then(|one| std::fs::read_to_string(one.join(GATEWAYS_FILE)).ok());
-        parse(&text.unwrap_or_default())
+        directory.map(|one| read(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
     }
 
     /// `ssh` with `options` to this host. It never asks: nobody may be there to answer.
     pub fn ssh(&self, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
-        ssh.args(["-o", "RemoteCommand=none"]);
+        // It uses a master that exists. If it became one, its end would end the user's other sessions.
+        ssh.args(["-o", "RemoteCommand=none", "-o", "ControlMaster=no"]);
         ssh.args(options).args(["--", &self.host]);
         ssh
     }
@@ -46,26 +48,87 @@ impl fmt::Display for Gateway {
     }
 }
 
-fn parse(text: &str) -> Vec<Gateway> {
-    let lines =
-        text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let gateways = lines.map(|line| {
+fn read(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
+    let name = file.display();
+    let bytes = fs::read(file).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            warn(format!("no SSH gateway is used, because {name} cannot be read: {error}; make it readable, or remove it"));
+        }
+        Vec::new()
+    });
+    // A comment may have any encoding.
+    let text = String::from_utf8_lossy(&bytes);
+    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
+    let lines = lines.map(|line| without_comment(line).trim()).filter(|line| !line.is_empty());
+    let (garbled, lines): (Vec<_>, Vec<_>) =
+        lines.partition(|line| line.contains(['\0', char::REPLACEMENT_CHARACTER]));
+    if !garbled.is_empty() {
+        warn(format!(
+            "SSH gateways in {name} are skipped, because their lines are not UTF-8; save the file as UTF-8"
+        ));
+    }
+    let gateways = lines.into_iter().map(|line| {
         let (host, command) = line.split_once(char::is_whitespace).unwrap_or((line, "allhands"));
         Gateway { host: host.to_owned(), command: command.trim().to_owned() }
     });
     gateways.collect()
 }
 
+/// As in a shell, a comment begins with a `#` that is outside of quotes and begins a word.
+fn without_comment(line: &str) -> &str {
+    let (mut letters, mut quote, mut begins_word) = (line.char_indices(), None, true);
+    while let Some((at, letter)) = letters.next() {
+        match (letter, quote) {
+            ('#', None) if begins_word => return &line[..at],
+            ('\\', None | Some('"')) => _ = letters.next(),
+            ('\'' | '"', None) => quote = Some(letter),
+            _ if quote == Some(letter) => quote = None,
+            _ => {}
+        }
+        begins_word = letter.is_whitespace();
+    }
+    line
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// The gateways of a file with these bytes, and the warnings.
+    fn lines(bytes: &[u8]) -> (Vec<String>, String) {
+        let (file, mut said) = (tempfile::NamedTempFile::new().unwrap(), String::new());
+        fs::write(&file, bytes).unwrap();
+        let gateways = read(file.path(), |warning| said += &warning);
+        (gateways.iter().map(Gateway::to_string).collect(), said)
+    }
+
     #[test]
     fn line_of_the_ssh_gateway_file_parses_as_a_host_and_an_optional_command() {
-        let lines: Vec<_> = parse("# bastion\nme@a\n\n b\t '/my home/allhands'\n")
-            .iter()
-            .map(Gateway::to_string)
-            .collect();
-        assert_eq!(lines, ["me@a allhands", "b '/my home/allhands'"]);
+        for text in [
+            &b"# bastion\nme@a\n\n b\t '/Ann'\\''s #1/all'#hands\n"[..],
+            b"\xef\xbb\xbfme@a # Ann's\r\nb '/Ann'\\''s #1/all'#hands\t#office",
+            b"# B\xfcro\rme@a\rb '/Ann'\\''s #1/all'#hands\r",
+        ] {
+            let (gateways, said) = lines(text);
+            assert_eq!(gateways, ["me@a allhands", r"b '/Ann'\''s #1/all'#hands"]);
+            assert_eq!(said, "");
+        }
+    }
+
+    #[test]
+    fn unreadable_ssh_gateway_file_is_reported_and_a_missing_one_is_not() {
+        let (gateways, said) = lines(b"\xff\xfea\0\r\0\n\0");
+        assert!(gateways.is_empty() && said.contains("save the file as UTF-8"), "{said}");
+        let (folder, mut said) = (tempfile::tempdir().unwrap(), Vec::new());
+        for file in [folder.path().join("missing"), folder.path().into()] {
+            read(&file, |warning| said.push(warning));
+        }
+        assert!(said.len() == 1 && said[0].contains("cannot be read"), "{said:?}");
+    }
+
+    #[test]
+    fn ssh_to_a_gateway_never_becomes_the_master_of_other_sessions() {
+        let ssh = Gateway { host: "a".into(), command: String::new() }.ssh(&[]);
+        assert!(ssh.get_args().any(|word| word == "ControlMaster=no"));
     }
 }
