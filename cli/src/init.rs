@@ -295,7 +295,7 @@ impl Display for InitReport {
         if self.addresses.is_empty() {
             writeln!(f, "  echo {all} > {dir}/{ADDRESSES_FILE}")?;
         }
-        writeln!(f, "  export ALLHANDS_CLUSTER={dir}")?;
+        writeln!(f, "  {}", output::export(&self.dir))?;
         writeln!(
             f,
             "  (programs need the file `{ADDRESSES_FILE}` and the folder `{CLIENT}` from that directory; operators also need `{ADMIN}`)"

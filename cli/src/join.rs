@@ -79,7 +79,7 @@ struct Joined {
 
 impl Display for Joined {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "export ALLHANDS_CLUSTER={}", output::quoted(&self.dir))
+        writeln!(f, "{}", output::export(&self.dir))
     }
 }
 

@@ -5,7 +5,10 @@ use std::fmt::{self, Display};
 use std::io::{self, Write};
 use std::path::Path;
 
+use allhands_common::net::place::CLUSTER_VARIABLE;
 use allhands_history::words::{escaped, is_direction_mark};
+use allhands_os::proc;
+use rustix::process::getppid;
 use serde::Serialize;
 
 /// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because it contains names from users.
@@ -100,18 +103,30 @@ pub(crate) fn hanging(text: &str) -> String {
     text.trim_end().replace('\n', "\n    ")
 }
 
+/// The command that names `dir` as the cluster, for the shell that has started this process.
+///
+/// `SHELL` does not tell which that is: users of csh run scripts of sh too.
+pub(crate) fn export(dir: &Path) -> String {
+    let shell = getppid().and_then(|parent| proc::executable(parent.as_raw_pid()));
+    let name = shell.as_deref().and_then(Path::file_name).unwrap_or_default();
+    match name.to_string_lossy().trim_end_matches(" (deleted)").ends_with("csh") {
+        true => format!("setenv {CLUSTER_VARIABLE} {}", quoted(dir)),
+        false => format!("export {CLUSTER_VARIABLE}={}", quoted(dir)),
+    }
+}
+
 /// Quotes a path for a shell.
 pub(crate) fn quoted(path: &Path) -> String {
     quote(&path.to_string_lossy())
 }
 
-/// Quotes a word for a shell.
+/// Quotes a word for a shell. csh expands `!` even inside quotes.
 pub(crate) fn quote(text: &str) -> String {
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:=,@+".contains(letter);
     if text.chars().all(plain) {
         text.to_owned()
     } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
+        format!("'{}'", text.replace('\'', r"'\''").replace('!', r"'\!'"))
     }
 }
 
@@ -137,6 +152,7 @@ mod tests {
     fn quoted_text_round_trips_through_a_shell() {
         assert_eq!(quote("/tmp/a-b_1"), "/tmp/a-b_1");
         assert_eq!(quote("/tmp/a b"), "'/tmp/a b'");
+        assert_eq!(quote("a!b"), r"'a'\!'b'");
         assert_eq!(quote("it's"), r"'it'\''s'");
     }
 }

@@ -13,7 +13,7 @@ import pytest
 from support import COMMAND, DevCluster
 
 import allhands
-from allhands._shipping._environment import _packages_in
+from allhands._shipping._environment import _editable, _packages_in
 
 #: Covers the folders before `--`, and runs the rest without the rights of root.
 HIDE = """
@@ -237,6 +237,16 @@ def test_subprocess_of_a_task_can_import_a_module_installed_in_editable_mode(lap
         print(run("import single"), run(hooked), run("import cred" + "entials"))
     """)
     assert printed == "0 0 1\n"
+
+
+def test_scan_of_an_editable_install_reads_paths_as_python_writes_them(tmp_path):
+    packages = [tmp_path / name / "package" for name in ("Ann's näme", "'both\" \\")]
+    for package in packages:
+        package.mkdir(parents=True)
+        (package / "__init__.py").touch()
+    paths = list(map(str, packages))
+    (tmp_path / "editable.py").write_text(f"PATHS = {paths!r}, {paths!a}, '/'", "utf-8")
+    assert list(_editable(str(tmp_path), {"editable.py"})) == paths * 2
 
 
 def test_scan_of_an_editable_install_finds_namespace_packages_but_no_other_folders(tmp_path):

@@ -66,7 +66,7 @@ async fn serve(
     output::say(format_args!(
         "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
     ));
-    output::line(format_args!("export ALLHANDS_CLUSTER={}", output::quoted(dev_dir.dir())))?;
+    output::line(output::export(dev_dir.dir()))?;
     loop {
         tokio::select! {
             () = &mut shutdown => return Ok(()),

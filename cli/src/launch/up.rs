@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
 use std::sync::{Mutex, PoisonError};
 
-use allhands_common::net::place::CLUSTER_VARIABLE;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use allhands_os::proc::OWN_EXECUTABLE;
 use anyhow::{Context, anyhow, bail, ensure};
@@ -104,7 +103,7 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
         "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
         humantime::format_duration(folder.saved.idle_timeout)
     ));
-    output::line(format_args!("export {CLUSTER_VARIABLE}={}", output::quoted(&folder.dir)))?;
+    output::line(output::export(&folder.dir))?;
     ensure!(joined == wanted, SomeHostsFailed { failed: wanted - joined, of: wanted });
     Ok(())
 }

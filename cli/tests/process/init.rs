@@ -82,3 +82,19 @@ fn init_refuses_an_even_number_of_coordinators() {
     assert_eq!(code, Some(2));
     assert!(error.contains("1, 3 or 5"), "{error}");
 }
+
+#[test]
+fn variable_is_set_in_the_syntax_of_the_calling_shell_and_not_of_the_login_shell() {
+    let temporary = tempfile::tempdir().unwrap();
+    for (shell, login, says) in [
+        ("tcsh", "/bin/sh", "setenv ALLHANDS_CLUSTER "),
+        ("sh", "/bin/tcsh", "export ALLHANDS_CLUSTER="),
+    ] {
+        let shell = temporary.path().join(shell);
+        output(std::process::Command::new("cp").arg("/bin/sh").arg(&shell));
+        let mut command = std::process::Command::new(&shell);
+        command.args(["-c", r#""$0" init "$1" --coordinators 1; exit"#, crate::COMMAND]);
+        let out = output(command.arg(shell.with_extension("cluster")).env("SHELL", login));
+        assert!(out.contains(says), "{out}");
+    }
+}

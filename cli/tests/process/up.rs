@@ -145,6 +145,13 @@ fn up_command_leaves_nothing_behind_when_it_fails() {
 }
 
 #[test]
+fn host_dir_may_be_a_bare_tilde() {
+    let laptop = Laptop::new();
+    let (_, _, stderr) = run(&mut laptop.command("up --host-dir ~ full"));
+    assert!(stderr.contains(&format!("{} has 2 MiB free", laptop.0.path().display())), "{stderr}");
+}
+
+#[test]
 fn ssh_logins_prompt_on_the_terminal_one_at_a_time() {
     let laptop = Laptop::new();
     let terminal = fs::File::open("/dev/ptmx").unwrap();

@@ -57,6 +57,11 @@ pub fn descriptor(file: BorrowedFd<'_>) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
+/// The executable of a process.
+pub fn executable(process: i32) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{process}/exe")).ok()
+}
+
 /// The variables with which a process was started, each ended by a zero byte.
 pub fn variables(process: i32) -> Vec<u8> {
     fs::read(format!("/proc/{process}/environ")).unwrap_or_default()

@@ -4,6 +4,7 @@ A worker that lacks these files copies them into a *tree*: a folder in which `/u
 `TREE/usr/lib/x`.
 """
 
+import ast
 import functools
 import os
 import re
@@ -194,11 +195,18 @@ def _editable(folder: str, names: set[str]) -> Iterator[str]:
             for line in lines:
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
                     yield from _packages_in(os.path.join(folder, line.rstrip()))
-            for path in re.findall(r"""['"](/[^'"\n]+)['"]""", text) if is_hook else ():
+            for path in _named_paths(text) if is_hook else ():
                 # setuptools names a single module without its ending.
                 path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
                 is_module = path.endswith((".py", ".so")) or _is_package(path)
                 yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
+
+
+def _named_paths(source: str) -> Iterator[str]:
+    """The absolute paths among the strings in Python code."""
+    for found in re.finditer(r"""(['"])/(?:\\.|(?!\1)[^\\\n])+\1""", source):
+        with suppress(SyntaxError, ValueError):
+            yield ast.literal_eval(found[0])
 
 
 def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:

@@ -17,7 +17,7 @@ elif [ -z "$base" ]; then
     *) base=$HOME ;;
     esac
 fi
-case $base in /*) ;; *) base=$HOME/${base#\~/} ;; esac
+case $base in /*) ;; \~) base=$HOME ;; *) base=$HOME/${base#\~/} ;; esac
 dir=$base/$name
 if [ -L "$dir" ] || { [ -e "$dir" ] && [ -z "$(find "$dir" -prune -user "$(id -u)")" ]; }; then
     fail "$dir belongs to somebody else; give another --host-dir"

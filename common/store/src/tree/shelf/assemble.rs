@@ -99,28 +99,104 @@ fn has_paths(path: &Path) -> bool {
             && is_installed()
 }
 
-/// The text with `root` before each absolute path that the tree has.
+/// The text with `root` before each absolute path that the tree has. A path is a line, the rest of one after `=`, or a string of Python.
 fn relocated(text: &[u8], root: &Path) -> Vec<u8> {
+    let is_here = |path: &[u8]| {
+        let place = within(root, OsStr::from_bytes(path));
+        // setuptools names a single module without its ending.
+        path.len() > 1 && (place.exists() || place.with_added_extension("py").exists())
+    };
     let mut new = Vec::new();
-    for piece in text.split_inclusive(|byte| b"\n'\"=".contains(byte)) {
-        let (space, rest) = piece.split_at(piece.len() - piece.trim_ascii_start().len());
-        let path =
-            [b"'", b"\""].iter().fold(rest, |rest, end| rest.strip_suffix(*end).unwrap_or(rest));
-        let path = path.trim_ascii_end();
-        let is_here = || {
-            let place = within(root, OsStr::from_bytes(path));
-            // setuptools names a single module without its ending.
-            place.exists() || place.with_added_extension("py").exists()
-        };
-        new.extend(space);
-        if path.len() > 1 && path.starts_with(b"/") && is_here() {
-            new.extend(bytes(root));
+    for line in text.split_inclusive(|byte| *byte == b'\n') {
+        let mut rest = line;
+        while let Some(slash) = rest.iter().position(|byte| *byte == b'/') {
+            let from = &rest[slash..];
+            let before = &line[..line.len() - from.len()];
+            new.extend(&rest[..slash]);
+            let mut length = 1;
+            if let Some(&quote @ (b'\'' | b'"')) = before.last()
+                && let Some((path, written)) = string(from, quote)
+                && is_here(&path)
+            {
+                for byte in bytes(root) {
+                    new.extend([b'\\', quote].contains(byte).then_some(b'\\'));
+                    new.push(*byte);
+                }
+                length = written;
+            } else if matches!(before.trim_ascii_end(), [] | [.., b'='])
+                && is_here(from.trim_ascii_end())
+            {
+                new.extend(bytes(root));
+                length = from.len();
+            }
+            new.extend(&from[..length]);
+            rest = &from[length..];
         }
         new.extend(rest);
     }
     new
 }
 
+/// Reads a string as Python's `repr` writes it, up to its closing `quote`. Returns its value, and its length in `text`.
+fn string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
+    let (mut value, mut rest) = (Vec::new(), text.iter().copied());
+    loop {
+        match rest.next()? {
+            byte if byte == quote => return Some((value, text.len() - rest.len() - 1)),
+            b'\\' => match rest.next()? {
+                kind @ (b'x' | b'u' | b'U') => {
+                    let digits = if kind == b'x' {
+                        2
+                    } else if kind == b'u' {
+                        4
+                    } else {
+                        8
+                    };
+                    let add = |code, digit| Some(code << 4 | char::from(digit).to_digit(16)?);
+                    match rest.by_ref().take(digits).try_fold(0u32, add)? {
+                        // A byte of a file's name that is not UTF-8.
+                        code @ 0xdc80..=0xdcff => value.push(code as u8),
+                        code => {
+                            value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes())
+                        }
+                    }
+                }
+                b't' => value.push(b'\t'),
+                b'n' => value.push(b'\n'),
+                b'r' => value.push(b'\r'),
+                byte => value.push(byte),
+            },
+            byte => value.push(byte),
+        }
+    }
+}
+
 fn bytes(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_relocated_whatever_letters_they_and_the_tree_have() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().join("Bob's");
+        for path in ["Ann's näme=/usr", "usr"] {
+            fs::create_dir_all(root.join(path)).unwrap();
+        }
+        // `@` stands for the root as it is, and `%` for the root between single quotes.
+        for text in [
+            "@/Ann's näme=/usr\r\n/missing\n/\nrelative/usr\n@/usr",
+            "home = @/usr\ncommand = /usr -m venv /usr\n",
+            r#"MAP = {'a': "@/Ann's näme=/usr", 'b': '%/Ann\'s n\xe4me\u003d/usr', 'c': '/missing', 'd': '/\"#,
+            "import sys; sys.path.append('%/usr') # it's '/usr\n",
+        ] {
+            let plain = root.to_str().unwrap();
+            let moved = relocated(text.replace(['@', '%'], "").as_bytes(), &root);
+            let expected = text.replace('%', &plain.replace('\'', r"\'")).replace('@', plain);
+            assert_eq!(String::from_utf8(moved).unwrap(), expected);
+        }
+    }
 }
