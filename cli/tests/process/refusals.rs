@@ -206,3 +206,16 @@ fn worker_warns_if_it_may_not_look_at_its_tasks_which_its_unit_allows() {
         assert_eq!(error.contains("lacks CAP_SYS_PTRACE"), warns, "{error}");
     }
 }
+
+#[test]
+fn cache_opens_under_a_limit_on_addresses_which_is_named_if_the_file_is_too_large() {
+    let cache = tempfile::tempdir().unwrap();
+    std::fs::create_dir(cache.path().join("results")).unwrap();
+    let mut list = Command::new("sh");
+    list.args(["-c", r#"ulimit -v 3000000 && exec "$0" cache ls --dir "$1""#, crate::COMMAND]);
+    output(list.arg(cache.path()));
+    let file = std::fs::File::options().write(true).open(cache.path().join("results/data.mdb"));
+    file.unwrap().set_len(4 << 30).unwrap();
+    let (code, _, error) = run(&mut list);
+    assert!(code == Some(1) && error.contains("`ulimit -v 3000000`"), "{error}");
+}

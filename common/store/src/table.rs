@@ -7,13 +7,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use heed;
-use heed::{Env, EnvOpenOptions};
+use heed::{Env, EnvOpenOptions, MdbError};
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 
 use allhands_os::file_system;
 
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
+
+/// Under a limit on addresses, the file may grow by one part in this many of it. The rest is the program's.
+const ADDRESSES_SHARE: u64 = 8;
 
 /// Most tables in one directory, and most concurrent readers across all processes.
 const TABLES_MAX: u32 = 4;
@@ -43,6 +47,27 @@ fn is_held(error: &io::Error) -> bool {
     matches!(code, Some(Errno::AGAIN | Errno::ACCESS))
 }
 
+/// The map sizes to try for a file of `file_bytes`, if the process may have `limit` addresses.
+fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
+    // LMDB wants whole pages, which have at most 1 MiB.
+    let most = limit
+        .map_or(u64::MAX, |limit| (file_bytes + limit / ADDRESSES_SHARE).next_multiple_of(1 << 20));
+    MAP_SIZES.map(|size| size.min(most as usize))
+}
+
+/// Names `ulimit -v` as the cause of an error, if the map has been too small or too large for it.
+pub fn explained(error: heed::Error) -> heed::Error {
+    let is_of_map = match &error {
+        heed::Error::Io(error) => error.kind() == io::ErrorKind::OutOfMemory,
+        error => matches!(error, heed::Error::Mdb(MdbError::MapFull | MdbError::MapResized)),
+    };
+    let Some(limit) = getrlimit(Resource::As).current.filter(|_| is_of_map) else { return error };
+    heed::Error::Io(io::Error::other(format!(
+        "its file needs more addresses than `ulimit -v {}` leaves it: raise that limit",
+        limit >> 10
+    )))
+}
+
 /// Opens the tables in `directory`, creating it if necessary. It must be on a local disk, because the locks are in
 /// shared memory.
 ///
@@ -58,7 +83,8 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
         return Err(refusal(ON_SHARED_FILE_SYSTEM));
     }
     let mut refused = heed::Error::Io(io::ErrorKind::OutOfMemory.into());
-    for map_size in MAP_SIZES {
+    let file_bytes = std::fs::metadata(directory.join("data.mdb")).map_or(0, |file| file.len());
+    for map_size in map_sizes(getrlimit(Resource::As).current, file_bytes) {
         let mut options = EnvOpenOptions::new();
         options.map_size(map_size).max_dbs(TABLES_MAX).max_readers(READERS_MAX);
         // SAFETY: the files are written only through LMDB, which changes no page that a reader can see and never cuts
@@ -79,7 +105,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
             Err(error) => return Err(failed(error)),
         }
     }
-    Err(failed(refused))
+    Err(failed(explained(refused)))
 }
 
 #[cfg(test)]
@@ -90,6 +116,12 @@ mod tests {
     use allhands_common::chain::chain;
 
     use super::*;
+
+    #[test]
+    fn map_leaves_most_of_a_limited_address_space_to_the_program() {
+        assert_eq!(map_sizes(None, 1 << 30), MAP_SIZES);
+        assert_eq!(map_sizes(Some(8 << 30), 1), [1025 << 20; 3]);
+    }
 
     #[test]
     fn lock_conflict_error_mentions_another_container_if_the_holder_has_the_same_pid() {

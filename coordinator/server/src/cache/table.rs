@@ -292,10 +292,13 @@ impl Table {
         changes: &Changes,
         names: &BTreeMap<u64, CachedFunction>,
     ) -> Result<Vec<BlobId>, heed::Error> {
-        let mut txn = self.write_txn()?;
-        let gone = self.change(&mut txn, changes, names)?;
-        txn.commit()?;
-        Ok(gone)
+        let write = || {
+            let mut txn = self.write_txn()?;
+            let gone = self.change(&mut txn, changes, names)?;
+            txn.commit()?;
+            Ok(gone)
+        };
+        write().map_err(table::explained)
     }
 
     fn change(
