@@ -1,10 +1,13 @@
 //! Parsers for values with units: `NAME=COUNT` of `--resource`, sizes and durations.
 
 use std::str::FromStr;
+use std::sync::Once;
 use std::time::Duration;
 
 use allhands_common::resources::Resources;
 use bytesize::ByteSize;
+
+use crate::output;
 
 /// A resource that a worker offers besides slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +42,10 @@ impl FromStr for Resource {
         };
         match given.ok_or(wrong)? {
             Self::Memory(0) | Self::Counted(_, 0) => Err(none),
+            // To Slurm a bare number is MB.
+            Self::Memory(bytes) if bytes < 1 << 20 => Err(
+                "that is less than 1 MiB, since a bare number means bytes: give a unit, as in memory=16000MB or memory=8GiB",
+            ),
             given => Ok(given),
         }
     }
@@ -52,7 +59,18 @@ pub(super) fn some_bytes(text: &str) -> Result<u64, &'static str> {
 
 /// A time as in `30s`, `1.5h`, `7d`.
 pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
-    humantime::parse_duration(text).map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")
+    // Flags are parsed several times, and before the log starts.
+    static WARNING: Once = Once::new();
+    let time = humantime::parse_duration(text)
+        .map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")?;
+    if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
+        WARNING.call_once(|| {
+            output::say(format_args!(
+                "warning: the M in `{text}` means months: write `min` for minutes, or `months`"
+            ))
+        });
+    }
+    Ok(time)
 }
 
 /// A time of at least a second.
@@ -90,10 +108,12 @@ mod tests {
     #[test]
     fn memory_parses_as_bytes_and_other_resources_as_counts() {
         assert_eq!("memory=2GiB".parse(), Ok(Resource::Memory(2 << 30)));
-        assert_eq!("memory=5".parse(), Ok(Resource::Memory(5)));
+        assert_eq!("memory=1048576".parse(), Ok(Resource::Memory(1 << 20)));
         assert_eq!("memory=2GB".parse(), Ok(Resource::Memory(2_000_000_000)));
         assert_eq!("gpu=2".parse(), Ok(Resource::Counted("gpu".into(), 2)));
-        for wrong in ["gpu", "=1", "gpu=many", "memory=much", "cpus=4", "gpu=0", "memory=0"] {
+        for wrong in
+            ["gpu", "=1", "gpu=many", "memory=much", "cpus=4", "gpu=0", "memory=0", "memory=16000"]
+        {
             assert!(wrong.parse::<Resource>().is_err(), "{wrong}");
         }
     }

@@ -219,3 +219,14 @@ fn cache_opens_under_a_limit_on_addresses_which_is_named_if_the_file_is_too_larg
     let (code, _, error) = run(&mut list);
     assert!(code == Some(1) && error.contains("`ulimit -v 3000000`"), "{error}");
 }
+
+#[test]
+fn time_in_months_causes_one_warning_unless_it_is_spelled_out() {
+    let dir = tempfile::tempdir().unwrap();
+    for (time, warnings) in [("1M", 1), ("1month", 0), ("1m", 0)] {
+        let mut worker =
+            allhands(["worker", "--join=127.0.0.1:1", "--idle-timeout", time, "--dir"]);
+        let (_, _, error) = run(worker.arg(dir.path()));
+        assert_eq!(error.matches("means months").count(), warnings, "{error}");
+    }
+}
