@@ -26,5 +26,21 @@
     mode: '0755'
   when: _allhands_roles | length > 0
 
+# A higher limit stays, and a container cannot change it.
+- name: Let UDP sockets have the buffers that the daemons ask for
+  ansible.builtin.shell: |
+    set -e
+    for name in rmem_max wmem_max; do
+      limit=/proc/sys/net/core/$name
+      if [ -w $limit ] && [ "$(cat $limit)" -lt 4194304 ] && echo 4194304 >$limit; then
+        mkdir -p /etc/sysctl.d
+        echo "net.core.$name = 4194304" >>/etc/sysctl.d/60-allhands.conf
+        echo $name
+      fi
+    done
+  register: _allhands_buffers
+  changed_when: _allhands_buffers.stdout | length > 0
+  when: _allhands_roles | length > 0
+
 - name: Hand out identities
   ansible.builtin.import_tasks: identities.yml

@@ -19,7 +19,7 @@
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: [/etc/allhands, /var/lib/allhands]
+  loop: [/etc/allhands, /etc/sysctl.d/60-allhands.conf, /var/lib/allhands]
 
 - name: Have systemd forget the services
   ansible.builtin.systemd_service:

@@ -6,8 +6,8 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Once};
 use std::task::Poll;
 
 use quinn::{Endpoint, EndpointConfig, Incoming, TokioRuntime};
@@ -88,12 +88,20 @@ pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::
     socket.set_recv_buffer_size(BUFFER_BYTES)?;
     socket.set_send_buffer_size(BUFFER_BYTES)?;
     socket.bind(&address.into())?;
-    tracing::debug!(
-        receive_bytes = socket.recv_buffer_size()?,
-        send_bytes = socket.send_buffer_size()?,
-        "socket buffers"
-    );
+    let granted_bytes = granted_bytes(&socket)?;
+    if granted_bytes < BUFFER_BYTES {
+        static SAID: Once = Once::new();
+        SAID.call_once(|| tracing::info!(
+            "the kernel limits UDP buffers to {granted_bytes} bytes, so bursts lose packets; raise the limit with \
+             `sysctl net.core.rmem_max={BUFFER_BYTES} net.core.wmem_max={BUFFER_BYTES}`"
+        ));
+    }
     Ok(socket)
+}
+
+/// The size of the smaller buffer. Linux caps a request silently, and reports twice what it has granted.
+fn granted_bytes(socket: &Socket) -> io::Result<usize> {
+    Ok(socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2)
 }
 
 #[cfg(test)]
@@ -108,6 +116,13 @@ mod tests {
     }
 
     const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+    #[test]
+    fn granted_buffer_size_is_comparable_with_the_request() {
+        let socket = udp_socket(ANY_PORT, false).unwrap();
+        socket.set_recv_buffer_size(1 << 14).unwrap();
+        assert_eq!(granted_bytes(&socket).unwrap(), 1 << 14);
+    }
 
     #[tokio::test]
     async fn endpoint_with_one_socket_uses_it_to_accept_and_to_connect() {
