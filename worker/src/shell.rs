@@ -392,7 +392,7 @@ impl Shell {
             }
             AgentAction::Spawn(spawn) => {
                 self.meter.expect_change();
-                self.pool.spawn(spawn);
+                self.pool.spawn(*spawn);
             }
             AgentAction::Load { executor, load } => self.pool.load(executor, load),
             AgentAction::Take { executor, attempt, share } => {

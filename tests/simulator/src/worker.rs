@@ -193,7 +193,7 @@ impl World {
                 let moment = Moment::Fetched(program.id);
                 self.plan(at, Happening::Executor(number, start, nobody, moment));
             }
-            AgentAction::Spawn(spawn) => self.spawn(number, spawn),
+            AgentAction::Spawn(spawn) => self.spawn(number, *spawn),
             AgentAction::Load { executor, load } => return self.load(number, executor, load),
             AgentAction::Take { executor, attempt, share } => {
                 self.take(number, executor, attempt, share);

@@ -200,7 +200,7 @@ pub enum AgentAction {
     /// Fetch this program into the store; answer `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
-    Spawn(Spawn),
+    Spawn(Box<Spawn>),
     /// Give an executor a load, to run now or after its current ones.
     Load { executor: ExecutorId, load: Load },
     /// Take unstarted tasks back from the end of a load; answer `Taken`.

@@ -1,5 +1,6 @@
 //! Which piece goes to which executor.
 
+use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -242,7 +243,7 @@ impl Agent {
         let gpus = self.free_gpus(kind.gpus, out)?;
         let id = self.next_executor;
         self.next_executor.0 += 1;
-        out.push(AgentAction::Spawn(Spawn {
+        out.push(AgentAction::Spawn(Box::new(Spawn {
             executor: id,
             program,
             first_job,
@@ -252,7 +253,7 @@ impl Agent {
             options: kind.options.clone(),
             gpus: gpus.clone(),
             job: kind.job,
-        }));
+        })));
         let phase = self.first_phase(now, &kind);
         self.executors.insert(id, Executor::new(kind, first_job, gpus, phase, now));
         Some(id)

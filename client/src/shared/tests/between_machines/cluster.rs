@@ -1,6 +1,5 @@
 //! A cluster in one process: each coordinator on a runtime of its own, each worker on a thread of its own, so
 //! that they can be killed; and sessions.
-#![expect(clippy::unwrap_used, reason = "a test that cannot set up its cluster fails")]
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;

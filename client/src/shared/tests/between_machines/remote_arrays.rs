@@ -1,5 +1,4 @@
 //! Handles on what lies with workers: what travels, how long it stays, and what becomes of it when its holder ends.
-#![expect(clippy::unwrap_used, reason = "a test that cannot set up its cluster fails")]
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
