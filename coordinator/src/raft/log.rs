@@ -131,6 +131,13 @@ impl LogStore {
         flushed.await.map_err(io::Error::other)?
     }
 
+    /// The error that has ended the writer, if one has. The write that closes a chunk has no callback, so if that one fails, Raft
+    /// only learns that the writer is gone.
+    pub(crate) async fn writer_failure(&self) -> Option<io::Error> {
+        let files = Arc::clone(&self.files);
+        tokio::task::spawn_blocking(move || files.writer_failure()).await.ok()?
+    }
+
     /// `waiting` is notified when the flush is done, or an earlier write has failed.
     fn start_flush(&self, waiting: Waiting) -> io::Result<()> {
         let synced = Synced { waiting: Some(waiting), failure: self.files.failure().clone() };

@@ -65,6 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone)]
 pub struct Node {
     raft: Raft,
+    log: LogStore,
     server: Arc<Server>,
     leadership: watch::Receiver<Leadership>,
     members: watch::Receiver<Members>,
@@ -137,7 +138,7 @@ impl Node {
         let (seen, leadership) = watch::channel(Leadership::NONE);
         let compactor = Compactor {
             raft: raft.clone(),
-            log,
+            log: log.clone(),
             segments: segments.clone(),
             snapshots: snapshots.clone(),
             bounds: config.compaction,
@@ -155,8 +156,14 @@ impl Node {
             receiver: Receiver::new(segments, snapshots),
         };
         let guards = NodeGuards { _tasks: tasks, _claim: claim };
-        let node =
-            Self { raft, server: Arc::new(server), leadership, members, _guards: Arc::new(guards) };
+        let node = Self {
+            raft,
+            log,
+            server: Arc::new(server),
+            leadership,
+            members,
+            _guards: Arc::new(guards),
+        };
         node.elect_if_alone().await?;
         Ok(node)
     }
@@ -409,12 +416,16 @@ impl Node {
         // when openraft stops.
         let mut leadership = self.leadership.clone();
         while leadership.changed().await.is_ok() {}
-        match &self.raft.metrics().borrow_watched().running_state {
-            Err(fatal) => StoppedError { cause: describe(fatal) },
-            Ok(()) => StoppedError {
-                cause: "the cause is unknown; see the earlier log messages".to_owned(),
-            },
-        }
+        let state = self.raft.metrics().borrow_watched().running_state.clone();
+        let cause = match &state {
+            Err(fatal @ Fatal::StorageError(_)) => {
+                let of_writer = self.log.writer_failure().await;
+                of_writer.map_or_else(|| describe(fatal), |error| error.to_string())
+            }
+            Err(fatal) => describe(fatal),
+            Ok(()) => "the cause is unknown; see the earlier log messages".to_owned(),
+        };
+        StoppedError { cause }
     }
 
     /// Answers a call of another coordinator, whose identity the link has checked against `request.from`.

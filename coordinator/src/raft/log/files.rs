@@ -88,6 +88,11 @@ impl Files {
         queued.ok_or_else(|| panicked(()))
     }
 
+    /// The error that has ended the writer thread, if one has. Blocks until that thread is idle.
+    pub(super) fn writer_failure(&self) -> Option<io::Error> {
+        self.shared.content.read().ok()?.log.wait_worker_idle().err()
+    }
+
     fn is_deferring(&self) -> bool {
         *self.shared.deferred.borrow() > 0
     }
