@@ -6,7 +6,7 @@ use allhands::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::{connect, warm_up};
-use crate::support::Dev;
+use crate::support::{Dev, eventually};
 
 const CALLS: u64 = 60;
 
@@ -40,13 +40,21 @@ pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
             Bad::Crashes => parallel,
             Bad::Hangs => parallel.speculate(true),
         };
-        let results = parallel.run((0..CALLS).map(|n| delayed(work)(bad, n))).unwrap();
-        assert_eq!(results, Vec::from_iter(0..CALLS), "{bad:?}");
+        let run = || {
+            let results = parallel.run((0..CALLS).map(|n| delayed(work)(bad, n))).unwrap();
+            assert_eq!(results, Vec::from_iter(0..CALLS), "{bad:?}");
+        };
+        run();
         if let Bad::Fails = bad {
-            let status = dev.status().unwrap();
-            let workers = status["workers"].as_array().unwrap();
-            let why: Vec<_> = workers.iter().filter_map(|one| one["refuses"].as_str()).collect();
-            assert!(matches!(why[..], [why] if why.contains("a stale file handle")), "{status}");
+            // The evidence comes by range, and so short a run may have too few.
+            let why = eventually("the job has excluded it", || {
+                run();
+                let status = dev.status()?;
+                let mut workers = status["workers"].as_array()?.iter();
+                let bad = workers.find(|worker| worker["name"] == "worker-1")?;
+                Some(bad["refuses"].as_str()?.to_owned())
+            });
+            assert!(why.contains("a stale file handle"), "{why}");
         }
     }
 }
