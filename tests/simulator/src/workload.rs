@@ -137,7 +137,8 @@ impl Plan {
         };
         // Separate random numbers, so that the rest of the plan is not affected.
         let is_cached = Rng::new(mix(plan.behaviour.seed ^ CACHED)).chance(250);
-        plan.spec.options.speculates = climate.sickness.is_some() && plan.behaviour.seed % 2 == 0;
+        plan.spec.options.speculates =
+            climate.sickness.is_some() && plan.behaviour.seed.is_multiple_of(2);
         let policy = &mut plan.spec.policy;
         policy.caching = (is_cached && policy.idempotent && !recurs).then(|| Caching {
             function: "f".into(),

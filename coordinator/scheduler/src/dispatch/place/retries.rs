@@ -136,7 +136,7 @@ impl Placer<'_> {
             };
             let behind = tried.next_back().map_or(start, |(last, _)| last) + 1;
             let around = [TaskRange::new(run.start, start), TaskRange::new(behind, run.end)];
-            fresh = fresh.or(around.into_iter().find(|part| !part.is_empty()));
+            fresh = fresh.or_else(|| around.into_iter().find(|part| !part.is_empty()));
             let alike = (start..).zip(active.tries.of(run)).take(RANGE_TASKS_MAX).take_while(
                 |(next, (index, other))| next == index && other.workers().eq(first.workers()),
             );
@@ -163,7 +163,9 @@ impl Placer<'_> {
             false if fits().any(|fit| fit <= Fit::Sound) => Fit::Sound,
             false => fits().min().unwrap_or(Fit::Excluded),
         };
-        move |worker| (fit(worker) <= least).then_some(()).ok_or(Wait(is_patient.then_some(until)))
+        move |worker| {
+            if fit(worker) <= least { Ok(()) } else { Err(Wait(is_patient.then_some(until))) }
+        }
     }
 
     fn runs_function(&self, candidate: Candidate, worker: &Worker) -> bool {
