@@ -28,12 +28,15 @@ use core::ops::Bound;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
 use allhands_common::limit::{HOLDERS_NAMED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
+use allhands_common::names::blobs_of;
 use allhands_common::role::Role;
+use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{ADDRESSES_MAX, ChunkRange, Holder, Node};
 use allhands_common::wire::worker::StoreInfo;
+use bytes::Bytes;
 
 use super::clients::Clients;
 use super::handlers::BlobHandler;
@@ -167,6 +170,19 @@ impl Blobs {
         let is_new = entry.whole.insert(worker);
         self.locations.forget(worker, blob);
         is_new
+    }
+
+    /// Notes that a worker has the blobs of the uploads that it has run. Their outcomes can overtake its report of its store, and a
+    /// look-up in between would take the results for lost.
+    pub(super) fn note_uploads(&mut self, worker: WorkerId, outcomes: &Bytes) {
+        let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
+        let mut strings = [&[][..]; ARITY_MAX];
+        for row in 0..outcomes.tasks() {
+            let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
+            for blob in blobs_of(tag, &strings[..arity]).unwrap_or_default() {
+                self.add_holder(worker, blob, true);
+            }
+        }
     }
 
     fn remove_holder(&mut self, worker: WorkerId, blob: BlobId) {
@@ -370,8 +386,7 @@ impl BlobHandler<'_> {
         let StoreInfo { node, mut addresses, blobs, .. } = store_info;
         addresses.truncate(ADDRESSES_MAX);
         let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
-        let (blobs_of, wants) = (SortedSet::new(), SortedSet::new());
-        let store = WorkerStore { holder, blobs: blobs_of, wants };
+        let store = WorkerStore { holder, blobs: SortedSet::new(), wants: SortedSet::new() };
         self.blobs.stores.insert(worker, store);
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
         for (blob, whole) in blobs.into_iter().take(WORKER_BLOBS_MAX) {

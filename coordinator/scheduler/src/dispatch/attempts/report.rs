@@ -11,6 +11,7 @@ use allhands_common::execution::{Awaited, Dependency};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
 use allhands_common::limit::EXECUTOR_DEATHS_MAX;
+use allhands_common::options::CacheStep;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
@@ -132,6 +133,9 @@ impl AttemptHandler<'_> {
                 let bytes = Stub::real_bytes(&segment.bytes);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
                 self.blobs.needs_there(worker, batch, range);
+                if let Some(CacheStep::Upload { .. }) = batch_state.spec.cache_step() {
+                    self.blobs.note_uploads(worker, &segment.bytes);
+                }
                 self.workers.note_warm(worker, batch_state.job);
                 let info = RunInfo::new(&dependencies, run_us, range);
                 self.outcomes(batch_state, origin, range, segment.bytes, info, out);
