@@ -18,8 +18,8 @@ enum Bad {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
-fn work(bad: Bad, n: u64) -> u64 {
-    let is_bad = std::env::temp_dir().iter().any(|part| part == "worker-1");
+fn work(bad: Bad, bad_worker: u32, n: u64) -> u64 {
+    let is_bad = std::os::unix::process::parent_id() == bad_worker;
     match is_bad.then_some(bad) {
         None => std::thread::sleep(Duration::from_millis(20)),
         Some(Bad::Fails) => panic!("a stale file handle"),
@@ -31,6 +31,7 @@ fn work(bad: Bad, n: u64) -> u64 {
 
 pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    let pid = dev.pid("worker-1").as_raw_nonzero().get().unsigned_abs();
     for bad in [Bad::Fails, Bad::Crashes, Bad::Hangs] {
         let cluster = connect(&dev);
         warm_up(&dev, &cluster);
@@ -41,7 +42,7 @@ pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
             Bad::Hangs => parallel.speculate(true),
         };
         let run = || {
-            let results = parallel.run((0..CALLS).map(|n| delayed(work)(bad, n))).unwrap();
+            let results = parallel.run((0..CALLS).map(|n| delayed(work)(bad, pid, n))).unwrap();
             assert_eq!(results, Vec::from_iter(0..CALLS), "{bad:?}");
         };
         run();

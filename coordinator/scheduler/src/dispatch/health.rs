@@ -212,7 +212,9 @@ impl Health {
         self.jobs.iter().find_map(|(job, of_job)| {
             let (label, function) =
                 of_job.functions.iter().find(|(_, it)| it.is_excluded(worker))?;
-            Some(format!("job {job} has excluded it, since {}", function.why(label, worker)?))
+            let (error, _) = &function.streaks.get(&worker)?.error;
+            // A status cuts this text short, so the error comes before the label.
+            Some(format!("job {job} has excluded it: {error} (in {label})"))
         })
     }
 
