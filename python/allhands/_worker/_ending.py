@@ -90,9 +90,9 @@ def _wait(pipe: int) -> None:
 
 def _end_after(watched: int, main: int) -> None:
     _wait(watched)
-    _native.retire()
-    # The main thread waits for its worker, or is about to.
+    # Both have no effect until the main thread waits for its worker, and it may still be starting.
     while not _has_left:
+        _native.retire()
         signal.pthread_kill(main, _WAKE)
         time.sleep(0.01)
 
