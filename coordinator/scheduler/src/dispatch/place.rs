@@ -58,7 +58,7 @@ pub(super) struct Candidate {
     pub(super) short: bool,
 }
 
-/// A rule's refusal for now. Every event repeats the question, and so does this time, if there is one.
+/// A rule's refusal. The rule is asked again after every event, and at this time, if there is one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Wait(Option<Instant>);
 

@@ -1,0 +1,18 @@
+"""How the processes of an `Executor` end."""
+
+import os
+import threading
+
+from allhands._worker import _ending
+
+
+def test_process_that_is_dismissed_while_it_starts_is_retired_once_it_runs(monkeypatch):
+    # The first request comes before there is an executor to retire.
+    effects = [_ending.note_end, lambda: None]
+    monkeypatch.setattr(_ending, "_has_left", False)
+    monkeypatch.setattr(_ending._native, "retire", lambda: effects.pop()())
+    watched, dismissal = os.pipe()
+    with open(watched), open(dismissal, "wb", buffering=0) as program:
+        program.write(b"\0")
+        _ending._end_after(watched, threading.get_ident())
+    assert not effects
