@@ -27,7 +27,7 @@ mod trust;
 
 use file::ConfigFile;
 pub(crate) use launch::{Destination, OnHost, Up, UpDir};
-pub(crate) use member::{Member, Recover, SafeToStop};
+pub(crate) use member::{Drain, Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
 pub(crate) use scale::Scale;
 pub(crate) use target::{Batch, Target, Tasks};
@@ -104,6 +104,8 @@ pub(crate) enum Command {
     /// Add, remove or replace a coordinator while the cluster runs
     #[command(subcommand)]
     Member(Member),
+    /// Take a worker out of the cluster: it gets no new tasks, finishes its running ones and exits
+    Drain(Drain),
     /// Check whether coordinators and workers can be stopped now without stopping the cluster
     SafeToStop(SafeToStop),
     /// Rebuild the cluster from one coordinator's data, after a majority is lost for good

@@ -72,6 +72,7 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Token(command) => query::token(&command),
         Command::Identity(command) => query::identity(&command),
         Command::Member(command) => query::member(&command),
+        Command::Drain(command) => query::drain(&command),
         Command::SafeToStop(command) => query::safe_to_stop(&command),
         Command::Recover(command) => recover::run(&command),
         Command::Join(command) => join::run(&command),

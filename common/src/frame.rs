@@ -42,7 +42,13 @@ use serde::{Serialize, de::DeserializeOwned};
 pub const MAGIC: [u8; 4] = *b"AHND";
 
 /// The newest protocol that this build speaks.
-pub const PROTOCOL_VERSION: u16 = 17;
+pub const PROTOCOL_VERSION: u16 = 18;
+
+/// The protocol from which on programs are uploaded compressed.
+pub const COMPRESSION_VERSION: u16 = 18;
+
+/// The protocol from which on an operator can drain a worker.
+pub const DRAIN_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 17;

@@ -28,6 +28,7 @@ pub mod authority;
 pub mod cause;
 pub mod channel;
 pub mod complaint;
+mod congestion;
 pub mod connection;
 pub mod dial;
 pub mod endpoint;

@@ -25,6 +25,9 @@ pub enum Piece {
     Manifest,
     /// One chunk.
     Chunk(u32),
+    /// One chunk, compressed: as its difference from the earlier build `base`, if there is one. Only asked of a client that
+    /// [compresses](crate::wire::client::FromClient::Compresses).
+    Compressed { chunk: u32, base: Option<ProgramId> },
 }
 
 /// What a program was built for, or a worker can run.

@@ -14,6 +14,7 @@
 
 pub mod blobs;
 mod direct;
+mod disk;
 pub mod fetch;
 pub mod helper;
 mod idle;

@@ -15,6 +15,7 @@ use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent}
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
 use allhands_common::time::Instant;
+use allhands_common::wire::measured::DiskFault;
 use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_os::open_files;
@@ -23,6 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::blobs::Blobs;
 use crate::direct::ClientLinks;
+use crate::disk;
 use crate::fetch::Plane;
 use crate::idle::{Idle, Tie, Wish};
 use crate::pool::meter::Meter;
@@ -140,6 +142,7 @@ pub async fn run(
     let programs =
         Programs::open(store, agent.platform.clone(), plane.as_ref().map(Plane::fetcher));
     let programs = programs.map_err(RunError::Programs)?;
+    let disk = plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
     let worker: WorkerId = agent.worker;
     let (shared, meter) = (blobs.clone(), Meter::new(&launch));
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
@@ -157,6 +160,7 @@ pub async fn run(
         blobs,
         client_links: plane.as_ref().map(Plane::client_links),
         plane,
+        disk,
         alone_max,
         alone_until: None,
         idle: idle_timeout
@@ -188,6 +192,8 @@ struct Shell {
     plane: Option<Plane>,
     /// `None` in an embedded cluster.
     client_links: Option<ClientLinks>,
+    /// Changes of the disk's health. `None` in an embedded cluster.
+    disk: Option<mpsc::Receiver<Option<DiskFault>>>,
     alone_max: Duration,
     /// When a draining worker without a leader gives up.
     alone_until: Option<tokio::time::Instant>,
@@ -238,6 +244,7 @@ impl Shell {
                     None
                 }
                 Some(event) = next_client_event(&mut self.client_links) => Some(event),
+                Some(fault) = async { self.disk.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
                 Some(answer) = self.looks.recv() => {
                     // The requester may be gone.
                     _ = answer.send(self.standing());
@@ -493,6 +500,11 @@ impl Shell {
                 }
                 None
             }
+            SessionEvent::Received(ToWorker::Drain { now }) => {
+                tracing::info!(now, "draining (taking no new tasks), as an operator has asked");
+                self.is_dismissed |= now;
+                Some(self.drain())
+            }
             SessionEvent::Received(ToWorker::Wanted { by }) => {
                 if let Some(plane) = &self.plane {
                     plane.dial(by);
@@ -519,6 +531,7 @@ impl Shell {
                         self.is_dismissed = true;
                     }
                     ToWorker::Dismiss
+                    | ToWorker::Drain { .. }
                     | ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
                     | ToWorker::Wanted { .. }

@@ -35,6 +35,17 @@ pub(crate) enum Member {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Drain {
+    /// The worker's name or id, as `allhands status` shows them
+    pub(crate) worker: String,
+    /// Stop it at once; its running tasks start again on other workers, as after a crash
+    #[arg(long)]
+    pub(crate) now: bool,
+    #[command(flatten)]
+    pub(crate) query: Query,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct SafeToStop {
     /// The nodes that will stop at the same time, such as all on one machine: `coordinator-2`, and workers as `allhands status`
     /// names them

@@ -185,7 +185,7 @@ impl Display for StatusView {
         write!(f, "{table}")?;
         self.workers.iter().try_for_each(|one| match &one.refuses {
             Some(why) => {
-                writeln!(f, "\nworker {} cannot run a program: {}", one.name, printable(why))
+                writeln!(f, "\nworker {} is passed over: {}", one.name, printable(why))
             }
             None => Ok(()),
         })

@@ -35,6 +35,7 @@ pub(crate) struct TaskAttribute {
     pub(crate) priority: Option<i16>,
     pub(crate) resources: Option<Resources>,
     pub(crate) idempotent: Option<bool>,
+    pub(crate) speculate: bool,
     pub(crate) codec: Option<String>,
     pub(crate) wait: Option<Wait>,
     pub(crate) cache: Option<Cache>,
@@ -68,6 +69,13 @@ impl TaskAttribute {
                 proc_macro2::Span::call_site(),
                 "cannot combine `memo` and `defer`: of several identical calls, `memo` runs only \
                  the first and `defer` only the last; remove one of the two options",
+            ));
+        }
+        if read.speculate && read.idempotent == Some(false) {
+            return Err(syn::Error::new(
+                proc_macro2::Span::call_site(),
+                "`speculate` starts a slow call a second time, which `idempotent = false` forbids: \
+                 remove one of the two options",
             ));
         }
         if let Some(when) = &read.when
@@ -105,6 +113,7 @@ impl TaskAttribute {
             "priority" => self.priority = Some(signed(meta)?),
             "resources" => self.resources = Some(resources(meta)?),
             "idempotent" => self.idempotent = Some(flag(meta)?),
+            "speculate" => self.speculate = flag(meta)?,
             "codec" => self.codec = Some(codec(meta)?),
             "wait" => self.wait = Some(wait(meta)?),
             "cache" => self.cache = Some(Cache::parse(meta)?),
@@ -114,7 +123,7 @@ impl TaskAttribute {
                 return Err(meta.error(
                     "#[task] takes `name`, `retries`, `when`, `backoff`, `delay`, `recurrent`, `memo`, `defer`, \
                      `group`, `timeout`, `queue_timeout`, `deadline`, `priority`, `resources`, `idempotent`, \
-                     `codec`, `wait`, `cache`, `depends_on` and `crate`",
+                     `speculate`, `codec`, `wait`, `cache`, `depends_on` and `crate`",
                 ));
             }
         }
@@ -311,6 +320,7 @@ impl TaskAttribute {
             })
         }));
         let idempotent = option(self.idempotent.map(|flag| quote!(#flag)));
+        let speculates = self.speculate;
         quote!(#private::TaskPolicy {
             retries: #retries,
             backoff: #backoff,
@@ -324,6 +334,7 @@ impl TaskAttribute {
             priority: #priority,
             resources: #resources,
             idempotent: #idempotent,
+            speculates: #speculates,
             caching: #caching,
         })
     }
@@ -442,6 +453,7 @@ mod tests {
     fn task_attribute_errors_suggest_a_fix() {
         assert!(error(quote!(retry = 3)).starts_with("#[task] takes `name`, `retries`"));
         assert!(error(quote!(memo, defer)).ends_with("remove one of the two options"));
+        assert!(error(quote!(speculate, idempotent = false)).starts_with("`speculate` starts"));
         assert!(error(quote!(group = "")).starts_with("a group name"));
         assert!(error(quote!(when = busy)).ends_with("needs `retries = n`"));
         assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is given twice");

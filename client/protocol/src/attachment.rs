@@ -85,12 +85,15 @@ impl Client {
         self.send(peer, message, out);
     }
 
-    /// Offers the program to the leader, so that it arrives before the first call. A detached job's program is
-    /// offered to every coordinator.
+    /// Offers the program to the leader, so that it arrives before the first call. A detached job's program is then offered to
+    /// the other coordinators, which fetch it from the leader. So it is uploaded once.
     pub(crate) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        let leads = self.leader == Some(peer);
         let is_wanted = match self.config.purpose {
-            Purpose::Own => self.leader == Some(peer),
-            Purpose::Detached { .. } | Purpose::Runs => true,
+            Purpose::Own => leads,
+            Purpose::Detached { .. } | Purpose::Runs => {
+                leads || !self.attachment.held_by.is_empty()
+            }
             Purpose::Attach(_) => false,
         };
         if is_wanted && !self.attachment.held_by.contains(&peer) {
@@ -103,6 +106,10 @@ impl Client {
     pub(crate) fn program_held(&mut self, peer: Peer, program: ProgramId, out: &mut Vec<Action>) {
         if program == self.config.program.id && self.attachment.held_by.insert(peer) {
             out.push(Action::ProgramHeld(self.attachment.held_by.len()));
+            if self.attachment.held_by.len() == 1 {
+                let peers: Vec<Peer> = self.peers.keys().copied().collect();
+                peers.into_iter().for_each(|peer| self.offer_program(peer, out));
+            }
         }
     }
 

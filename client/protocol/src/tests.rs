@@ -671,6 +671,6 @@ fn client_starts_uploading_its_executable_before_the_first_call() {
     };
     assert_eq!(offers(Purpose::Own), [0, 1, 1, 0], "each leader, until it has it");
     let detached = Purpose::Detached { retention_ms: 1 };
-    assert_eq!(offers(detached)[0], 2, "every coordinator");
+    assert_eq!(offers(detached), [0, 1, 1, 1], "the others, once one has it");
     assert_eq!(offers(Purpose::Attach(JobId(7))), [0; 4], "nothing of it runs");
 }

@@ -12,7 +12,9 @@ use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_os::command_line;
 use allhands_os::proc::OWN_EXECUTABLE;
-use allhands_store::program::{id_of, manifest_of};
+use allhands_store::program::builds::Builds;
+use allhands_store::program::compression::compress;
+use allhands_store::program::{chunk_of, encoded, id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
 
@@ -89,12 +91,26 @@ impl Executable {
         Ok(Self { file, manifest: None, program: program(id, data.size(), None) })
     }
 
-    /// Reads a piece of the file, for a coordinator.
-    pub fn read(&self, piece: Piece) -> io::Result<Bytes> {
+    /// Reads a piece of the file, for a coordinator. Blocks.
+    pub(crate) fn read(&self, piece: Piece, builds: &Builds) -> io::Result<Bytes> {
         let unsent = "an upload of the executable was requested, although the program runs on this \
              machine only; this is a bug in allhands";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
-        allhands_store::program::read(&self.file, manifest, piece)
+        match piece {
+            Piece::Manifest => encoded(manifest),
+            Piece::Chunk(chunk) => chunk_of(&self.file, chunk),
+            Piece::Compressed { chunk, base } => {
+                // A chunk that was compressed without its base decompresses with it all the same.
+                let base = base.and_then(|base| builds.open(base).ok());
+                compress(&self.file, chunk, base.as_ref())
+                    .or_else(|_| compress(&self.file, chunk, None))
+            }
+        }
+    }
+
+    /// Keeps a copy of the file, as the base of a later upload. Blocks.
+    pub(crate) fn keep_in(&self, builds: &Builds) -> io::Result<()> {
+        builds.keep(self.program.id, &self.file)
     }
 }
 
@@ -141,13 +157,15 @@ mod tests {
         let executable = Executable::hashed().unwrap();
         let (id, bytes) = (executable.program.id, executable.program.bytes);
         let directory = tempfile::tempdir().unwrap();
-        let manifest = executable.read(Piece::Manifest).unwrap();
+        let builds = Builds(directory.path().join("none"));
+        let read = |piece| executable.read(piece, &builds);
+        let manifest = read(Piece::Manifest).unwrap();
         let assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
         for chunk in assembly.missing() {
-            assembly.take(chunk, executable.read(Piece::Chunk(chunk)).unwrap()).unwrap();
+            assembly.take(chunk, read(Piece::Chunk(chunk)).unwrap()).unwrap();
         }
         assert_eq!(assembly.finish().unwrap().bytes(), bytes);
         assert_eq!(own_id(), Some(id));
-        assert!(executable.read(Piece::Chunk(u32::MAX)).is_err());
+        assert!(read(Piece::Chunk(u32::MAX)).is_err());
     }
 }

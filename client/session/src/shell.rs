@@ -7,6 +7,7 @@ mod naming;
 mod report;
 mod results;
 mod singles;
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +28,9 @@ use direct::Direct;
 use lineage::{Requester, Rerun};
 use report::Reporting;
 use singles::{Singles, shared_spec};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::Sleep;
+use upload::{Link, Upload};
 
 use super::deliveries::Deliveries;
 use super::fetching::FetchOrder;
@@ -59,16 +61,13 @@ pub struct Beginning {
     pub links: UnboundedReceiver<LinkEvent>,
 }
 
-/// After sending this many pieces of the program (most are a mebibyte), the user is told why nothing runs yet.
-const PIECES_SILENT: u32 = 32;
-
 struct Shell {
     session: Arc<Session>,
     client: Client,
-    executable: Executable,
+    upload: Arc<Upload>,
     data: Data,
     started: tokio::time::Instant,
-    out: BTreeMap<Peer, UnboundedSender<FromClient>>,
+    out: BTreeMap<Peer, Link>,
     direct: Direct,
     reporting: Reporting,
     batches: BTreeMap<BatchId, Opened>,
@@ -86,8 +85,6 @@ struct Shell {
     /// Outboxes whose open segment is checked at the next beat.
     watched: Vec<Arc<Outbox>>,
     beat: Option<Instant>,
-    /// Pieces of the program sent so far.
-    pieces_sent: u32,
     /// When the last `Attach` was sent.
     attach_sent: Instant,
     /// Events for the client's next step.
@@ -175,7 +172,7 @@ impl Shell {
         session.begin_submits(config.cluster, config.session);
         let shell = Self {
             client: Client::new(config, Instant(0)),
-            executable,
+            upload: Upload::new(executable),
             data,
             started: tokio::time::Instant::now(),
             out: BTreeMap::new(),
@@ -190,7 +187,6 @@ impl Shell {
             held: BTreeMap::new(),
             watched: Vec::new(),
             beat: None,
-            pieces_sent: 0,
             attach_sent: Instant(0),
             events: Vec::new(),
             actions: Vec::new(),
@@ -323,9 +319,9 @@ impl Shell {
 
     fn link(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::Up { peer, coordinator, out } => {
+            LinkEvent::Up { peer, coordinator, version, out } => {
                 self.reporting.link_up(peer);
-                self.out.insert(peer, out);
+                self.out.insert(peer, Link { out, version });
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
@@ -446,28 +442,19 @@ impl Shell {
                     "no worker is connected, so calls are waiting: start `allhands worker` on \
                      some machine (`allhands status` lists the workers)",
                 ),
-                Action::SendProgram { peer, program, piece } => match self.executable.read(piece) {
-                    Ok(bytes) => {
-                        let bytes = bytes.into();
-                        self.send(peer, FromClient::ProgramPiece { program, piece, bytes });
-                        self.pieces_sent += 1;
-                        if self.pieces_sent == PIECES_SILENT {
-                            notice(format_args!(
-                                "uploading this program to the cluster (needed only once): {} MB",
-                                self.executable.program.bytes / 1_000_000
-                            ));
-                        }
+                Action::SendProgram { peer, piece, .. } => {
+                    if let Some(link) = self.out.get(&peer) {
+                        self.upload.send(piece, link.clone());
                     }
-                    Err(error) => tracing::error!(%error, "cannot upload the program's executable"),
-                },
+                }
             }
         }
     }
 
     fn send(&self, peer: Peer, message: FromClient) {
-        if let Some(out) = self.out.get(&peer) {
+        if let Some(link) = self.out.get(&peer) {
             // A closed link is reported by its own event.
-            _ = out.send(message);
+            _ = link.out.send(message);
         }
     }
 

@@ -288,6 +288,11 @@ impl Call {
         }
     }
 
+    /// Whether its `#[task]` asks for `speculate`.
+    pub(crate) fn speculates(&self) -> bool {
+        state_of(self.entry).task().is_some_and(|task| task.policy.speculates)
+    }
+
     /// The function's name between processes.
     ///
     /// # Errors
@@ -304,6 +309,7 @@ impl Call {
         let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());
         let mut options = base.map_or_else(BatchOptions::default, |base| base.options.clone());
         options.env.splice(..0, env);
+        options.speculates |= self.speculates();
         self.apply_policy(&mut policy);
         let label = self.entry.label();
         let functions = vec![described(self.entry, name, label.clone())];

@@ -71,6 +71,8 @@ pub struct TaskPolicy {
     pub resources: Option<TaskResources>,
     /// `idempotent = false`
     pub idempotent: Option<bool>,
+    /// `speculate`
+    pub speculates: bool,
     /// `cache`, `cache(...)`
     pub caching: Option<TaskCaching>,
 }

@@ -117,6 +117,7 @@ impl MapContext {
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
     policy: Policy,
+    speculates: bool,
     pub(super) defaults: Arc<PartDefaults>,
     /// Its functions, by number.
     pub(super) entries: Vec<&'static Entry>,
@@ -376,11 +377,14 @@ impl Run {
         let entry = call.entry;
         let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
         let policy = policy_of(&self.defaults.policy, call)?;
-        super::options::check_speculation(self.defaults.options.speculates, &policy)?;
+        let speculates = self.defaults.options.speculates || call.speculates();
+        super::options::check_speculation(speculates, &policy)?;
         let shared = &self.defaults.shared;
         let function = || described(entry, name, shared.label(entry));
         for (place, part) in self.parts.iter_mut().enumerate() {
-            let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults) && part.policy == policy;
+            let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults)
+                && part.policy == policy
+                && part.speculates == speculates;
             if !is_alike || part.sealed || part.indices.tasks() == PART_TASKS_MAX {
                 continue;
             }
@@ -400,7 +404,7 @@ impl Run {
             name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.shared.label(entry)),
             functions: vec![function()],
             policy: Policy { deadline_ms, ..policy.clone() },
-            options: self.defaults.options.clone(),
+            options: BatchOptions { speculates, ..self.defaults.options.clone() },
         };
         let bytes = spec_bytes(&spec);
         if bytes > SPEC_BYTES_MAX {
@@ -427,7 +431,15 @@ impl Run {
         let outbox = Arc::new(outbox);
         let (entries, indices) = (vec![entry], Indices::default());
         let defaults = Arc::clone(&self.defaults);
-        self.parts.push(OpenBatch { outbox, policy, defaults, entries, indices, sealed: false });
+        self.parts.push(OpenBatch {
+            outbox,
+            policy,
+            speculates,
+            defaults,
+            entries,
+            indices,
+            sealed: false,
+        });
         Ok(self.remember(call, place, 0))
     }
 

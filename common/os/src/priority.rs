@@ -1,4 +1,4 @@
-//! Lowers the processor priority of a daemon's transfers, and of its executors that compute.
+//! Lowers the processor priority of a daemon's threads that read and write chunks, and of its executors that compute.
 //!
 //! They can keep hundreds of threads runnable. At an equal priority, a heartbeat of a worker or coordinator on the same machine
 //! waits behind all of them, and a leader is replaced after 0.6 s. Both get the same priority, so neither starves the other.

@@ -77,6 +77,11 @@ pub fn history_directory() -> PathBuf {
     cache_directory().join("history")
 }
 
+/// Where programs keep copies of the builds that they have uploaded.
+pub fn builds_directory() -> PathBuf {
+    cache_directory().join("builds")
+}
+
 /// Parses a list, `HOST:PORT,HOST:PORT,…`, without resolving names. `exec:COMMAND` is run, and may block.
 ///
 /// # Errors

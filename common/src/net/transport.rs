@@ -19,8 +19,9 @@
 use core::time::Duration;
 use std::sync::Arc;
 
-use quinn::congestion::CubicConfig;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+
+use super::congestion::Factory;
 
 /// Interval of keep-alives, so that an idle connection is known to be alive. It is longer than that of a worker's
 /// heartbeats, which would otherwise each be followed by one.
@@ -44,9 +45,6 @@ const UNAUTHENTICATED_WINDOW_BYTES: u32 = 64 << 10;
 
 /// Sent and unacknowledged bytes of a connection: one frame of the largest size.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
-
-/// Enough for a bundle of a few thousand small tasks at once, and no more than a switch port can buffer.
-const CONGESTION_WINDOW_START_BYTES: u64 = 256 << 10;
 
 /// Packets that may be received without a separate acknowledgement: one more than quinn's default. A typical exchange
 /// is an order, its answer, and the notice that the answer is committed, so two packets in a row go the same way. By
@@ -111,8 +109,6 @@ pub(super) fn config(traffic: Traffic, idle: Duration) -> TransportConfig {
         }
     };
     let links = if traffic == Traffic::Bulk { BULK_LINKS_MAX } else { LINKS_MAX };
-    let mut cubic = CubicConfig::default();
-    cubic.initial_window(CONGESTION_WINDOW_START_BYTES);
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
@@ -127,7 +123,7 @@ pub(super) fn config(traffic: Traffic, idle: Duration) -> TransportConfig {
         .stream_receive_window(VarInt::from_u32(stream))
         .receive_window(VarInt::from_u32(connection))
         .send_window(send)
-        .congestion_controller_factory(Arc::new(cubic))
+        .congestion_controller_factory(Arc::new(Factory))
         .mtu_discovery_config(Some(mtu))
         .ack_frequency_config(Some(acks))
         .max_concurrent_bidi_streams(VarInt::from_u32(links))

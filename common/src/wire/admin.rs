@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, Carries};
 use crate::caching::{CacheAnswer, CacheQuestion};
+use crate::frame::{DRAIN_VERSION, OLDEST_VERSION};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
@@ -97,6 +98,15 @@ pub enum Question {
     Demand(Resources),
     /// Announces the end of the cluster to pools, and to workers with an idle timeout.
     Dismiss,
+    /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until it is done.
+    Drain { worker: WorkerId, now: bool },
+}
+
+impl Question {
+    /// The protocol from which on it may be asked.
+    pub const fn version(&self) -> u16 {
+        if matches!(self, Self::Drain { .. }) { DRAIN_VERSION } else { OLDEST_VERSION }
+    }
 }
 
 /// The first bytes of a batch's id, by which people name it.

@@ -48,8 +48,8 @@ pub enum FromClient {
     },
     /// A heartbeat. Sent every [`crate::limit::HEARTBEAT_MS`] when nothing else is.
     Alive,
-    /// Offers the program to a coordinator, leader or not, so that a detached job survives a change of leader. Sent on
-    /// each connection. Answered by [`ToClient::HasProgram`].
+    /// Offers the program to a coordinator, leader or not, so that a detached job survives a change of leader.
+    /// Answered by [`ToClient::HasProgram`].
     Program(Program),
     /// Opens a job. Answered by [`ToClient::JobOpened`] or [`ToClient::Refused`].
     OpenJob {
@@ -205,6 +205,9 @@ pub enum FromClient {
     Exit(Exit),
     /// For this worker, or for all.
     Tree(Option<WorkerId>, FromProgram),
+    /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any of the `earlier` builds. The
+    /// most similar one comes first. From [`COMPRESSION_VERSION`](crate::frame::COMPRESSION_VERSION) on.
+    Compresses { program: ProgramId, earlier: Vec<ProgramId> },
 }
 
 /// A blob that workers must keep for a detached job.
@@ -298,6 +301,7 @@ impl Carries for FromClient {
             | Self::WantRelay { .. }
             | Self::Expect(_)
             | Self::Exit(_)
+            | Self::Compresses { .. }
             | Self::Detach => {}
         }
     }

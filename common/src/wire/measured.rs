@@ -26,6 +26,17 @@ pub enum Measurement {
     Used(Vec<(JobId, String, Used)>),
     /// What all executors use, and the oldest running tasks. Sent every second while any run.
     Running(Load, Vec<Running>),
+    /// The worker cannot write to its disk. Sent with each heartbeat while that lasts.
+    Disk(DiskFault),
+}
+
+/// What is wrong with a worker's disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskFault {
+    /// For people.
+    pub what: String,
+    /// Whether writes hang. Otherwise they fail.
+    pub hangs: bool,
 }
 
 /// Encoded measurements.

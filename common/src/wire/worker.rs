@@ -452,6 +452,11 @@ pub enum ToWorker {
     TakeStacks(JobId),
     /// The cluster ends: a worker with an idle timeout leaves at once.
     Dismiss,
+    /// An operator takes the worker out: it drains, as after SIGTERM. From [`DRAIN_VERSION`](crate::frame::DRAIN_VERSION) on.
+    Drain {
+        /// Whether it leaves at once, without its running tasks.
+        now: bool,
+    },
 }
 
 /// In [`Order::Retract`]: all unstarted tasks, even of a range of fixed length.
@@ -591,6 +596,7 @@ impl Carries for ToWorker {
             | Self::Jobs(_)
             | Self::TakeStacks(_)
             | Self::Dismiss
+            | Self::Drain { .. }
             | Self::AllowDirect
             | Self::NoLink { .. }
             | Self::Tree(..)

@@ -1,13 +1,15 @@
 //! Programs as files, and their assembly from chunks.
 //!
 //! A program's id is the blob id of its bytes, so each chunk can be verified separately. Chunks that an earlier program
-//! in the same directory also has are copied from there. So only the changed chunks of a rebuilt program are
-//! transferred.
+//! in the same directory also has are copied from there. A client sends the others [compressed](compression).
 //!
 //! ```text
 //! DIR/ID        a program, executable; it has this name once it is on the disk
 //! DIR/ID.part   one that is on its way; after a crash, what is there of it is used
 //! ```
+
+pub mod builds;
+pub mod compression;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -18,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::blob::{CHUNK_BYTES, ChunkId, Manifest};
 use allhands_common::codec;
-use allhands_common::program::{Piece, ProgramId};
+use allhands_common::program::ProgramId;
 use bytes::Bytes;
 
 use crate::blobs::Verified;
@@ -48,17 +50,6 @@ pub fn manifest_of(file: &File) -> io::Result<Manifest> {
         Ok(true)
     })?;
     Manifest::new(bytes, chunks).map_err(io::Error::other)
-}
-
-/// Reads a piece of the program in `file`. Blocks.
-///
-/// # Errors
-/// It cannot be read, or has no such piece.
-pub fn read(file: &File, manifest: &Manifest, piece: Piece) -> io::Result<Bytes> {
-    match piece {
-        Piece::Manifest => encoded(manifest),
-        Piece::Chunk(chunk) => chunk_of(file, chunk),
-    }
 }
 
 /// Encodes a manifest for transfer.
@@ -92,8 +83,9 @@ pub fn chunk_of(file: &File, chunk: u32) -> io::Result<Bytes> {
 pub struct Assembly {
     part: PathBuf,
     manifest: Arc<Manifest>,
-    /// Locked during a write, so that none is under way once nothing is missing.
     missing: Mutex<BTreeSet<u32>>,
+    /// Locked during a write, so that none is under way once nothing is missing. Readers do not wait for a write that hangs.
+    writing: Mutex<()>,
 }
 
 /// Why assembling a program failed.
@@ -117,7 +109,7 @@ pub enum AssemblyError {
 }
 
 impl Assembly {
-    /// Starts assembling `program` in `directory` from its encoded [manifest](Piece::Manifest). The program may be up
+    /// Starts assembling `program` in `directory` from its encoded manifest. The program may be up
     /// to `bytes_max` long. Reuses chunks that are already in the directory, and blocks while it reads them.
     ///
     /// # Errors
@@ -146,21 +138,24 @@ impl Assembly {
         }
         // First the chunks written before a crash, which are already in place.
         copy_equal(&file, &file, &mut wanted)?;
-        for earlier in earlier_programs(directory)? {
+        let newest = list(directory)?.into_iter();
+        // One that cannot be opened may just have been removed.
+        let earlier = newest.filter_map(|(id, _)| File::open(path(directory, id)).ok());
+        for earlier in earlier.take(EARLIER_MAX) {
             if !wanted.is_empty() {
                 copy_equal(&earlier, &file, &mut wanted)?;
             }
         }
         file.set_len(bytes)?;
         let missing = Mutex::new(wanted.into_values().flatten().collect());
-        Ok(Self { part, manifest, missing })
+        Ok(Self { part, manifest, missing, writing: Mutex::new(()) })
     }
 
     pub const fn manifest(&self) -> &Arc<Manifest> {
         &self.manifest
     }
 
-    /// The missing chunks, in ascending order. Waits for a write that is under way.
+    /// The missing chunks, in ascending order.
     pub fn missing(&self) -> Vec<u32> {
         self.lock().iter().copied().collect()
     }
@@ -179,6 +174,23 @@ impl Assembly {
         self.write(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
     }
 
+    /// As [`Self::take`], for a chunk that was compressed, perhaps against the program `base` of the same directory.
+    ///
+    /// # Errors
+    /// As [`Self::take`]. The chunk also counts as damaged if `base` is gone, or is not the sender's.
+    pub fn take_compressed(
+        &self,
+        chunk: u32,
+        compressed: &[u8],
+        base: Option<ProgramId>,
+    ) -> Result<(), AssemblyError> {
+        let base = base.map(|base| File::open(self.part.with_file_name(base.to_string())));
+        let bytes = base.transpose().and_then(|base| {
+            compression::decompress(compressed, chunk, self.manifest.bytes(), base.as_ref())
+        });
+        self.take(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
+    }
+
     /// As [`Self::take`], for a chunk that was hashed already.
     ///
     /// # Errors
@@ -187,11 +199,12 @@ impl Assembly {
         if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });
         }
-        let mut missing = self.lock();
-        if missing.contains(&chunk) {
+        let _turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.lock().contains(&chunk) {
             let file = OpenOptions::new().write(true).open(&self.part)?;
             file.write_all_at(bytes.bytes(), offset_of(chunk))?;
-            missing.remove(&chunk);
+            drop(file);
+            self.lock().remove(&chunk);
         }
         Ok(())
     }
@@ -230,21 +243,20 @@ fn offset_of(chunk: u32) -> u64 {
     u64::from(chunk) * u64::from(CHUNK_BYTES)
 }
 
-/// The newest programs of a directory. Skips those that cannot be opened, which may just have been removed.
-fn earlier_programs(directory: &Path) -> io::Result<Vec<File>> {
+/// The programs of a directory with their lengths, newest first.
+fn list(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let is_program =
-            entry.file_name().to_str().is_some_and(|name| name.parse::<ProgramId>().is_ok());
-        let modified = || entry.metadata().and_then(|file| file.modified()).ok();
-        if let Some(modified) = is_program.then(modified).flatten() {
-            found.push((modified, entry.path()));
+        let id = entry.file_name().to_str().and_then(|name| name.parse::<ProgramId>().ok());
+        if let Some(id) = id
+            && let Ok(file) = entry.metadata()
+        {
+            found.push((file.modified()?, id, file.len()));
         }
     }
     found.sort_unstable();
-    let newest = found.into_iter().rev().filter_map(|(_, path)| File::open(path).ok());
-    Ok(newest.take(EARLIER_MAX).collect())
+    Ok(found.into_iter().rev().map(|(_, id, bytes)| (id, bytes)).collect())
 }
 
 /// Copies the wanted chunks that `from` has to their positions in `to`, and removes them from `wanted`.

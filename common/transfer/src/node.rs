@@ -25,7 +25,7 @@ use std::net::SocketAddr;
 use std::num::NonZero;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -53,6 +53,9 @@ const REPORTS_MAX: usize = 64;
 
 /// Most direct links that wait to be served. Further ones are refused.
 const APPLICANTS_MAX: usize = 64;
+
+const NETWORK_THREAD: &str = "allhands-chunks";
+const DISK_THREAD: &str = "allhands-disk";
 
 /// Release of this node, for the other side's log.
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
@@ -138,19 +141,33 @@ impl core::fmt::Debug for DynStore {
 /// Prepares a runtime for a node, with a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks
 /// and hashing.
 pub fn runtime_builder() -> Builder {
-    let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(cores.div_ceil(2).min(BULK_SOCKETS_MAX));
-    builder.thread_name("allhands-chunks").enable_all();
+    builder.worker_threads(network_threads()).thread_name(NETWORK_THREAD).enable_all();
     builder
 }
 
-/// Builds a daemon's runtime for a node. Its threads have a lower priority, so that transfers delay no heartbeat.
+fn network_threads() -> usize {
+    thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2).min(BULK_SOCKETS_MAX)
+}
+
+/// Builds a daemon's runtime for a node. The many threads that read, hash and write chunks have a lower priority, so that
+/// transfers delay no heartbeat. The few that serve the network do not: on a busy machine, peers would take it for unreachable.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
-    runtime_builder().on_thread_start(allhands_os::priority::lower).build()
+    // Tokio has one hook for both kinds of thread. It names those of the network first, while it builds the runtime.
+    let (named, network) = (AtomicUsize::new(0), network_threads());
+    let name = move || match named.fetch_add(1, Ordering::Relaxed) < network {
+        true => NETWORK_THREAD.into(),
+        false => DISK_THREAD.into(),
+    };
+    let start = || {
+        if thread::current().name() == Some(DISK_THREAD) {
+            allhands_os::priority::lower();
+        }
+    };
+    runtime_builder().thread_name_fn(name).on_thread_start(start).build()
 }
 
 impl Transfer {
@@ -278,5 +295,22 @@ impl Transfer {
     pub async fn adopt(&self, connection: Connection) {
         // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::Connected(connection)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::getpriority_process;
+    use rustix::thread::gettid;
+
+    use super::*;
+
+    #[test]
+    fn disk_work_has_a_lower_priority_and_handshakes_do_not() {
+        let niceness = || getpriority_process(Some(gettid())).unwrap();
+        let runtime = runtime().unwrap();
+        let disk = runtime.block_on(runtime.spawn_blocking(niceness)).unwrap();
+        let network = runtime.block_on(runtime.spawn(async move { niceness() })).unwrap();
+        assert_eq!((network, disk), (niceness(), (niceness() + 10).min(19)));
     }
 }

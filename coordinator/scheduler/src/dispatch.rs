@@ -304,6 +304,7 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::Usage
         | Question::Demand(_)
         | Question::Dismiss
+        | Question::Drain { .. }
         | Question::Tasks { .. }
         | Question::Status
         | Question::Jobs

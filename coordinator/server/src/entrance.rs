@@ -71,7 +71,9 @@ impl ServerHandle {
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
         let convert = |link, event| match event {
-            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
+            Event::Up { version, out, .. } => {
+                LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
+            }
             Event::Received(message) => LinkEvent::Worker { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };

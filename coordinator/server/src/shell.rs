@@ -73,7 +73,7 @@ pub(crate) enum LinkEvent {
     /// A message of a client.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
-    WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
+    WorkerUp { link: LinkId, node: String, version: u16, out: mpsc::UnboundedSender<ToWorker> },
     /// A message of a worker.
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.

@@ -1,12 +1,13 @@
-//! One of two workers is bad: its calls fail, crash or hang.
+//! One of two workers is bad: its calls fail, crash or hang. An operator may take it out.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::{connect, warm_up};
-use crate::support::{Dev, eventually};
+use crate::support::{Dev, eventually, output, run};
 
 const CALLS: u64 = 60;
 
@@ -31,7 +32,7 @@ fn work(bad: Bad, bad_worker: u32, n: u64) -> u64 {
 
 pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
-    let pid = dev.pid("worker-1").as_raw_nonzero().get().unsigned_abs();
+    let pid = pid_of(&dev, "worker-1");
     for bad in [Bad::Fails, Bad::Crashes, Bad::Hangs] {
         let cluster = connect(&dev);
         warm_up(&dev, &cluster);
@@ -58,4 +59,53 @@ pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
             assert!(why.contains("a stale file handle"), "{why}");
         }
     }
+}
+
+#[allhands::task(speculate)]
+fn speculating(bad_worker: u32, n: u64) -> u64 {
+    work(Bad::Hangs, bad_worker, n)
+}
+
+fn pid_of(dev: &Dev, worker: &str) -> u32 {
+    dev.pid(worker).as_raw_nonzero().get().unsigned_abs()
+}
+
+pub(crate) fn function_can_ask_for_speculation() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    let (cluster, pid) = (connect(&dev), pid_of(&dev, "worker-1"));
+    warm_up(&dev, &cluster);
+    let calls = || (0..CALLS).map(|n| speculating::delayed(pid, n));
+    assert_eq!(Parallel::new().on(&cluster).run(calls()).unwrap(), Vec::from_iter(0..CALLS));
+    let cluster = connect(&dev);
+    let executions: Vec<_> = calls().map(|call| cluster.submit(call).unwrap()).collect();
+    assert!(executions.into_iter().map(|one| one.result().unwrap()).eq(0..CALLS));
+}
+
+/// Marks its worker as busy, and waits for the file `open`. Returns the worker's pid.
+fn gated(folder: PathBuf) -> u32 {
+    let worker = std::os::unix::process::parent_id();
+    std::fs::write(folder.join(worker.to_string()), "").unwrap();
+    eventually("the gate", || folder.join("open").exists().then_some(worker))
+}
+
+pub(crate) fn operator_drains_workers_from_afar() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "3", "--slots", "1"]);
+    let (cluster, folder) = (connect(&dev), dev.dir().to_owned());
+    let pids = ["worker-1", "worker-2", "worker-3"].map(|name| pid_of(&dev, name));
+    let calls = (0..9).map(|_| delayed(gated)(folder.clone()));
+    let batch = Parallel::new().on(&cluster).batch_size(1).start(calls).unwrap();
+    let is_busy = |pid: &u32| folder.join(pid.to_string()).exists();
+    eventually("all run a task", || pids.iter().all(is_busy).then_some(()));
+
+    let said = output(&mut dev.ask(["drain", "worker-1"]));
+    assert!(said.starts_with("worker worker-1 takes no new tasks"), "{said}");
+    let said = output(&mut dev.ask(["drain", "worker-2", "--now"]));
+    assert_eq!(said, "worker worker-2 has left the cluster\n");
+    let (code, _, error) = run(&mut dev.ask(["drain", "worker-9"]));
+    assert!(code != Some(0) && error.contains("no worker is named worker-9"), "{error}");
+
+    std::fs::write(folder.join("open"), "").unwrap();
+    let ran_on = batch.wait().unwrap();
+    assert_eq!(pids.map(|pid| ran_on.iter().filter(|on| **on == pid).count()), [1, 0, 8]);
+    eventually("it has exited", || dev.logged().contains("worker-1 (pid ").then_some(()));
 }

@@ -45,6 +45,7 @@ mod slow_disk;
 mod surroundings;
 mod tunnel;
 mod upgrade;
+mod uploads;
 mod user;
 
 const COMMAND: &str = env!("CARGO_BIN_EXE_command");
@@ -76,6 +77,10 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::disconnected_program_gets_an_outcome_for_every_call,
         faults::embedded_cluster_survives_a_paused_program,
         bad_workers::no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs,
+        bad_workers::function_can_ask_for_speculation,
+        bad_workers::operator_drains_workers_from_afar,
+        slow_disk::worker_takes_no_tasks_while_its_disk_hangs,
+        uploads::rebuilt_program_is_uploaded_as_its_difference_and_only_to_the_leader,
         tunnel::program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tunnel,
         tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
         scale::scaling_workers_up_and_down_preserves_the_last_copy_of_an_array,
@@ -190,6 +195,7 @@ fn main() {
         surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
         surroundings::AS_COMPARER => return surroundings::be_comparer(),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
+        uploads::AS_NAMED => return uploads::be_named(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),
         memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
         memory::AS_PARENT => return memory::be_parent(),

@@ -1,4 +1,4 @@
-//! The disks of coordinators stall, as they do while something else writes gigabytes to them.
+//! The disks of coordinators or of a worker stall, as they do while something else writes gigabytes to them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use allhands::prelude::*;
 
 use crate::batch::{cluster, connect, warm_up};
+use crate::firewall::restart_as;
 use crate::support::{Again, Dev, eventually, kill_9, output};
 
 const ALL: [u64; 3] = [1, 2, 3];
@@ -23,9 +24,7 @@ struct SlowDisks {
 impl SlowDisks {
     fn start() -> Self {
         let dev = cluster();
-        let library = dev.dir().join("slow_disk.so");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/slow_disk.c");
-        output(Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library));
+        let library = library(&dev);
         let coordinators = ALL.map(|id| {
             let name = format!("coordinator-{id}");
             kill_9(dev.pid(&name));
@@ -64,6 +63,14 @@ impl SlowDisks {
     }
 }
 
+/// Builds `slow_disk.c`.
+fn library(dev: &Dev) -> PathBuf {
+    let library = dev.dir().join("slow_disk.so");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/slow_disk.c");
+    output(Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library));
+    library
+}
+
 fn stall_file(dev: &Dev, id: u64) -> PathBuf {
     dev.dir().join(format!("stall-{id}"))
 }
@@ -91,4 +98,24 @@ pub(crate) fn leader_steps_down_if_its_disk_or_those_of_its_followers_hang() {
     let leader = leader();
     let followers: Vec<_> = ALL.into_iter().filter(|id| *id != leader).collect();
     disks.stall_until_logged(&followers, "no longer the leader");
+}
+
+pub(crate) fn worker_takes_no_tasks_while_its_disk_hangs() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    let (library, stall) = (library(&dev), stall_file(&dev, 1));
+    let (worker, _) = restart_as(&dev, "worker-1", |mut command| {
+        command.env("LD_PRELOAD", &library).env("STALL", &stall);
+        command
+    });
+    let cluster = connect(&dev);
+    let takes_tasks = || {
+        let calls = (0..20).map(delayed(|_: u8| std::os::unix::process::parent_id()));
+        Parallel::new().on(&cluster).batch_size(1).run(calls).unwrap().contains(&worker.0.id())
+    };
+    eventually("it works", || takes_tasks().then_some(()));
+    fs::write(&stall, "").unwrap();
+    eventually("status says so", || dev.status()?.to_string().contains("disk hangs").then_some(()));
+    assert!(!takes_tasks());
+    fs::remove_file(&stall).unwrap();
+    eventually("it works again", || takes_tasks().then_some(()));
 }

@@ -50,7 +50,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measured::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::{ChildCall, Ended, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
@@ -109,6 +109,8 @@ pub enum AgentEvent {
     Drain,
     /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
     Leaving(bool),
+    /// What is wrong with the disk from now on, if anything. The leader decides what follows.
+    Disk(Option<DiskFault>),
     /// What the executors use now; see [`Agent::wants_samples`].
     Sampled(Sample),
 }
@@ -300,6 +302,8 @@ pub struct Agent {
     draining: bool,
     /// The last [`AgentEvent::Leaving`]. Each heartbeat repeats it.
     leaving: Option<bool>,
+    /// Likewise for [`AgentEvent::Disk`].
+    disk_fault: Option<DiskFault>,
     /// Since when all remaining tasks of a draining worker have been blocked.
     blocked_since: Option<Instant>,
     batches: HashMap<BatchId, Batch>,
@@ -366,6 +370,7 @@ impl Agent {
             next_heartbeat: now,
             draining: false,
             leaving: None,
+            disk_fault: None,
             blocked_since: None,
             batches: HashMap::default(),
             programs: SortedMap::new(),
@@ -437,6 +442,7 @@ impl Agent {
             AgentEvent::Client(client, event) => self.handle_client_event(client, event),
             AgentEvent::Drain => self.drain(out),
             AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
+            AgentEvent::Disk(fault) => self.disk_fault = fault,
             AgentEvent::Sampled(sample) => self.sampled(now, &sample, out),
         }
     }
@@ -521,8 +527,9 @@ impl Agent {
         let starting = self.starting_attempts();
         let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
         let leaving = self.leaving.map(Measurement::Leaving);
+        let disk = self.disk_fault.clone().map(Measurement::Disk);
         let all: Vec<_> =
-            [starting, leaving].into_iter().chain(self.sampled_news(now)).flatten().collect();
+            [starting, leaving, disk].into_iter().chain(self.sampled_news(now)).flatten().collect();
         if self.may_send_measurements && !all.is_empty() {
             out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
         }

@@ -83,6 +83,7 @@ impl Agent {
             | ToWorker::SourceChanged { .. }
             | ToWorker::Revoked(_)
             | ToWorker::Dismiss
+            | ToWorker::Drain { .. }
             | ToWorker::Members(_)
             | ToWorker::Holders { .. } => {}
         }

@@ -25,6 +25,7 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }
+        Piece::Compressed { .. } => unreachable!("only clients compress"),
     }
 }
 

@@ -432,6 +432,7 @@ impl Model {
             | FromClient::WantRelay { .. }
             | FromClient::Expect(_)
             | FromClient::Exit(_)
+            | FromClient::Compresses { .. }
             | FromClient::WantBlob { .. }
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }

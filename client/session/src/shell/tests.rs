@@ -5,7 +5,7 @@ use allhands_calls::promise::named::NamedExecution;
 use allhands_common::execution::Need;
 use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::mpsc::unbounded_channel;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::*;
 use crate::submits::tests::{spec, submit};
@@ -81,7 +81,12 @@ fn successful_connection_clears_an_earlier_connection_error() {
     let patience = Duration::from_millis(200);
     let begun = std::time::Instant::now();
     let (out, _heard) = unbounded_channel();
-    let up = LinkEvent::Up { peer: Peer(0), coordinator: None, out };
+    let up = LinkEvent::Up {
+        peer: Peer(0),
+        coordinator: None,
+        version: allhands_common::frame::PROTOCOL_VERSION,
+        out,
+    };
     let causes = waited(patience, vec![down(0, false), up, down(1, false)]);
     let first = causes.first().and_then(Option::as_ref);
     assert!(begun.elapsed() >= patience && first.is_none(), "{causes:?}");

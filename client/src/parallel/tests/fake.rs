@@ -221,6 +221,7 @@ impl Fake {
             | FromClient::WantRelay { .. }
             | FromClient::Expect(_)
             | FromClient::Exit(_)
+            | FromClient::Compresses { .. }
             | FromClient::WantBlob { .. }
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }

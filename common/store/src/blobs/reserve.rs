@@ -265,7 +265,7 @@ impl Store {
     }
 
     /// Evicts the first victim that frees any space. Returns whether there was one.
-    pub(super) fn evict_one(&self) -> bool {
+    pub fn evict_one(&self) -> bool {
         // A victim that frees nothing stays in the list, and is skipped.
         let mut skipped = 0;
         loop {

@@ -16,11 +16,11 @@ fn fetch(directory: &Path, bytes: &[u8]) -> Result<Vec<u32>, AssemblyError> {
     let manifest = Manifest::of(bytes).unwrap();
     let source = tempfile::tempfile().unwrap();
     source.write_all_at(bytes, 0).unwrap();
-    let list = read(&source, &manifest, Piece::Manifest).unwrap();
+    let list = encoded(&manifest).unwrap();
     let assembly = Assembly::begin(directory, id_of(&manifest), &list, bytes.len() as u64)?;
     let travelled = assembly.missing();
     for chunk in travelled.iter().rev().copied() {
-        assembly.take(chunk, read(&source, &manifest, Piece::Chunk(chunk))?)?;
+        assembly.take(chunk, chunk_of(&source, chunk)?)?;
     }
     let kept = assembly.finish()?;
     assert_eq!(*kept, manifest);

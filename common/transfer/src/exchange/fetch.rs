@@ -82,8 +82,8 @@ struct InFlight {
     peer: Peer,
     piece: BlobPiece,
     asked: Instant,
-    /// The answer has arrived, but is not stored yet.
-    came: bool,
+    /// When the answer has arrived, if it is not stored yet.
+    came: Option<Instant>,
     retry: RetryState,
 }
 
@@ -127,9 +127,17 @@ impl Fetcher {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
-    /// Whether an asker may be parked until this chunk arrives.
-    pub(super) fn is_promised(&self, blob: BlobId, chunk: u32) -> bool {
+    /// Whether an asker may be parked until this chunk arrives. None may while a write hangs: it would wait for ever.
+    pub(super) fn is_promised(
+        &self,
+        config: &Config,
+        now: Instant,
+        blob: BlobId,
+        chunk: u32,
+    ) -> bool {
+        let hangs = |request: &InFlight| request.came.is_some_and(|came| came + config.park <= now);
         self.blobs.get(&blob).is_some_and(|blob| blob.is_promised(chunk))
+            && !self.requests.values().any(hangs)
     }
 
     /// As of the last [`Self::pump`].
@@ -157,7 +165,7 @@ impl Fetcher {
         let taken = self.requests.remove(&request)?;
         if let Some(load) = self.loads.get_mut(&taken.peer) {
             load.requests -= 1;
-            load.came -= u32::from(taken.came);
+            load.came -= u32::from(taken.came.is_some());
             if load.requests == 0 {
                 self.loads.remove(&taken.peer);
             }
@@ -178,10 +186,10 @@ impl Fetcher {
     /// Records that an answer has arrived and is being stored.
     pub(super) fn came(&mut self, now: Instant, request: Request) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
-        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| !asked.came) {
+        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.came.is_none()) {
             load.came += 1;
         }
-        asked.came = true;
+        asked.came.get_or_insert(now);
         let peer = asked.peer;
         self.heard(peer, now);
     }
@@ -195,7 +203,7 @@ impl Fetcher {
 
     /// When a request times out; `None` if its answer has arrived.
     fn overdue_at(&self, config: &Config, request: &InFlight) -> Option<Instant> {
-        if request.came {
+        if request.came.is_some() {
             return None;
         }
         let answered = self.loads.get(&request.peer).map_or(request.asked, |load| load.answered);
@@ -231,7 +239,7 @@ impl Fetcher {
         for (number, request) in &self.requests {
             let (requests, came) = loads.entry(request.peer).or_default();
             *requests += 1;
-            *came += u32::from(request.came);
+            *came += u32::from(request.came.is_some());
             if let Some(other) = pieces.insert((request.blob, request.piece), *number) {
                 return wrong(format!(
                     "requests {other:?} and {number:?} ask for the same part of the same blob"

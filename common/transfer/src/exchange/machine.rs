@@ -59,7 +59,7 @@ impl Exchange {
             }
             Event::Withdrawn { ticket } => server.withdrawn(ticket),
             Event::Served { ticket, found } => {
-                let coming = |blob, chunk| fetcher.is_promised(blob, chunk);
+                let coming = |blob, chunk| fetcher.is_promised(config, now, blob, chunk);
                 server.served(config, now, ticket, found, &coming, out);
             }
             Event::Followed { peer, blob } => server.followed(config, now, peer, blob, out),
@@ -69,7 +69,7 @@ impl Exchange {
             }
         }
         self.fetcher.pump(&self.config, now, out);
-        let coming = |blob, chunk| self.fetcher.is_promised(blob, chunk);
+        let coming = |blob, chunk| self.fetcher.is_promised(&self.config, now, blob, chunk);
         self.server.pump(&self.config, now, &coming, out);
     }
 

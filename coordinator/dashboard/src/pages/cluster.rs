@@ -56,7 +56,7 @@ pub(super) async fn workers(
                             @if loss.silent { "The worker stopped responding " } @else { "The worker's connection ended " }
                             (duration(loss.ago_ms * 1000)) " ago."
                         }
-                        @if let Some(why) = &worker.refuses { "The worker cannot run a program: " (why) }
+                        @if let Some(why) = &worker.refuses { "The worker is passed over: " (why) }
                     }
                 }
             }

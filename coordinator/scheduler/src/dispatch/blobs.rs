@@ -531,7 +531,12 @@ impl BlobHandler<'_> {
         let kept = keepers.iter().copied().filter(usable);
         let whole = after(last_whole, |range| entry.whole.range(range)).filter(usable);
         let whole = whole.filter(|id| !keepers.contains(id)).chain(kept);
-        let whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
+        let mut whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
+        // What a hanging disk has in memory can still be read, so it is the last resort.
+        if !whole.iter().all(|id| self.workers.disk_hangs(*id)) {
+            whole.retain(|id| !self.workers.disk_hangs(*id));
+        }
+        let usable = |id: &WorkerId| usable(id) && !self.workers.disk_hangs(*id);
         // Clients cannot be dialled, so they are named only to workers that they can dial.
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let mut clients: Vec<SessionId> = Vec::new();

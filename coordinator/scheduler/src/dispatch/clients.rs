@@ -365,6 +365,7 @@ impl Dispatcher {
             | FromClient::WantRelay { .. }
             | FromClient::Expect(_)
             | FromClient::Exit(_)
+            | FromClient::Compresses { .. }
             | FromClient::ProgramPiece { .. } => return,
             FromClient::OpenJob { request, program, name, detached } => {
                 let low = client.low;

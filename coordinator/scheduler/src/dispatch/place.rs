@@ -81,7 +81,7 @@ impl Dispatcher {
     ) -> Result<(Assignment, TaskRange), Wait> {
         let (first, within) = self.near_data(now, state, candidate, roomy)?;
         let (worker, within, is_new) = self.placer(now, state).filter(candidate, first, within)?;
-        let worker = self.affinities.pin(state, &self.workers, candidate, worker)?;
+        let worker = self.affinities.pin(now, state, &mut self.workers, candidate, worker)?;
         let (Candidate { class, batch, .. }, placer) = (candidate, self.placer(now, state));
         let assignment = placer.assignment(class, batch, worker).ok_or(Wait(None))?;
 

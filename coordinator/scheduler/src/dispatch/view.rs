@@ -45,8 +45,10 @@ impl Dispatcher {
                 resources: record.resources.clone(),
                 tasks: held(id),
                 refuses: worker_state
-                    .and_then(|worker| worker.refused.values().next())
-                    .map(|refusal| refusal.cause.to_string())
+                    .and_then(|worker| {
+                        let refusal = || Some(worker.refused.values().next()?.cause.to_string());
+                        worker.disk_fault().map(|fault| fault.what.clone()).or_else(refusal)
+                    })
                     .or_else(|| self.health.exclusion(*id))
                     .map(|why| shown(&why)),
                 lost: None,

@@ -3,6 +3,7 @@
 mod batches;
 mod check;
 pub(super) mod classes;
+mod disks;
 mod leaving;
 pub(super) mod losses;
 mod messages;
@@ -30,6 +31,7 @@ use smallvec::SmallVec;
 
 use crate::State;
 use classes::Classes;
+use disks::BadDisk;
 use losses::LostWorker;
 
 /// Load of a worker of which every slot is taken.
@@ -107,6 +109,9 @@ pub(super) struct Worker {
     given_up: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
+    bad_disk: Option<BadDisk>,
+    /// Whether it gets nothing new because of that.
+    is_benched: bool,
     last_heard: Instant,
     /// Number of the last message to it in this registration.
     sent: u64,
@@ -136,7 +141,7 @@ pub(super) struct Worker {
 impl Worker {
     /// Whether it may be assigned work.
     pub(super) const fn usable(&self) -> bool {
-        self.present && !self.draining
+        self.present && !self.draining && !self.is_benched
     }
 
     /// Whether it can ever hold a task of this kind.
@@ -340,6 +345,8 @@ impl Workers {
                 present: false,
                 given_up: false,
                 draining: new.draining,
+                bad_disk: None,
+                is_benched: false,
                 last_heard: now,
                 sent: 0,
                 heartbeat: 0,

@@ -1,8 +1,10 @@
 //! Answers to the questions of operators, and of the owners of jobs.
 
-use allhands_common::id::{BatchId, JobId, TaskId, Term};
+use allhands_common::frame::DRAIN_VERSION;
+use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::admin::{Answer, BatchPrefix, Question};
+use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Batch, Ending, Explanation};
 
 use crate::shell::{Log, Shell};
@@ -78,6 +80,7 @@ impl Shell {
                         .into(),
                 )
             }
+            Question::Drain { worker, now } => self.drain(&name, *worker, *now),
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -213,6 +216,7 @@ impl Shell {
             | Question::Usage
             | Question::Demand(_)
             | Question::Dismiss
+            | Question::Drain { .. }
             | Question::Blobs
             | Question::Cache(_)
             | Question::Trust(_)
@@ -231,6 +235,31 @@ impl Shell {
             ));
         }
         self.answer(owner, question)
+    }
+
+    /// Tells a worker to drain, unless it does. Its own report is the proof, so a change of the leader loses nothing.
+    fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> Answer {
+        let name = self.state.worker_name(worker);
+        let Some(link) = self.links.of_worker(worker) else {
+            return match self.state.workers.contains_key(&worker) {
+                true => Answer::Awaits(format!("worker {name} is not connected")),
+                false => Answer::Done("has left the cluster".into()),
+            };
+        };
+        if link.version < DRAIN_VERSION {
+            return Answer::Refused(format!(
+                "worker {name} runs an earlier release, which cannot be drained from afar: stop it \
+                 with SIGTERM on its machine"
+            ));
+        }
+        if !now && self.dispatcher.as_ref().is_some_and(|it| it.is_draining(worker)) {
+            return Answer::Done(
+                "takes no new tasks, and exits once its running ones have ended".into(),
+            );
+        }
+        tracing::info!(%worker, name, operator, now, "telling a worker to drain");
+        self.links.send_to_worker(worker, ToWorker::Drain { now });
+        Answer::Underway(format!("worker {name} does not react"))
     }
 
     /// The jobs of the state; with an `owner`, only theirs.

@@ -33,7 +33,7 @@ impl Shell {
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, node, out } => {
+            LinkEvent::WorkerUp { link, node, version, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
@@ -42,6 +42,7 @@ impl Shell {
                 }
                 let new = ConnectedWorker {
                     node,
+                    version,
                     out,
                     holder: None,
                     held: Vec::new(),
@@ -108,6 +109,9 @@ impl Shell {
                 return self.take_piece(id, *program, *piece, bytes.bytes.clone());
             }
             FromClient::Program(program) => return self.offered_program(id, program.clone()),
+            FromClient::Compresses { program, earlier } => {
+                return self.compresses(id, *program, earlier);
+            }
             FromClient::OpenJob { program, .. } if term.is_some() => {
                 self.want_program(id, program.clone());
             }

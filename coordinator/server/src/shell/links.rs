@@ -37,6 +37,8 @@ pub(crate) struct ConnectedClient {
 pub(crate) struct ConnectedWorker {
     /// The name in its certificate.
     pub(crate) node: String,
+    /// The link's protocol.
+    pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
     /// Where other workers can dial it, once it has registered an address.

@@ -1,9 +1,10 @@
 //! Moves programs from clients to workers.
 //!
-//! The leader asks the client for a program that it lacks: first the manifest, then the chunks that no stored program shares. It
-//! keeps the program in its [`store`], and [hands it out](hand_out) to workers. A new leader asks the client again, or
-//! [fetches](fetch) the program from another coordinator: the client of a detached job gives its program to all of them. Chunks
-//! are read, hashed and written outside the loop, and requests for the program wait meanwhile.
+//! The leader asks the client for a program that it lacks: first the manifest, then the chunks that no stored program shares,
+//! compressed against an earlier build that both have. It keeps the program in its [`store`], and [hands it out](hand_out) to
+//! workers. The client of a detached job then offers the program to the other coordinators, which [fetch] it from the leader. A
+//! new leader that lacks it asks the client again, or another coordinator. Chunks are read, hashed and written outside the loop,
+//! and requests for the program wait meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::Manifest;
 use allhands_common::chain::chain;
-use allhands_common::id::WorkerId;
+use allhands_common::id::{CoordinatorId, WorkerId};
 use allhands_common::program::{Piece, Program, ProgramId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
@@ -58,8 +59,8 @@ pub(crate) struct Programs {
     trees: BTreeMap<ProgramId, Tree>,
     /// A permit for each chunk on its way over a worker's link.
     under_way: Arc<Semaphore>,
-    /// Clients to notify when a program is stored.
-    subscribers: BTreeMap<ProgramId, BTreeSet<LinkId>>,
+    /// Clients that have offered a program, and are notified when it is stored.
+    subscribers: BTreeMap<ProgramId, BTreeMap<LinkId, Program>>,
     /// `None` in an embedded cluster.
     pub(super) others: Option<Arc<Others>>,
 }
@@ -70,12 +71,18 @@ struct Upload {
     program: Program,
     /// The link that sends it.
     from: LinkId,
+    /// Whether the client compresses chunks.
+    is_compressed: bool,
+    /// The earlier build against which it does that.
+    base: Option<ProgramId>,
     /// The chunks received so far; `None` until the manifest is processed.
     assembly: Option<Arc<Assembly>>,
     /// Missing chunks that were not asked for yet.
     unasked: VecDeque<u32>,
     /// Chunks that were asked for and are not written yet, and whether each has come.
-    asked: BTreeMap<u32, bool>,
+    asked: BTreeMap<Piece, bool>,
+    /// The bytes of the chunks that have come, as they were sent.
+    sent_bytes: usize,
 }
 
 impl Upload {
@@ -91,7 +98,7 @@ pub(crate) enum WorkDone {
     /// A manifest was compared with the stored programs.
     Begun { id: ProgramId, result: Result<Assembly, AssemblyError> },
     /// A chunk was verified and written.
-    Written { id: ProgramId, to: Arc<Assembly>, chunk: u32, result: Result<(), AssemblyError> },
+    Written { id: ProgramId, to: Arc<Assembly>, piece: Piece, result: Result<(), AssemblyError> },
     /// A program was stored.
     Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
     /// Other coordinators were asked for a program. The result is its manifest, if one had it.
@@ -133,17 +140,32 @@ impl Shell {
     pub(crate) fn offered_program(&mut self, link: LinkId, program: Program) {
         let Some(store) = &mut self.programs.store else { return };
         let id = program.id;
-        self.programs.subscribers.entry(id).or_default().insert(link);
+        self.programs.subscribers.entry(id).or_default().insert(link, program.clone());
         match store.is_checked(id) {
             Some(true) => self.tell_holders(id),
             Some(false) if !self.programs.busy.contains(&id) => self.check_program(id),
             Some(false) => {}
-            None => self.want_program(link, program),
+            None => match self.leadership.leader.filter(|leader| leader.id != self.id) {
+                Some(_) if self.programs.busy.contains(&id) => {}
+                Some(leader) if !self.programs.uploads.contains_key(&id) => {
+                    self.fetch_program(id, Some(leader.id));
+                }
+                Some(_) | None => self.want_program(link, program),
+            },
+        }
+    }
+
+    /// Notes that the client of an upload compresses chunks, and chooses the first of its `earlier` builds that is here too.
+    pub(crate) fn compresses(&mut self, link: LinkId, id: ProgramId, earlier: &[ProgramId]) {
+        let upload = self.programs.uploads.get_mut(&id).filter(|upload| upload.from == link);
+        if let Some((upload, store)) = upload.zip(self.programs.store.as_ref()) {
+            upload.is_compressed = true;
+            upload.base = earlier.iter().copied().find(|base| store.has(*base));
         }
     }
 
     fn tell_holders(&mut self, id: ProgramId) {
-        for link in self.programs.subscribers.remove(&id).unwrap_or_default() {
+        for link in self.programs.subscribers.remove(&id).unwrap_or_default().into_keys() {
             self.links.send_to_client(link, ToClient::HasProgram(id));
         }
     }
@@ -165,8 +187,17 @@ impl Shell {
             );
             return self.refuse_program(link, id, &cause);
         }
-        let (unasked, asked) = Default::default();
-        let upload = Upload { program, from: link, assembly: None, unasked, asked };
+        let (is_compressed, base, assembly, unasked, asked, sent_bytes) = Default::default();
+        let upload = Upload {
+            program,
+            from: link,
+            is_compressed,
+            base,
+            assembly,
+            unasked,
+            asked,
+            sent_bytes,
+        };
         self.programs.uploads.insert(id, upload);
         self.links
             .send_to_client(link, ToClient::WantProgram { program: id, piece: Piece::Manifest });
@@ -185,13 +216,11 @@ impl Shell {
     /// Requests a program from a client after another source has failed. Workers keep waiting while such a client may still
     /// reconnect: they often reach a new leader before it does.
     fn fall_back_on_client(&mut self, id: ProgramId) {
-        let uploaded = self.programs.uploads.remove(&id).map(|upload| upload.program);
-        let of_job = self.jobs_with_source(id).next().map(|job| job.program.clone());
-        let may_reconnect = of_job.is_some();
-        let offers = self.programs.subscribers.get(&id).into_iter().flatten();
-        let mut offers = offers.filter(|link| self.links.clients.contains_key(link));
-        let link = offers.next().copied().or_else(|| Some(self.source_of(id)?.0));
-        match link.zip(uploaded.or(of_job)) {
+        self.programs.uploads.remove(&id);
+        let may_reconnect = self.jobs_with_source(id).next().is_some();
+        let mut offers = self.programs.subscribers.get(&id).into_iter().flatten();
+        let offer = offers.find(|(link, _)| self.links.clients.contains_key(link));
+        match offer.map(|(link, program)| (*link, program.clone())).or_else(|| self.source_of(id)) {
             Some((link, program)) => self.want_program(link, program),
             None if may_reconnect => {}
             None => self.unknown_program(id),
@@ -228,12 +257,18 @@ impl Shell {
                     WorkDone::Begun { id, result }
                 });
             }
-            (Some(assembly), Piece::Chunk(chunk)) if upload.asked.get(&chunk) == Some(&false) => {
-                upload.asked.insert(chunk, true);
+            (Some(assembly), Piece::Chunk(chunk) | Piece::Compressed { chunk, .. })
+                if upload.asked.get(&piece) == Some(&false) =>
+            {
+                upload.asked.insert(piece, true);
+                upload.sent_bytes += bytes.len();
                 let to = Arc::clone(assembly);
                 self.programs.work.spawn_blocking(move || {
-                    let result = to.take(chunk, bytes);
-                    WorkDone::Written { id, to, chunk, result }
+                    let result = match piece {
+                        Piece::Compressed { base, .. } => to.take_compressed(chunk, &bytes, base),
+                        Piece::Manifest | Piece::Chunk(_) => to.take(chunk, bytes),
+                    };
+                    WorkDone::Written { id, to, piece, result }
                 });
             }
             (None | Some(_), _) => {}
@@ -245,18 +280,24 @@ impl Shell {
         &mut self,
         id: ProgramId,
         to: &Arc<Assembly>,
-        chunk: u32,
+        piece: Piece,
         result: Result<(), AssemblyError>,
     ) {
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         if !upload.assembly.as_ref().is_some_and(|assembly| Arc::ptr_eq(assembly, to)) {
             return;
         }
-        upload.asked.remove(&chunk);
+        upload.asked.remove(&piece);
         let from = upload.from;
-        match result {
-            Ok(()) => self.go_on(id),
-            Err(error) => self.refuse_program(from, id, &chain(&error)),
+        match (result, piece) {
+            (Ok(()), _) => self.go_on(id),
+            // One of the two copies of the base is damaged or gone.
+            (Err(AssemblyError::Damaged { chunk }), Piece::Compressed { base: Some(_), .. }) => {
+                upload.base = None;
+                upload.unasked.push_front(chunk);
+                self.go_on(id);
+            }
+            (Err(error), _) => self.refuse_program(from, id, &chain(&error)),
         }
     }
 
@@ -267,13 +308,18 @@ impl Shell {
         while upload.asked.len() < CHUNKS_ASKED_MAX
             && let Some(chunk) = upload.unasked.pop_front()
         {
-            upload.asked.insert(chunk, false);
-            let piece = Piece::Chunk(chunk);
+            let piece = match upload.is_compressed {
+                true => Piece::Compressed { chunk, base: upload.base },
+                false => Piece::Chunk(chunk),
+            };
+            upload.asked.insert(piece, false);
             self.links.send_to_client(from, ToClient::WantProgram { program: id, piece });
         }
         if !upload.asked.is_empty() {
             return;
         }
+        let Upload { program: Program { name, bytes, .. }, sent_bytes, .. } = &*upload;
+        tracing::info!(program = %id, name, bytes, sent_bytes, "a program was uploaded");
         let upload = self.programs.uploads.remove(&id);
         let Some(assembly) = upload.and_then(|upload| upload.assembly) else { return };
         self.programs.start(id, move || WorkDone::Stored { id, from, result: assembly.finish() });
@@ -317,7 +363,7 @@ impl Shell {
             // The file is from before this process started, and is not checked yet.
             _ if checked.is_some() => self.check_program(program),
             Some((link, program)) => self.want_program(link, program),
-            None => self.fetch_program(program),
+            None => self.fetch_program(program, None),
         }
     }
 
@@ -331,15 +377,15 @@ impl Shell {
         });
     }
 
-    /// Gets a program from another coordinator, if one has it.
-    fn fetch_program(&mut self, id: ProgramId) {
+    /// Gets a program `from` this coordinator, or else from any, if it is there.
+    fn fetch_program(&mut self, id: ProgramId, from: Option<CoordinatorId>) {
         let (Some(store), Some(others)) = (&self.programs.store, &self.programs.others) else {
             return self.fall_back_on_client(id);
         };
         let (others, dir) = (Arc::clone(others), store.dir().to_owned());
         self.programs.busy.insert(id);
         self.programs.work.spawn(async move {
-            let result = others.fetch(id, dir).await;
+            let result = others.fetch(id, dir, from).await;
             WorkDone::Fetched { id, result }
         });
     }
@@ -365,8 +411,8 @@ impl Shell {
                 self.programs.busy.remove(&id);
                 return self.begun(id, result);
             }
-            WorkDone::Written { id, to, chunk, result } => {
-                return self.written(id, &to, chunk, result);
+            WorkDone::Written { id, to, piece, result } => {
+                return self.written(id, &to, piece, result);
             }
             WorkDone::Stored { id, from, result } => {
                 self.programs.busy.remove(&id);
@@ -387,6 +433,10 @@ impl Shell {
                     Ok(None) => return self.fall_back_on_client(id),
                     Err(error) => {
                         tracing::error!(%error, program = %id, "cannot store a program's executable");
+                        let offers = self.programs.subscribers.remove(&id).unwrap_or_default();
+                        for link in offers.into_keys() {
+                            self.refuse_program(link, id, &error.to_string());
+                        }
                         return self.unknown_program(id);
                     }
                 }

@@ -10,6 +10,7 @@ mod cancels;
 mod changes;
 mod delays;
 mod detached;
+mod disks;
 mod equals;
 mod fails;
 mod graph;

@@ -199,7 +199,9 @@ impl Fetcher {
             }
         }
         // Answers that have arrived are stored even though their sender is gone.
-        let owed = |request: &Request| self.requests.get(request).is_some_and(|asked| !asked.came);
+        let owed = |request: &Request| {
+            self.requests.get(request).is_some_and(|asked| asked.came.is_none())
+        };
         let owed: Vec<Request> = self.requests_of(peer, None).into_iter().filter(owed).collect();
         owed.into_iter().for_each(|request| self.fail(request));
     }
@@ -215,6 +217,10 @@ impl Fetcher {
             .collect();
         for peer in silent {
             out.push(Action::GiveUp { peer });
+            // Its disk may hang. Whoever trails has others to ask, and each redial would cost another silence.
+            for blob in self.blobs.values_mut().filter(|blob| blob.trails) {
+                blob.redials.insert(peer, config.redials_max);
+            }
             self.holder_gone(config, now, peer);
         }
         let slow: Vec<(Request, Peer)> = self

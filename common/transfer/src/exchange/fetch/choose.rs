@@ -215,7 +215,7 @@ impl Fetcher {
             blob.turn = request.0;
             self.order.insert(blob.turn, id);
         }
-        let asked = InFlight { blob: id, peer, piece, asked: now, came: false, retry };
+        let asked = InFlight { blob: id, peer, piece, asked: now, came: None, retry };
         self.requests.insert(request, asked);
     }
 

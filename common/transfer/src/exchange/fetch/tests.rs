@@ -9,7 +9,7 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
 use super::LocalChunks;
 use crate::exchange::{
-    Action, Config, Event, Exchange, Peer, Refused, Request, Unfetched, Want, Wanted,
+    Action, Config, Event, Exchange, Peer, Refused, Request, Ticket, Unfetched, Want, Wanted,
 };
 
 const BLOB: BlobId = BlobId([1; 32]);
@@ -87,6 +87,24 @@ fn peer_without_open_requests_does_not_time_out() {
     let again = wants.fellow_has(late, 2);
     assert!(matches!(again[..], [(FELLOW, Some(_))]), "{again:?}");
     assert_eq!(wants.hears(late + 1, Event::Tick), []);
+}
+
+#[test]
+fn node_whose_write_hangs_sends_those_away_who_wait_for_its_chunks() {
+    let mut wants = Wants::chunks(2);
+    let [(FELLOW, Some(first)), _] = wants.fellow_has(0, 2)[..] else { panic!("it is asked") };
+    let ticket = Ticket { peer: Peer(3), request: 0 };
+    wants.hears(0, Event::AskerCame { peer: ticket.peer, reachable: true });
+    let refusal = |wants: &mut Wants, from_ms: u64| {
+        wants.hears(from_ms, Event::Asked { ticket, blob: BLOB, chunk: 1, failed: Vec::new() });
+        wants.hears(from_ms, Event::Served { ticket, found: false });
+        let mut out = Vec::new();
+        wants.0.handle(Instant(from_ms * 1000) + Config::default().park, Event::Tick, &mut out);
+        out
+    };
+    assert_eq!(refusal(&mut wants, 0), [Action::Refuse { ticket, why: Refused::Busy }]);
+    wants.hears(2_000, Event::Came { request: first });
+    assert_eq!(refusal(&mut wants, 2_000), [Action::Refuse { ticket, why: Refused::NotHere }]);
 }
 
 /// A node that asks one source, and what it has asked for and not got, oldest first.

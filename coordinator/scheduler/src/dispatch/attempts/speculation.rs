@@ -1,4 +1,5 @@
-//! A straggler starts again on an idle worker, if its batch speculates. If not, its program is told of that option.
+//! A straggler starts again on an idle worker, if its batch speculates or its worker's disk hangs. Otherwise its program is
+//! told of that option.
 //!
 //! The task leaves its attempt and is pending again, as if its worker were lost. But the original goes on, and keeps its slot.
 //! Its value is accepted like any late one, and whichever of the two has not ended the task is cancelled.
@@ -46,8 +47,10 @@ impl Dispatcher {
             {
                 continue;
             }
-            self.retract_behind(now, state, worker, job);
-            if !batch.spec.options.speculates || !batch.spec.policy.idempotent {
+            // Balancing misses the tasks behind it whose slots another range has taken.
+            self.retract_from(now, state, worker, Some(job));
+            let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
+            if !speculates || !batch.spec.policy.idempotent {
                 self.advise(now, state, worker, &straggler);
             } else if !self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
                 idle_slots -=
@@ -56,11 +59,17 @@ impl Dispatcher {
         }
     }
 
-    /// Asks for the job's tasks that wait behind a straggler. Balancing misses those whose slots another range has taken.
-    fn retract_behind(&mut self, now: Instant, state: &State, worker: WorkerId, job: JobId) {
+    /// Asks a worker for its unstarted tasks that can move: those of one `job`, or all.
+    pub(in crate::dispatch) fn retract_from(
+        &mut self,
+        now: Instant,
+        state: &State,
+        worker: WorkerId,
+        job: Option<JobId>,
+    ) {
         let held = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let may_move = |it: &Attempt| {
-            it.job == job
+            job.is_none_or(|job| it.job == job)
                 && it.occupies()
                 && it.may_retract(now)
                 && affinity(state, it.batch).is_none()

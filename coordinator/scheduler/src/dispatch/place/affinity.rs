@@ -3,6 +3,7 @@
 
 use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
 
 use super::{Candidate, Wait, is_able};
 use crate::State;
@@ -16,14 +17,17 @@ impl Affinities {
     /// The worker of the batch's affinity, or else `chosen`. The range waits if that worker has no room.
     pub(super) fn pin(
         &mut self,
+        now: Instant,
         state: &State,
-        workers: &Workers,
+        workers: &mut Workers,
         candidate: Candidate,
         chosen: WorkerId,
     ) -> Result<WorkerId, Wait> {
         let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
-        let class = workers.class(candidate.class).ok_or(Wait(None))?;
         let own = self.0.entry(key).or_insert_with(|| chosen);
+        // No other worker has what the earlier calls have left.
+        workers.recall(now, *own);
+        let class = workers.class(candidate.class).ok_or(Wait(None))?;
         if !workers.get(own).is_some_and(|worker| is_able(class, worker)) {
             *own = chosen;
         }

@@ -33,6 +33,9 @@ impl Dispatcher {
                 self.workers.roomy_worker(candidate, may_queue, placer.without_streak(candidate));
             let has_failed = placer.function(candidate).is_some();
             let Some(roomy) = roomy else {
+                if self.workers.recall_for(now, class) {
+                    continue;
+                }
                 shares.iter().for_each(|shares| self.make_way(now, shares, job));
                 // Other jobs of the class may fit on the slots that this one lends or avoids.
                 full.push((class, (has_failed || self.workers.is_starting(job)).then_some(job)));

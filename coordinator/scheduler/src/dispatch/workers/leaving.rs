@@ -15,6 +15,11 @@ impl Workers {
 }
 
 impl Dispatcher {
+    /// Whether a connected worker has said that it drains.
+    pub fn is_draining(&self, worker: WorkerId) -> bool {
+        self.workers.is_draining(worker)
+    }
+
     /// Handles the wish that a worker repeats with each heartbeat.
     pub(super) fn note_leaving(&mut self, id: WorkerId, wish: bool) {
         let workers = &mut self.workers;

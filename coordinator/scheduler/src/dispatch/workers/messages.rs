@@ -62,6 +62,7 @@ impl Dispatcher {
                 self.attempt_handler(now, state).reconcile(id, processed, &held, out);
                 self.attempt_handler(now, state).stop_all_called_off(id);
                 self.workers.forget_refusals(now, id);
+                self.forget_disk(id);
                 if lags {
                     // The last message may have been lost. An empty one reveals the gap.
                     self.workers.mark_for_flush(id);
@@ -74,6 +75,7 @@ impl Dispatcher {
                             self.workers.note_starting(&self.attempts, id, &all)
                         }
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
+                        Measurement::Disk(fault) => self.note_disk(now, state, id, fault),
                         Measurement::Needs(needs) => self.note_needs(now, id, &needs),
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {

@@ -1,4 +1,4 @@
-//! Getting a program from another coordinator, where its client has gone.
+//! Getting a program from another coordinator.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,8 +16,8 @@ use super::PROGRAM_BYTES_MAX;
 use crate::peers::Others;
 
 impl Others {
-    /// Fetches a program into `dir` from the first coordinator that has it. Returns its manifest, or `None` if no reachable
-    /// coordinator has it.
+    /// Fetches a program into `dir` `from` one coordinator, or else from the first that has it. Returns its manifest, or
+    /// `None` if none of them delivers it.
     ///
     /// # Errors
     /// The program cannot be stored.
@@ -25,8 +25,9 @@ impl Others {
         &self,
         id: ProgramId,
         dir: PathBuf,
+        from: Option<CoordinatorId>,
     ) -> io::Result<Option<Arc<Manifest>>> {
-        for other in &self.ids {
+        for other in from.as_ref().map_or(&self.ids[..], std::slice::from_ref) {
             match self.fetch_from(*other, id, dir.clone()).await {
                 Ok(Some(manifest)) => return Ok(Some(manifest)),
                 Ok(None) => {}

@@ -44,12 +44,17 @@ impl Shell {
         else {
             return;
         };
-        let Piece::Chunk(chunk) = piece else {
-            if manifest.bytes() > SHORT_PROGRAM_BYTES_MAX {
-                self.name_holders(worker, id);
+        let chunk = match piece {
+            Piece::Manifest => {
+                if manifest.bytes() > SHORT_PROGRAM_BYTES_MAX {
+                    self.name_holders(worker, id);
+                }
+                let message = answer(id, piece, program::encoded(&manifest));
+                return self.links.send_to_worker(worker, message);
             }
-            let message = answer(id, piece, program::encoded(&manifest));
-            return self.links.send_to_worker(worker, message);
+            Piece::Chunk(chunk) => chunk,
+            // Only clients are asked for these.
+            Piece::Compressed { .. } => return,
         };
         // A strong sender would keep a dismissed link open.
         let (out, path) = (link.out.downgrade(), store.path(id));
@@ -69,7 +74,8 @@ impl Shell {
         if !trees.contains_key(&program) {
             trees.retain(|id, _| self.state.jobs.values().any(|job| job.program.id == *id));
         }
-        let mut above = trees.entry(program).or_default().above(to);
+        let hangs = |id| self.dispatcher.as_ref().is_some_and(|it| it.disk_hangs(id));
+        let mut above = trees.entry(program).or_default().above(to).filter(|id| !hangs(*id));
         let worker = above.find_map(|id| self.links.of_worker(id)?.holder.clone());
         self.links.send_to_worker(to, ToWorker::ProgramHolders { program, worker, relay });
     }

@@ -125,6 +125,7 @@ pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     let piece = match piece {
         Piece::Manifest => manifest_of(&file).and_then(|manifest| program::encoded(&manifest)),
         Piece::Chunk(chunk) => program::chunk_of(&file, chunk),
+        Piece::Compressed { .. } => return None,
     };
     piece.ok()
 }

@@ -10,6 +10,7 @@ use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_scheduler::{Command, Entry};
+use allhands_store::program::compression::compress;
 use allhands_store::program::{encoded, id_of as name_of};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -41,7 +42,17 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }
+        Piece::Compressed { chunk, base } => {
+            let base = base.map(|_| file_of(&ten_chunks()));
+            compress(&file_of(bytes), chunk, base.as_ref()).unwrap()
+        }
     }
+}
+
+fn file_of(bytes: &[u8]) -> fs::File {
+    let mut file = tempfile::tempfile().unwrap();
+    io::Write::write_all(&mut file, bytes).unwrap();
+    file
 }
 
 pub(crate) fn program(bytes: &[u8]) -> Program {
@@ -98,7 +109,7 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let (out, heard) = unbounded_channel();
     let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
     let (held, register, term) = (Vec::new(), None, None);
-    let link = ConnectedWorker { node, out, holder, held, register, worker, term };
+    let link = ConnectedWorker { node, version: 0, out, holder, held, register, worker, term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered.insert(id, LinkId(100 + id.0));
     heard
@@ -351,6 +362,31 @@ async fn with_long_program() -> (Rig, ProgramId) {
 
 fn ten_chunks() -> Vec<u8> {
     (0..10).flat_map(|chunk| vec![chunk; CHUNK]).collect()
+}
+
+#[tokio::test]
+async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_damaged() {
+    for is_damaged in [false, true] {
+        // Only noise needs the base to become shorter.
+        let (mut rig, mut bytes) = (rig(), ten_chunks());
+        blake3::Hasher::new().finalize_xof().fill(&mut bytes[9 * CHUNK..]);
+        let base = id_of(&bytes);
+        rig.shell.want_program(FIRST, program(&bytes));
+        rig.give(&bytes).await;
+        if is_damaged {
+            let path = programs(rig.dir.path()).join(base.to_string());
+            fs::remove_file(&path).unwrap();
+            fs::write(path, [&ten_chunks()[..9 * CHUNK], &[0; CHUNK]].concat()).unwrap();
+        }
+        bytes[9 * CHUNK] ^= 1;
+        rig.shell.want_program(FIRST, program(&bytes));
+        rig.shell.compresses(FIRST, id_of(&bytes), &[id_of(b"unknown here"), base]);
+        let asked = rig.give(&bytes).await;
+        let bases = [Some(base), None].map(|base| Piece::Compressed { chunk: 9, base });
+        assert_eq!(asked[1..], bases[..=usize::from(is_damaged)]);
+        rig.shell.serve_program(WORKER, id_of(&bytes), Piece::Chunk(9));
+        assert!(rig.served().await.unwrap() == bytes[9 * CHUNK..]);
+    }
 }
 
 #[tokio::test]

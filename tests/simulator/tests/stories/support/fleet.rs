@@ -7,7 +7,7 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measured::{DiskFault, Measurement};
 use allhands_common::wire::note::TaskMessage;
 use allhands_common::wire::usage::{Load, Running};
 use allhands_common::wire::worker::{FromWorker, Held, Order, RangeEnd};
@@ -55,6 +55,8 @@ pub(crate) struct Fleet {
     pub(crate) tries: BTreeMap<u32, Vec<u64>>,
     /// What the program was told to print.
     pub(crate) notices: Vec<String>,
+    /// The workers that report a fault of their disk, and whether it hangs.
+    pub(crate) bad_disks: BTreeMap<u64, bool>,
 }
 
 impl Fleet {
@@ -72,6 +74,7 @@ impl Fleet {
             ms: 0,
             tries: BTreeMap::new(),
             notices: Vec::new(),
+            bad_disks: BTreeMap::new(),
         };
         let actions = fleet.leader.submit_with(0, tasks, spec);
         fleet.carry(actions);
@@ -173,8 +176,14 @@ impl Fleet {
             self.carry(actions);
         }
         if now % 250 == 0 {
-            let mut actions = self.leader.heartbeat(worker, now + 1, 0, self.inventory(worker));
+            let mut actions =
+                self.leader.heartbeat(worker, now / 250 + 1, 0, self.inventory(worker));
             actions.extend(self.leader.client(FromClient::Alive));
+            if let Some(&hangs) = self.bad_disks.get(&worker) {
+                let fault = Measurement::Disk(DiskFault { what: "a bad disk".into(), hangs });
+                let measured = FromWorker::Measured([fault].into_iter().collect());
+                actions.extend(self.leader.worker(worker, measured));
+            }
             if now % 1000 == 0 {
                 let measured = FromWorker::Measured([listed].into_iter().collect());
                 actions.extend(self.leader.worker(worker, measured));

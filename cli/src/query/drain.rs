@@ -1,0 +1,64 @@
+//! `allhands drain`: tells a worker to leave, and waits until it has heard that.
+
+use std::time::Duration;
+
+use allhands_common::wire::admin::{Answer, Question, WorkerView};
+use anyhow::bail;
+use tokio::time::{Instant, sleep};
+
+use super::view::DoneView;
+use super::with_operator;
+use crate::args::Drain;
+use crate::operator::AskError;
+use crate::output;
+
+/// How long a worker may take to react. After an election it has to register first, and one that has left is missed only after
+/// some seconds.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> {
+    with_operator(query, async |operator| {
+        let Answer::Status(status) = operator.ask(&Question::Status).await? else {
+            return Err(AskError::Unexpected.into());
+        };
+        let WorkerView { worker, name, .. } = find(&status.workers, worker)?;
+        let (question, until) =
+            (Question::Drain { worker: *worker, now: *now }, Instant::now() + PATIENCE);
+        loop {
+            match operator.ask(&question).await? {
+                Answer::Done(what) => {
+                    let done = format!("worker {name} {what}");
+                    return output::print(&DoneView { done }, query.json);
+                }
+                Answer::Underway(why) | Answer::Awaits(why) if Instant::now() > until => {
+                    bail!(
+                        "{why}: stop it on its machine, or ban it with `allhands identity revoke`"
+                    )
+                }
+                Answer::Underway(_) | Answer::Awaits(_) => sleep(PAUSE).await,
+                _ => return Err(AskError::Unexpected.into()),
+            }
+        }
+    })
+}
+
+/// The one worker with this name or id. A lost one cannot be told anything, and may come back.
+fn find<'a>(workers: &'a [WorkerView], named: &str) -> Result<&'a WorkerView, AskError> {
+    let is_named = |one: &&WorkerView| one.name == named || one.worker.to_string() == named;
+    let (lost, found): (Vec<_>, Vec<_>) =
+        workers.iter().filter(is_named).partition(|one| one.lost.is_some());
+    let what = match found[..] {
+        [worker] => return Ok(worker),
+        [] if lost.is_empty() => {
+            format!("no worker is named {named}: `allhands status` lists them")
+        }
+        [] => format!("worker {named} is lost, and gets no tasks unless it comes back"),
+        _ => {
+            let ids: Vec<_> = found.iter().map(|one| one.worker.to_string()).collect();
+            format!("several workers are named {named}: give one of the ids {}", ids.join(", "))
+        }
+    };
+    Err(AskError::Unknown { what })
+}

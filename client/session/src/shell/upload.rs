@@ -1,0 +1,80 @@
+//! Answers coordinators that ask for the program's executable. Its chunks are read and compressed outside the loop.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use allhands_common::frame::COMPRESSION_VERSION;
+use allhands_common::net::place::builds_directory;
+use allhands_common::program::Piece;
+use allhands_common::wire::client::FromClient;
+use allhands_store::program::builds::Builds;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::spawn_blocking;
+
+use crate::notice::notice;
+use crate::program::Executable;
+
+/// Once so much is sent, the user is told why nothing runs yet.
+const SILENT_BYTES_MAX: u64 = 32 << 20;
+
+/// A link to a coordinator.
+#[derive(Debug, Clone)]
+pub(super) struct Link {
+    pub(super) out: UnboundedSender<FromClient>,
+    /// The link's protocol.
+    pub(super) version: u16,
+}
+
+/// The executable, and how much of it was sent.
+#[derive(Debug)]
+pub(super) struct Upload {
+    executable: Executable,
+    sent_bytes: AtomicU64,
+    is_kept: AtomicBool,
+}
+
+impl Upload {
+    pub(super) fn new(executable: Executable) -> Arc<Self> {
+        Arc::new(Self { executable, sent_bytes: 0.into(), is_kept: false.into() })
+    }
+
+    /// Sends a piece soon. The coordinator asks for few at a time.
+    pub(super) fn send(self: &Arc<Self>, piece: Piece, link: Link) {
+        let upload = Arc::clone(self);
+        spawn_blocking(move || upload.answer(piece, &link));
+    }
+
+    fn answer(&self, piece: Piece, Link { out, version }: &Link) {
+        let (program, builds) = (self.executable.program.id, Builds(builds_directory()));
+        // A closed link is reported by its own event.
+        let send = |message| _ = out.send(message);
+        if piece == Piece::Manifest && *version >= COMPRESSION_VERSION {
+            let earlier = builds.similar_to(self.executable.program.bytes);
+            send(FromClient::Compresses { program, earlier });
+        }
+        match self.executable.read(piece, &builds) {
+            Ok(bytes) => {
+                self.count(bytes.len() as u64);
+                send(FromClient::ProgramPiece { program, piece, bytes: bytes.into() });
+            }
+            Err(error) => tracing::error!(%error, "cannot upload the program's executable"),
+        }
+        if matches!(piece, Piece::Compressed { .. })
+            && !self.is_kept.swap(true, Ordering::Relaxed)
+            && let Err(error) = self.executable.keep_in(&builds)
+        {
+            let folder = builds.0.display();
+            tracing::info!(%error, %folder, "cannot keep a copy of the executable, so the next build is uploaded whole");
+        }
+    }
+
+    fn count(&self, bytes: u64) {
+        let before = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if (before..before + bytes).contains(&SILENT_BYTES_MAX) {
+            notice(format_args!(
+                "uploading this program to the cluster (needed only once): {} MB",
+                self.executable.program.bytes / 1_000_000
+            ));
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Congestion control: quinn's Cubic, which is told only of the losses that mean congestion.
+//!
+//! Cubic takes every lost packet for a full queue, and so uses a tenth of a line that loses one in 200, as Wi-Fi does. A full
+//! queue also delays packets. So, as in TCP Veno, rare losses without that delay do not count. Inside a cluster any load
+//! multiplies the round trip, and this is plain Cubic. Decision 32 has the figures, and those of quinn's BBR.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
+use quinn_proto::RttEstimator;
+
+/// Enough for a bundle of a few thousand small tasks at once, and no more than a switch port can buffer.
+const WINDOW_START_BYTES: u64 = 256 << 10;
+
+/// A loss is rare while at most one byte in this many is lost. A short queue, or a policer, drops more without delaying any.
+const RARE_ONE_IN: u64 = 32;
+
+/// The longest burst of losses that is rare.
+const BURST_BYTES_MAX: u64 = 16 << 10;
+
+/// Slow start pauses while packets queue for this long. On a thin line it would otherwise go on until the queue overflows, and
+/// a third of a short upload would be sent twice.
+const START_QUEUE_MAX: Duration = Duration::from_millis(50);
+
+/// Makes the controller of each connection.
+#[derive(Debug)]
+pub(super) struct Factory;
+
+impl ControllerFactory for Factory {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        let mut cubic = CubicConfig::default();
+        cubic.initial_window(WINDOW_START_BYTES);
+        Box::new(Control { cubic: Arc::new(cubic).build(now, mtu), path: Path::new() })
+    }
+}
+
+/// What acknowledgements and losses have shown of the path.
+#[derive(Debug, Clone, Copy)]
+struct Path {
+    /// Whether the round trip is half as long again as the shortest. Cubic then cuts its window to what just fills the line.
+    has_queue: bool,
+    /// The bytes that may still be lost as rare.
+    allowance_bytes: u64,
+    was_congested: bool,
+}
+
+impl Path {
+    const fn new() -> Self {
+        Self { has_queue: false, allowance_bytes: BURST_BYTES_MAX, was_congested: false }
+    }
+
+    /// Notes an acknowledgement. Returns whether the window may grow.
+    fn acknowledged(&mut self, bytes: u64, round_trip: Duration, shortest: Duration) -> bool {
+        let queued = round_trip.saturating_sub(shortest);
+        self.has_queue = queued > shortest / 2;
+        self.allowance_bytes = BURST_BYTES_MAX.min(self.allowance_bytes + bytes / RARE_ONE_IN);
+        self.was_congested || !self.has_queue || queued < START_QUEUE_MAX
+    }
+
+    /// Notes a loss, or a router's mark, which has no bytes. Returns whether it means congestion.
+    const fn lost(&mut self, bytes: u64) -> bool {
+        let is_congestion = self.has_queue || bytes == 0 || bytes > self.allowance_bytes;
+        self.allowance_bytes = self.allowance_bytes.saturating_sub(bytes);
+        self.was_congested |= is_congestion;
+        is_congestion
+    }
+}
+
+struct Control {
+    cubic: Box<dyn Controller>,
+    path: Path,
+}
+
+impl Controller for Control {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, idle: bool, rtt: &RttEstimator) {
+        let may_grow = self.path.acknowledged(bytes, rtt.conservative(), rtt.min());
+        self.cubic.on_ack(now, sent, bytes, idle || !may_grow, rtt);
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, lasts: bool, lost_bytes: u64) {
+        if self.path.lost(lost_bytes) || lasts {
+            self.cubic.on_congestion_event(now, sent, lasts, lost_bytes);
+        }
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.cubic.on_mtu_update(mtu);
+    }
+
+    fn window(&self) -> u64 {
+        self.cubic.window()
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.cubic.initial_window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(Self { cubic: self.cubic.clone_box(), path: self.path })
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PACKET: u64 = 1200;
+    const SHORTEST: Duration = Duration::from_millis(40);
+
+    /// How many of 100 losses count, if one packet in `every` is lost.
+    fn congestions(every: u64, round_trip_ms: u64) -> usize {
+        let mut path = Path::new();
+        let counts = |_: &u8| {
+            path.acknowledged((every - 1) * PACKET, Duration::from_millis(round_trip_ms), SHORTEST);
+            path.lost(PACKET)
+        };
+        (0..100).filter(counts).count()
+    }
+
+    #[test]
+    fn loss_means_congestion_if_packets_queue_or_many_are_lost() {
+        assert_eq!(congestions(200, 45), 0);
+        assert_eq!(congestions(200, 70), 100);
+        assert!(congestions(10, 40) > 80);
+        assert!(Path::new().lost(0), "a router's mark");
+    }
+
+    #[test]
+    fn long_queue_pauses_only_slow_start() {
+        let (mut path, long) = (Path::new(), SHORTEST + START_QUEUE_MAX);
+        assert!(path.acknowledged(PACKET, SHORTEST, SHORTEST));
+        assert!(!path.acknowledged(PACKET, long, SHORTEST));
+        assert!(path.lost(PACKET));
+        assert!(path.acknowledged(PACKET, long, SHORTEST), "others' traffic may fill the queue");
+    }
+}

@@ -1,0 +1,148 @@
+//! Compresses the chunks of a program with zstd, each as its difference from an earlier build, the *base*.
+//!
+//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds the pieces between them in
+//! the base, as `zstd --patch-from` does. Each chunk is compressed alone, against the part of the base that it can have come
+//! from. So chunks travel in any order, and memory does not grow with the program.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+use allhands_common::blob::CHUNK_BYTES;
+use bytes::Bytes;
+use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name};
+
+use super::{chunk_of, offset_of, read_up_to};
+
+/// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
+const LEVEL: i32 = 3;
+
+/// How far code may have moved beyond what the difference of the lengths explains.
+const MARGIN_BYTES: u64 = 1 << 20;
+
+/// The most that the difference of the lengths widens the search. Each chunk costs time in proportion.
+const SHIFT_BYTES_MAX: u64 = 12 << 20;
+
+/// zstd's window has to span the searched part of the base, and the chunk.
+const WINDOW_LOG: u32 = 24;
+const _: () = assert!(SHIFT_BYTES_MAX + 2 * (MARGIN_BYTES + CHUNK_BYTES as u64) <= 1 << WINDOW_LOG);
+
+/// Reads and compresses a chunk of `program`. Blocks.
+///
+/// # Errors
+/// The program or the base cannot be read, or there is no such chunk.
+pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<Bytes> {
+    let plain = chunk_of(program, chunk)?;
+    let searched = searched(base, chunk, program.metadata()?.len())?;
+    let mut context = CCtx::create();
+    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(failed)?;
+    if let Some(log) = searched.len().checked_ilog2() {
+        // The level's own tables remember too little of the base. zstd's long-distance matching leaves a sixth more.
+        let log = log.clamp(18, 23) - 1;
+        let wide = [
+            CParameter::WindowLog(WINDOW_LOG),
+            CParameter::HashLog(log),
+            CParameter::ChainLog(log - 1),
+        ];
+        for parameter in wide {
+            context.set_parameter(parameter).map_err(failed)?;
+        }
+    }
+    context.ref_prefix(&searched).map_err(failed)?;
+    let mut compressed = Vec::with_capacity(compress_bound(plain.len()));
+    context.compress2(&mut compressed, &plain).map_err(failed)?;
+    Ok(compressed.into())
+}
+
+/// Undoes [`compress`] for a chunk of a program of `program_bytes`. The caller has to verify the result.
+pub(super) fn decompress(
+    compressed: &[u8],
+    chunk: u32,
+    program_bytes: u64,
+    base: Option<&File>,
+) -> io::Result<Bytes> {
+    let searched = searched(base, chunk, program_bytes)?;
+    let mut context = DCtx::create();
+    context.ref_prefix(&searched).map_err(failed)?;
+    let mut plain = Vec::with_capacity(CHUNK_BYTES as usize);
+    context.decompress(&mut plain, compressed).map_err(failed)?;
+    Ok(plain.into())
+}
+
+/// The bytes of the base in which a chunk's pieces are searched.
+fn searched(base: Option<&File>, chunk: u32, program_bytes: u64) -> io::Result<Vec<u8>> {
+    let Some(base) = base else { return Ok(Vec::new()) };
+    let range = origin(chunk, program_bytes, base.metadata()?.len());
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    let length = read_up_to(base, &mut bytes, range.start)?;
+    bytes.truncate(length);
+    Ok(bytes)
+}
+
+/// Where in the base a chunk can have come from. Both sides compute this, so it is part of the protocol.
+fn origin(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
+    let grown = program_bytes.saturating_sub(base_bytes).min(SHIFT_BYTES_MAX);
+    let shrunk = base_bytes.saturating_sub(program_bytes).min(SHIFT_BYTES_MAX);
+    let start = offset_of(chunk);
+    let end = start + u64::from(CHUNK_BYTES);
+    start.saturating_sub(grown + MARGIN_BYTES)..end + shrunk + MARGIN_BYTES
+}
+
+fn failed(code: usize) -> io::Error {
+    io::Error::other(get_error_name(code))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    const CHUNK: usize = CHUNK_BYTES as usize;
+
+    fn noise(seed: u8, bytes: usize) -> Vec<u8> {
+        let mut noise = vec![0; bytes];
+        blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut noise);
+        noise
+    }
+
+    fn file_of(bytes: &[u8]) -> File {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        file
+    }
+
+    /// The compressed bytes of all chunks, which must decompress to the program.
+    fn sent(program: &[u8], base: Option<&[u8]>) -> usize {
+        let (file, base) = (file_of(program), base.map(file_of));
+        let sizes = (0..).zip(program.chunks(CHUNK)).map(|(chunk, plain)| {
+            let compressed = compress(&file, chunk, base.as_ref()).unwrap();
+            let back = decompress(&compressed, chunk, program.len() as u64, base.as_ref());
+            assert!(back.unwrap() == plain);
+            compressed.len()
+        });
+        sizes.sum()
+    }
+
+    #[test]
+    fn only_what_a_rebuild_has_added_is_sent_however_far_it_moves_the_rest() {
+        let short = noise(1, 5 * CHUNK + 17);
+        let long = [&short[..1000], &noise(2, 3 * CHUNK), &short[1000..]].concat();
+        assert!(sent(&long, Some(&short)) < 3 * CHUNK + 10_000);
+        assert!(sent(&short, Some(&long)) < 10_000);
+    }
+
+    #[test]
+    fn any_base_or_none_will_do() {
+        let program = b"one line\n".repeat(CHUNK / 4);
+        for base in [None, Some(&[][..]), Some(&noise(3, 100))] {
+            assert!(sent(&program, base) < 10_000);
+        }
+    }
+
+    #[test]
+    fn more_than_a_chunk_is_not_decompressed() {
+        let bomb = zstd::bulk::compress(&vec![0; 2 * CHUNK], LEVEL).unwrap();
+        decompress(&bomb, 0, u64::MAX, None).unwrap_err();
+    }
+}

@@ -1,0 +1,104 @@
+//! A worker whose disk is at fault is *benched*: it gets no tasks and keeps no new blobs, like one that drains.
+//!
+//! It can still run many tasks, and a swamped disk looks like one that hangs. So it is recalled for tasks that no other worker
+//! can run, which would otherwise fail.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::id::WorkerId;
+use allhands_common::time::Instant;
+use allhands_common::wire::measured::DiskFault;
+
+use super::classes::ClassId;
+use super::{Worker, Workers};
+use crate::State;
+use crate::dispatch::Dispatcher;
+
+/// A fault is over after this many heartbeats that do not repeat it.
+const HEARTBEATS_UNREPEATED: u64 = 3;
+
+/// How long a recalled worker stays in use.
+const RECALLED: Duration = Duration::from_secs(10);
+
+/// The fault of a worker's disk.
+#[derive(Debug)]
+pub(super) struct BadDisk {
+    fault: DiskFault,
+    /// The heartbeat with which it was last reported.
+    heartbeat: u64,
+    recalled_until: Instant,
+}
+
+impl Worker {
+    /// What is wrong with its disk.
+    pub(in crate::dispatch) fn disk_fault(&self) -> Option<&DiskFault> {
+        self.bad_disk.as_ref().map(|disk| &disk.fault)
+    }
+}
+
+impl Workers {
+    pub(in crate::dispatch) fn disk_hangs(&self, id: WorkerId) -> bool {
+        self.get(&id).and_then(Worker::disk_fault).is_some_and(|fault| fault.hangs)
+    }
+
+    /// Recalls the benched workers that can run a class, if no other can. Returns whether there was one.
+    pub(in crate::dispatch) fn recall_for(&mut self, now: Instant, id: ClassId) -> bool {
+        let Some(class) = self.class(id).filter(|class| class.able.is_empty()) else {
+            return false;
+        };
+        let helps =
+            |worker: &Worker| worker.is_benched && worker.suits(&class.need, &class.program);
+        let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
+        all.iter().for_each(|id| self.recall(now, *id));
+        !all.is_empty()
+    }
+
+    /// Puts a worker to use for a while, if it is benched.
+    pub(in crate::dispatch) fn recall(&mut self, now: Instant, id: WorkerId) {
+        if self.get(&id).is_some_and(|worker| worker.is_benched) {
+            self.change(id, |worker| {
+                worker.is_benched = false;
+                worker.bad_disk.iter_mut().for_each(|disk| disk.recalled_until = now + RECALLED);
+            });
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Whether a worker has reported that its disk hangs. Others should fetch nothing from it.
+    pub fn disk_hangs(&self, worker: WorkerId) -> bool {
+        self.workers.disk_hangs(worker)
+    }
+
+    /// Notes the fault that a worker repeats with each heartbeat.
+    pub(super) fn note_disk(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        fault: DiskFault,
+    ) {
+        let has_others = self.workers.iter().any(|(other, it)| *other != id && it.usable());
+        self.workers.change(id, |worker| {
+            let recalled_until = worker.bad_disk.as_ref().map_or(now, |disk| disk.recalled_until);
+            worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.heartbeat, recalled_until });
+            worker.is_benched = has_others && recalled_until <= now;
+        });
+        if self.workers.get(&id).is_some_and(|worker| worker.is_benched) {
+            self.retract_from(now, state, id, None);
+        }
+    }
+
+    /// Forgets a fault that the worker has stopped to report.
+    pub(super) fn forget_disk(&mut self, id: WorkerId) {
+        let is_over = |worker: &Worker| {
+            let last = worker.bad_disk.as_ref().map(|disk| disk.heartbeat);
+            last.is_some_and(|last| last + HEARTBEATS_UNREPEATED < worker.heartbeat)
+        };
+        if self.workers.get(&id).is_some_and(is_over) {
+            self.workers.change(id, |worker| (worker.bad_disk, worker.is_benched) = (None, false));
+            self.blob_handler().plan_under_replicated();
+        }
+    }
+}

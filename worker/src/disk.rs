@@ -1,0 +1,97 @@
+//! Finds out whether the worker's disks hang, are full or have turned read-only, by writing a small file now and then.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use allhands_common::wire::measured::DiskFault;
+use allhands_os::disk::is_full;
+use allhands_store::blobs::Store;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+/// The pause between two probes.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// A probe that takes longer hangs. A disk that is merely swamped may take as long, and then gets no new tasks for a while.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+/// More than a file system stores in a file's inode.
+const PROBE: [u8; 4096] = [0; 4096];
+
+/// Probes the folder of `store` and `scratch`, and reports each change until the receiver is dropped.
+pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<DiskFault>> {
+    let (changes, receiver) = mpsc::channel(1);
+    let data = store.dir().parent().unwrap_or_else(|| store.dir()).to_owned();
+    tokio::spawn(async move {
+        let mut reporter = Reporter { changes, last: None };
+        while !reporter.changes.is_closed() {
+            sleep(INTERVAL).await;
+            let fault = match reporter.probe(&data, Some(store.clone())).await {
+                None => reporter.probe(&scratch, None).await,
+                fault => fault,
+            };
+            reporter.report(fault).await;
+        }
+    });
+    receiver
+}
+
+struct Reporter {
+    changes: mpsc::Sender<Option<DiskFault>>,
+    last: Option<DiskFault>,
+}
+
+impl Reporter {
+    /// Writes a file in `folder`, and reports it meanwhile if that hangs. On a full disk, `store` evicts what nobody needs.
+    async fn probe(&mut self, folder: &Path, store: Option<Store>) -> Option<DiskFault> {
+        let (done, mut written) = oneshot::channel();
+        let file = folder.join("probe");
+        let evicts = move || store.as_ref().is_some_and(Store::evict_one);
+        // Not on a runtime's blocking pool: the process could not exit while it hangs.
+        let thread = thread::Builder::new().name("allhands-probe".into());
+        thread.spawn(move || _ = done.send(write(&file, evicts))).ok()?;
+        let folder = folder.display();
+        let written = match timeout(PATIENCE, &mut written).await {
+            Ok(written) => written,
+            Err(_) => {
+                let what = format!("its disk hangs: a write in {folder} does not end");
+                self.report(Some(DiskFault { what, hangs: true })).await;
+                written.await
+            }
+        };
+        let error = written.ok()?.err()?;
+        Some(DiskFault { what: format!("its disk fails: {error}, in {folder}"), hangs: false })
+    }
+
+    async fn report(&mut self, fault: Option<DiskFault>) {
+        if fault == self.last {
+            return;
+        }
+        match &fault {
+            Some(DiskFault { what, .. }) => {
+                tracing::warn!("this worker gets no tasks that another can run, because {what}");
+            }
+            None => tracing::info!("the disk works again"),
+        }
+        self.last.clone_from(&fault);
+        // This fails only if the worker's loop has ended.
+        _ = self.changes.send(fault).await;
+    }
+}
+
+fn write(path: &Path, evicts: impl Fn() -> bool) -> io::Result<()> {
+    loop {
+        let written = File::create(path).and_then(|mut file| {
+            file.write_all(&PROBE)?;
+            file.sync_data()
+        });
+        _ = fs::remove_file(path);
+        match written {
+            Err(error) if is_full(&error) && evicts() => {}
+            written => return written,
+        }
+    }
+}
