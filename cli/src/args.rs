@@ -301,6 +301,9 @@ pub(crate) struct Worker {
     /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
     #[arg(long)]
     pub(crate) apart: bool,
+    /// Use no mount namespace, although the kernel allows one. A program's files then have other paths in its tasks
+    #[arg(long)]
+    pub(crate) relocate: bool,
     /// How many tasks run at once [default: the cores that the worker may use]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
@@ -358,6 +361,9 @@ pub(crate) struct Dev {
     /// Workers share no files, as if each had its own machine
     #[arg(long)]
     pub(crate) apart: bool,
+    /// Workers use no mount namespace, as on machines that allow none
+    #[arg(long)]
+    pub(crate) relocate: bool,
     /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
     /// survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]

@@ -6,6 +6,7 @@
 //! DIR/users        the user id of each client identity, with --user-ids
 //! DIR/programs/    executables by their hash
 //! DIR/trees/       Python environments and other files of programs
+//! DIR/work/        the folders in which tasks run
 //! DIR/blobs/       the chunk store
 //! ```
 //!
@@ -27,6 +28,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::{local, place, random, renewal};
 use allhands_common::resources::Resources;
+use allhands_common::wire::measured::Paths;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
@@ -86,7 +88,9 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     }
     let places = place::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
-    let command = command.clone();
+    // Executors run in other directories.
+    let mut command = command.clone();
+    command.dir = command.dir.canonicalize()?;
     let chunks = node::runtime()
         .context("cannot start the thread that transfers arrays and large values")?;
     let inside = chunks.handle().clone();
@@ -146,7 +150,8 @@ fn config(
         resources: resources(command),
         platform: platform::of_this_machine(),
     };
-    let stored = Stored {
+    let mut stored = Stored {
+        paths: Paths::Relocated("it was started with --relocate".into()),
         programs: command.dir.join("programs"),
         helper: helper(changes_user(command))?,
         users: users(command)?,
@@ -155,6 +160,14 @@ fn config(
             .into_iter()
             .collect(),
     };
+    // What a killed worker has left.
+    _ = fs::remove_dir_all(stored.workspaces());
+    if !command.relocate {
+        stored.paths = stored.probe();
+    }
+    if let Paths::Relocated(why) = &stored.paths {
+        tracing::info!("the files of programs get other paths on this worker, because {why}");
+    }
     if !changes_user(command) && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }

@@ -12,6 +12,7 @@ use allhands_session::plan::exit_with;
 
 use crate::entered;
 use crate::function::entry::Entry;
+use crate::named;
 use crate::parallel::map::forget_context;
 use crate::payload::forget_what_was_read;
 
@@ -44,6 +45,8 @@ pub fn enter_if_executor() {
 /// [`shutdown`](crate::shutdown) at the end.
 pub fn init() {
     enter_if_executor();
+    allhands_session::libraries::note_loaded();
+    named::by_variables();
     entered::note(|| std::env::args_os().skip(1).collect());
 }
 

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::sync::OnceLock;
 
 use allhands_os::{command_line, moment};
+use allhands_session::libraries;
 use allhands_session::program::SCRIPT;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -44,6 +45,7 @@ pub(crate) fn check() -> Result<Vec<OsString>> {
     let arguments = ENTERED.get().cloned().or_else(by_a_test);
     let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
     if SCRIPT.get().is_none() {
+        libraries::note_loaded();
         command_line::set(&arguments);
         moment::follow();
     }

@@ -4,6 +4,7 @@
 //! that runs the encoded calls of an [`UntypedRun`].
 
 use std::marker::PhantomData;
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -22,9 +23,11 @@ use serde::de::DeserializeOwned;
 
 pub use crate::execution::watch::Watch;
 pub use crate::function::entry::TextFn;
+pub use crate::named::Named;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
+pub use allhands_calls::outputs::was_created;
 pub use allhands_common::chain::chain;
 pub use allhands_common::options::CacheStep;
 pub use allhands_common::policy::{Backoff, Policy};
@@ -32,10 +35,12 @@ pub use allhands_common::wire::report::Exit;
 pub use allhands_executor::last_error::{note_failed_call, note_verbatim as note_error};
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
 pub use allhands_executor::tasks::retire;
-pub use allhands_executor::{is_executor, store_pieces};
+pub use allhands_executor::{is_executor, store_pieces, workspace};
+pub use allhands_os::variables;
 pub use allhands_session::data_plane::trees;
 pub use allhands_session::plan::{Plan, exit_with};
 pub use allhands_session::program::Script;
+pub use allhands_session::warnings;
 pub use allhands_store::in_place::Copies;
 pub use allhands_store::tree::{Kind as RootKind, Selection};
 
@@ -197,6 +202,16 @@ impl Settings {
     }
 }
 
+/// Names the files that tasks read, and the outputs that they write. Returns the variables for their calls.
+///
+/// # Errors
+/// A file cannot be read.
+pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String, String)>> {
+    let mut options = BatchOptions::default();
+    crate::parallel::name_files(files, outputs, &mut options)?;
+    Ok(options.into())
+}
+
 /// Appends `value` to the result of the running task. The cluster keeps the arrays and executions that it names.
 ///
 /// # Errors
@@ -277,6 +292,8 @@ pub struct Hooks {
     pub forget: fn([u8; 16]),
     /// Calls its argument with the interpreter's lock.
     pub locked: fn(&mut dyn FnMut()),
+    /// Takes what tasks have looked for; see [`workspace::note_lookup`].
+    pub lookups: fn() -> Vec<String>,
 }
 
 impl Program for Hooks {
@@ -291,6 +308,10 @@ impl Program for Hooks {
 
     fn run_many(&self, tasks: &mut dyn FnMut()) {
         (self.locked)(tasks);
+    }
+
+    fn lookups(&self) -> Vec<String> {
+        (self.lookups)()
     }
 }
 

@@ -36,6 +36,7 @@ mod indices;
 pub mod interpreter;
 mod job;
 mod memory;
+mod named;
 mod parallel;
 mod payload;
 mod prepare;

@@ -84,6 +84,18 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     decode_within::<T, DECODE_BYTES_MAX>(bytes)
 }
 
+/// As [`decode`], for a value at the start of `bytes`. Also returns the rest.
+///
+/// # Errors
+/// When the bytes do not begin with a `T`, or need more than [`DECODE_BYTES_MAX`].
+pub fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
+    let (value, consumed) =
+        bincode::serde::decode_from_slice(bytes, config::<DECODE_BYTES_MAX>()).map_err(
+            |error| DecodeError { what: core::any::type_name::<T>(), reason: error.to_string() },
+        )?;
+    Ok((value, &bytes[consumed..]))
+}
+
 /// As [`decode`], for a snapshot of the replicated state.
 ///
 /// # Errors

@@ -47,6 +47,10 @@ pub const PROTOCOL_VERSION: u16 = 18;
 /// The protocol from which on programs are uploaded compressed.
 pub const COMPRESSION_VERSION: u16 = 18;
 
+/// The protocol from which on printed output takes direct links, a job's reader learns of its outputs, and the status says
+/// which workers relocate.
+pub const SURROUNDINGS_VERSION: u16 = 18;
+
 /// The protocol from which on an operator can drain a worker.
 pub const DRAIN_VERSION: u16 = 18;
 

@@ -30,6 +30,7 @@ pub mod names;
 #[cfg(feature = "net")]
 pub mod net;
 pub mod options;
+pub mod outputs;
 pub mod paged;
 pub mod planted;
 pub mod policy;

@@ -2,7 +2,7 @@
 //! keep those arrays without decoding the result.
 //!
 //! An outcome that has handles carries the encoded [`Names`] as its second string. So does an outcome that is too long
-//! to travel and stays on its worker.
+//! to travel and stays on its worker, and one with [outputs](crate::outputs), which follow the names in that string.
 
 use alloc::vec::Vec;
 
@@ -34,7 +34,15 @@ impl Names {
     /// # Errors
     /// It was damaged, or comes from another release.
     pub fn read(string: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode(string)
+        Self::split(string).map(|(names, _)| names)
+    }
+
+    /// As [`Self::read`]. Also returns the encoded [outputs](crate::outputs::Outputs), or nothing.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn split(string: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
+        codec::decode_first(string)
     }
 }
 
@@ -90,7 +98,7 @@ mod tests {
         codec::encode(&names(NAMES_MAX), &mut string).unwrap();
         assert!(string.len() + (1 << 20) < SEGMENT_BYTES_MAX, "{}", string.len());
         assert_eq!(Names::read(&string), Ok(names(NAMES_MAX)));
-        assert!(Names::read(&string[1..]).is_err());
+        assert!(Names::read(&string[..string.len() - 1]).is_err());
     }
 
     #[test]

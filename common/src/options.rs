@@ -2,6 +2,7 @@
 //!
 //! Everybody reads and writes the fields of [`BatchOptions`]. Only [`variables`] knows how they are encoded.
 
+pub mod surroundings;
 pub mod variables;
 
 use alloc::string::String;
@@ -30,6 +31,8 @@ pub struct BatchOptions {
     pub trees: Trees,
     /// Whether a task that takes far longer than its peers starts again on an idle worker.
     pub speculates: bool,
+    /// The files and folders that come back from its tasks: a list of absolute paths, in hexadecimal.
+    pub outputs: Option<String>,
 }
 
 impl BatchOptions {
@@ -54,6 +57,8 @@ pub struct Trees {
     pub python: Tree,
     /// The files that the program has listed.
     pub files: Tree,
+    /// The shared libraries of a Rust program.
+    pub libraries: Tree,
 }
 
 /// How a worker finds a tree.

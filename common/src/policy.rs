@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::caching::Caching;
 use crate::function::FunctionName;
 use crate::id::TaskId;
-use crate::options::{BatchOptions, CacheStep};
+use crate::options::{BatchOptions, CacheStep, Isolation};
 use crate::resources::Resources;
 
 /// Longest name of a group. Equals the displayed length of a batch's name.
@@ -197,6 +197,15 @@ pub struct BatchSpec {
 }
 
 impl BatchSpec {
+    /// Gives each task a process to itself if the batch has outputs. Otherwise nobody could tell which task has written a file.
+    pub const fn isolate_outputs(&mut self) {
+        if self.options.outputs.is_some() {
+            self.options.isolation = Some(Isolation::Task);
+            self.options.has_many_threads = false;
+            self.policy.prefer = Prefer::Processes;
+        }
+    }
+
     /// The step of a cached call that each task is. `None`: the tasks are computed by workers.
     pub fn cache_step(&self) -> Option<CacheStep> {
         self.policy.caching.as_ref().and(self.options.cache_step)

@@ -314,8 +314,38 @@ def name_environment(
 def digest_files(paths: list[str]) -> bytes:
     """A digest of the paths and contents of files and folders."""
 
-def name_files(paths: list[str]) -> str:
-    """Register files for workers, and return a string that identifies their current version."""
+def name_files(files: list[str], outputs: list[str]) -> list[tuple[str, str]]:
+    """Register files for workers. Returns the variables that name their current version."""
+
+def named_by_variables() -> tuple[list[str], list[str], list[tuple[str, str]]]:
+    """What `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV` name."""
+
+def is_of_machine(name: bytes) -> bool:
+    """Whether a worker keeps its own value of this variable."""
+
+def assignments() -> int:
+    """How many variables were assigned since the start of this process."""
+
+def assigned() -> list[str]:
+    """The variables that this process has set, even to the value that they had."""
+
+def take_findings() -> list[tuple[bool, str]]:
+    """What executors have reported: each a warning, or else encoded lookups."""
+
+def was_created(path: str) -> bool:
+    """Whether the file came from a task, and has replaced none of the program's."""
+
+def enter_view() -> None:
+    """In a fork of a template: give the program's files their paths."""
+
+def note_lookup(is_news: bool) -> None:
+    """Note that a task has used a file. `is_news`: the runner has lookups to be taken."""
+
+def is_private(folder: str) -> bool:
+    """Whether this is a private folder that stands for one of the program."""
+
+def add_module(path: str, text: bytes) -> None:
+    """Write a module of the program to its path, if that is in a private folder and free."""
 
 def retire() -> None:
     """Make this executor process exit after its current task.

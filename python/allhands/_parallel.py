@@ -20,7 +20,7 @@ from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import Folder
 from allhands._serialize._globals import Lifetime
-from allhands._submit import _coroutines, _reduce, _session
+from allhands._submit import _coroutines, _missing, _reduce, _session
 from allhands._submit._calls import Call, Caller, name_of, named, read_piece
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
@@ -332,10 +332,10 @@ class Parallel:
 
         env = caller.look_around().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
-        paths = _session.session().files
+        paths, outputs = _session.session().files.read(), _session.outputs()
         files = _native.digest_files(paths) if paths else None
         initializer = self._settings["initializer"], self._settings["initargs"]
-        return Digests((env, own_variables(), files, initializer))
+        return Digests((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Run the calls and yield their results, several at a time, as lists.
@@ -529,6 +529,7 @@ class _Outcomes:
     def read(self) -> list[Piece]:
         with self._lock:
             read, self._early = self._early + self._run.read(), []
+        _missing.warn()
         pieces = [(index * self._each, read_piece(piece)) for index, piece in read]
         if self._each == 1:
             return pieces

@@ -23,12 +23,12 @@ from allhands._serialize import _script
 from allhands._serialize._arrays import Arrays, Attached, plain_layout
 from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
-from allhands._shipping import _environment, _settings
+from allhands._shipping import _settings, _workspace
 from allhands._submit import _coroutines, _session
 from allhands._submit._calls import SECONDS, name_of, unpack_call
 from allhands._submit._context import Adopter
 from allhands._text import error_text
-from allhands._worker import _ending, _exceptions, _nesting, _output, _template
+from allhands._worker import _ending, _exceptions, _lookups, _nesting, _output, _template
 from allhands._worker._prelude import Loaded
 from allhands._wrapper import as_scheduled
 
@@ -37,9 +37,9 @@ MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
 
 
 def main() -> None:
-    _environment.hide_libraries()
-    _environment.make_copies_writable()
+    _workspace.activate()
     _template.serve()
+    _workspace.enter()
     # The last words of a process that crashes are in the error of its task.
     faulthandler.enable(all_threads=False)
     if requests := _native.stack_requests():
@@ -54,6 +54,7 @@ def main() -> None:
     _become_child()
     reduce = partial(_reduce_for_child, os.getpid())
     ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
+    _lookups.watch()
     if not _native.enter(_Runner()):
         sys.exit(
             f"cannot run tasks: {sys.executable} is a wrapper that starts Python as a child "
@@ -179,6 +180,9 @@ class _Runner:
             self._ready = None
             _leave()
 
+    def lookups(self) -> list[str]:
+        return _lookups.take()
+
     def _finish(self, loaded: Loaded, result: Any, has_returned: bool) -> EndedRow:
         captured = _output.thread.captured or _output.Said()
         try:
@@ -277,7 +281,7 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
     try:
         return read(call)
     except ModuleNotFoundError as error:
-        is_sent = _environment.PYTHON_ROOT
+        is_sent = _workspace.IS_COPY
         where = "where you run the program" if is_sent else f"for {sys.executable} there"
         error.add_note(
             f"The module is missing on worker {os.uname().nodename}: install it {where}, or "
@@ -328,6 +332,7 @@ def _raised(
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
+    _workspace.explain(error)
     parts, trace = _exceptions.dump(error)
     return pack(((parts, trace, breaks_pool), captured.take()), Arrays()), (
         error_text(error),

@@ -292,10 +292,12 @@ class Task(Wrapper, Generic[P, T]):
         if self._caching is None or executions:
             return caller.send(named(self._name, None), call, text, awaited, job=job)
         key = self._caching.key(self.func, args, kwargs)
-        if key.released is not None:
+        # A result that was cached without its files is of no use.
+        outputs = _session.outputs()
+        if key.released is not None and not outputs:
             call = packed(_recall_or_invoke, key.released)
         function = self._caching.function(self._namespace)
-        return caller.send(function, call, text, key=key.digest, job=job)
+        return caller.send(function, call, text, key=key.digest + outputs, job=job)
 
 
 def _fits(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -37,7 +37,7 @@ struct Ready {
 
 #[pyfunction]
 pub(crate) fn enter(py: Python<'_>, runner: Py<PyAny>) -> PyResult<bool> {
-    static HOOKS: Hooks = Hooks { forget, locked: |tasks| Python::attach(|_| tasks()) };
+    static HOOKS: Hooks = Hooks { forget, lookups, locked: |tasks| Python::attach(|_| tasks()) };
     _ = RUNNER.set((runner, py.import("sys")?.dict().unbind()));
     Ok(py.detach(|| interpreter::enter(&HOOKS)))
 }
@@ -90,6 +90,11 @@ fn forget(batch: [u8; 16]) {
         drop(READY.with_borrow_mut(|ready| ready.take_if(|ready| ready.batch == Some(batch))));
         _ = runner(py).call_method1(intern!(py, "forget"), (PyBytes::new(py, &batch),));
     });
+}
+
+fn lookups() -> Vec<String> {
+    Python::attach(|py| runner(py).call_method0(intern!(py, "lookups"))?.extract())
+        .unwrap_or_default()
 }
 
 /// Runs a single call.

@@ -19,6 +19,7 @@ mod plain;
 mod plan;
 mod run;
 mod session;
+mod surroundings;
 mod trees;
 mod wait;
 
@@ -54,6 +55,11 @@ mod _native {
     use crate::run::{Part, Run};
     #[pymodule_export]
     use crate::session::{Lines, directory, round_trip, shutdown, slots, start, wait_all};
+    #[pymodule_export]
+    use crate::surroundings::{
+        add_module, assigned, assignments, enter_view, is_of_machine, is_private,
+        named_by_variables, note_lookup, take_findings, was_created,
+    };
     #[pymodule_export]
     use crate::trees::{digest_files, name_environment, name_files};
     #[pymodule_export]

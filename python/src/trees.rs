@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use allhands::interpreter::{RootKind, Selection, trees};
+use allhands::interpreter::{self, RootKind, Selection, trees};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
@@ -29,8 +29,12 @@ pub(crate) fn name_environment(
 }
 
 #[pyfunction]
-pub(crate) fn name_files(py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<String> {
-    py.detach(|| trees::files(&paths)).map_err(|error| of_cluster(error.into()))
+pub(crate) fn name_files(
+    py: Python<'_>,
+    files: Vec<PathBuf>,
+    outputs: Vec<PathBuf>,
+) -> PyResult<Vec<(String, String)>> {
+    py.detach(|| interpreter::name_files(&files, &outputs)).map_err(of_cluster)
 }
 
 #[pyfunction]

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::outlet::Links;
 use crate::session::link::BUILD;
 
 /// Events that may wait for the worker's loop. Beyond that the links wait.
@@ -52,16 +53,21 @@ impl ClientLinks {
     }
 
     /// The next event for the agent, or `None` if no link can come any more. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Option<AgentEvent> {
+    pub(crate) async fn next(&mut self, outlet: &Links) -> Option<AgentEvent> {
         loop {
             let (client, number, event) = self.events.recv().await?;
             let is_current = self.current.get(&client).is_some_and(|(its, _)| *its == number);
             let event = match event {
-                Event::Up { out, .. } => {
+                Event::Up { out, version, .. } => {
+                    outlet.set(&client, Some((out.clone(), version)));
                     self.current.insert(client.clone(), (number, out));
                     ClientEvent::Up
                 }
                 _ if !is_current => continue,
+                Event::Received(ClientToWorker::Printed { stream }) => {
+                    outlet.printed(&client, stream);
+                    continue;
+                }
                 Event::Received(message) => ClientEvent::Received(message),
                 Event::Down(down) => {
                     tracing::debug!(
@@ -70,6 +76,7 @@ impl ClientLinks {
                         "a direct connection from a client program ended"
                     );
                     self.current.remove(&client);
+                    outlet.set(&client, None);
                     ClientEvent::Down
                 }
             };

@@ -1,6 +1,6 @@
 //! The helper: the process that a worker daemon starts, and that replaces itself with the executor's program.
 //!
-//! Safe code cannot prepare a child (parent-death signal, limits) between `fork` and `exec`. So the worker starts its own
+//! Safe code cannot prepare a child (mounts, parent-death signal, limits) between `fork` and `exec`. So the worker starts its own
 //! binary with a hidden subcommand, which does that and then calls `exec`. The embedded cluster needs no helper: there the
 //! program does the same at the start of `init()`.
 //!
@@ -12,6 +12,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use allhands_common::options::surroundings::VIEW;
+use allhands_common::options::variables::{LIBRARIES_TREE, libraries_variable};
+use allhands_os::view;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, set_parent_process_death_signal, setrlimit,
 };
@@ -27,7 +30,8 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
     [SUBCOMMAND.into(), std::process::id().to_string().into(), program.into(), name.into()]
 }
 
-/// Replaces this process with the program that `args` name (the arguments after the subcommand). Never returns.
+/// Replaces this process with the program that `args` name (the arguments after the subcommand). Never returns. Without arguments
+/// it only enters its view, and so tells whether it can.
 #[expect(
     clippy::exit,
     clippy::disallowed_methods,
@@ -35,7 +39,12 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
 )]
 #[expect(clippy::print_stderr, reason = "the worker reads its last words there")]
 pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
-    let error = become_program(args.into_iter());
+    let mut args = args.into_iter().peekable();
+    let error = match std::env::var_os(VIEW).map(|folder| view::enter(folder.as_ref())) {
+        Some(Err(error)) => error.to_string(),
+        Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
+        Some(Ok(())) | None => become_program(args),
+    };
     eprintln!("allhands: {error}");
     std::process::exit(FAILED)
 }
@@ -58,6 +67,15 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
     if let Err(error) = setrlimit(Resource::Core, none) {
         return format!("cannot disable core dumps: {error}");
     }
-    let error = Command::new(&program).arg0(name).exec();
+    let mut command = Command::new(&program);
+    let ours = std::env::var_os(libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
+    if let Some(mut folders) = ours {
+        std::env::var_os("LD_LIBRARY_PATH").into_iter().for_each(|theirs| {
+            folders.push(":");
+            folders.push(theirs);
+        });
+        command.env("LD_LIBRARY_PATH", folders);
+    }
+    let error = command.arg0(name).env_remove(VIEW).exec();
     format!("cannot execute {}: {error}", program.to_string_lossy())
 }

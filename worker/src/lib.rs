@@ -18,6 +18,7 @@ mod disk;
 pub mod fetch;
 pub mod helper;
 mod idle;
+mod outlet;
 pub mod platform;
 pub mod pool;
 mod programs;
@@ -26,6 +27,7 @@ mod shell;
 mod standing;
 mod trees;
 pub mod users;
+mod workspace;
 
 pub use session::Coordinators;
 pub use shell::{Config, END_MAX, RunError, run};

@@ -4,7 +4,8 @@
 //! has a *supervisor*, a task that owns its process and socket, and a *handle*, the state that pool and supervisor share.
 //! Everything runs on the loop's thread, so there are no locks. [`Pool::flush`] writes queued messages to the sockets.
 //!
-//! * `spawner` is the one thread that starts processes, `command` builds their command, `output` reads what they print.
+//! * `spawner` is the one thread that starts processes, `command` builds their command, `echo` passes what they
+//!   print to their program, and `output` to the worker's log.
 //! * `blob_socket` lends executors the data that they map, and stores their long results.
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
@@ -48,6 +49,7 @@ use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
+use crate::outlet::Outlet;
 use crate::trees::Trees;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
 use handle::ExecutorHandle;
@@ -76,7 +78,7 @@ pub struct PoolConfig {
     pub launch: Launch,
     /// The directory for sockets and scratch directories. Keep it short: a socket's path has at most 107 bytes.
     pub directory: PathBuf,
-    /// Receives what executors print.
+    /// Receives what executors print, unless their program prints it.
     pub output: mpsc::Sender<output::Written>,
     /// What executors may borrow.
     pub blobs: Blobs,
@@ -92,6 +94,8 @@ pub struct Pool {
     templates: Templates,
     /// `None` where executors have the program's own files.
     pub(crate) trees: Option<Rc<Trees>>,
+    /// `None` if the pool knows of no programs.
+    pub(crate) outlet: Option<Rc<Outlet>>,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
@@ -108,7 +112,8 @@ impl Pool {
         let spawner = Spawner::start(&config.launch)?;
         let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
         let (config, templates) = (Rc::new(config), Templates::default());
-        let pool = Self { config, spawner, handles, jobs, templates, trees: None, events };
+        let pool =
+            Self { config, spawner, handles, jobs, templates, trees: None, outlet: None, events };
         Ok((pool, receiver))
     }
 
@@ -140,6 +145,7 @@ impl Pool {
             echoes: RefCell::default(),
             spawner: self.spawner.clone(),
             trees: self.trees.clone(),
+            outlet: self.outlet.clone(),
             kin: self.templates.of(&spawn),
             config: Rc::clone(&self.config),
             events: self.events.clone(),

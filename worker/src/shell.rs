@@ -15,10 +15,11 @@ use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent}
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::DiskFault;
+use allhands_common::wire::measured::{DiskFault, Measurement, Paths};
 use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_os::open_files;
+use allhands_os::printer::Printer;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,6 +28,7 @@ use crate::direct::ClientLinks;
 use crate::disk;
 use crate::fetch::Plane;
 use crate::idle::{Idle, Tie, Wish};
+use crate::outlet::Outlet;
 use crate::pool::meter::Meter;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
@@ -54,7 +56,7 @@ pub struct Config {
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Receives what executors print.
+    /// Receives what executors print, unless their program prints it. That of an embedded cluster always does.
     pub output: mpsc::Sender<Written>,
     /// The data that tasks map.
     pub blobs: Blobs,
@@ -79,6 +81,8 @@ pub enum RunError {
         #[source]
         source: io::Error,
     },
+    #[error("cannot start the thread that prints the output of tasks")]
+    Printer(#[source] io::Error),
     /// The system is too old.
     #[error(
         "cannot watch processes (pidfd_open): the worker needs Linux 5.3 or later, and in a \
@@ -130,15 +134,25 @@ pub async fn run(
     let trees = match (&launch, &plane) {
         (Launch::Stored(stored), Some(plane)) => {
             let folder = stored.programs.with_file_name("trees");
-            let trees = Trees::open(&folder, plane.fetcher(), stored.users.clone(), &agent);
+            let trees = Trees::open(
+                &folder,
+                plane.fetcher(),
+                stored.users.clone(),
+                stored.paths.clone(),
+                &agent,
+            );
             Some(Rc::new(trees.map_err(RunError::Programs)?))
         }
         (Launch::Own(_), _) | (_, None) => None,
     };
-    let store = match &launch {
-        Launch::Own(_) => None,
-        Launch::Stored(stored) => Some(stored.programs.clone()),
+    let (store, paths) = match &launch {
+        Launch::Own(_) => (None, None),
+        Launch::Stored(stored) => (Some(stored.programs.clone()), Some(stored.paths.clone())),
     };
+    let outlet = Rc::new(match &plane {
+        Some(plane) => Outlet::of_worker(plane.fetcher()),
+        None => Outlet::Own(Printer::start().map_err(RunError::Printer)?),
+    });
     let programs =
         Programs::open(store, agent.platform.clone(), plane.as_ref().map(Plane::fetcher));
     let programs = programs.map_err(RunError::Programs)?;
@@ -148,9 +162,11 @@ pub async fn run(
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
     let (mut pool, executors) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
-    pool.trees.clone_from(&trees);
+    (pool.trees, pool.outlet) = (trees.clone(), Some(Rc::clone(&outlet)));
     let shell = Shell {
         trees,
+        outlet,
+        paths,
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
         pool,
@@ -188,6 +204,9 @@ struct Shell {
     programs: Programs,
     /// `None` in an embedded cluster.
     trees: Option<Rc<Trees>>,
+    /// Likewise.
+    paths: Option<Paths>,
+    outlet: Rc<Outlet>,
     blobs: Blobs,
     plane: Option<Plane>,
     /// `None` in an embedded cluster.
@@ -243,7 +262,7 @@ impl Shell {
                     self.pass_on(message);
                     None
                 }
-                Some(event) = next_client_event(&mut self.client_links) => Some(event),
+                Some(event) = next_client_event(&mut self.client_links, &self.outlet) => Some(event),
                 Some(fault) = async { self.disk.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
                 Some(answer) = self.looks.recv() => {
                     // The requester may be gone.
@@ -525,7 +544,18 @@ impl Shell {
                     ToWorker::Orders { orders, .. } => {
                         orders.iter().for_each(|order| self.apply_order(order));
                     }
-                    ToWorker::Jobs(jobs) => self.pool.keep_jobs(jobs),
+                    ToWorker::Jobs(jobs) => {
+                        self.pool.keep_jobs(jobs);
+                        self.outlet.links().into_iter().for_each(|links| links.keep_jobs(jobs));
+                    }
+                    ToWorker::NoLink { job } => {
+                        self.outlet.links().into_iter().for_each(|links| links.is_away(*job));
+                    }
+                    // Only a leader that knows measurements sends this, once.
+                    ToWorker::AllowDirect => {
+                        let paths = self.paths.clone().map(Measurement::Paths);
+                        self.session.send(FromWorker::Measured(paths.into_iter().collect()));
+                    }
                     ToWorker::Dismiss if self.is_on_demand => {
                         tracing::info!("stopping, because the cluster is shutting down");
                         self.is_dismissed = true;
@@ -541,9 +571,7 @@ impl Shell {
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
                     | ToWorker::TakeStacks(_)
-                    | ToWorker::AllowDirect
                     | ToWorker::Arguments(_)
-                    | ToWorker::NoLink { .. }
                     | ToWorker::Tree(..)
                     | ToWorker::Holders { .. } => {}
                 }
@@ -611,8 +639,8 @@ impl Shell {
     }
 }
 
-async fn next_client_event(links: &mut Option<ClientLinks>) -> Option<AgentEvent> {
-    links.as_mut()?.next().await
+async fn next_client_event(links: &mut Option<ClientLinks>, outlet: &Outlet) -> Option<AgentEvent> {
+    links.as_mut()?.next(outlet.links()?).await
 }
 
 async fn next_fetch_message(plane: &mut Option<Plane>) -> FromWorker {

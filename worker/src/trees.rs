@@ -14,7 +14,7 @@ mod download;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,14 +24,22 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::options;
-use allhands_common::options::variables::{FILES_TREE, PYTHON_TREE, root_variable};
+use allhands_common::options::surroundings::{
+    DIRECTORY, DIRECTORY_HEX, DIRECTORY_STAMP, LIBRARY_PATH,
+};
+use allhands_common::options::variables::{
+    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, copy_variable, error_variable, libraries_variable,
+    root_variable,
+};
+use allhands_common::wire::measured::Paths;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;
+use allhands_os::hex;
 use allhands_store::blobs::Store;
 use allhands_store::tree::shelf::{Item, Key, Shelf};
 use allhands_store::tree::stamp::{self, User};
-use allhands_store::tree::{Listing, digest, scan, within};
+use allhands_store::tree::{Listing, Style, digest, scan, within};
 use tokio::sync::{Mutex, broadcast};
 use tokio::time::Instant;
 
@@ -53,6 +61,7 @@ pub(crate) struct Trees {
     store: Store,
     fetcher: Fetcher,
     users: Users,
+    paths: Paths,
     worker: String,
     glibc: Option<Version>,
     answers: broadcast::Sender<(JobId, FromProgram)>,
@@ -62,14 +71,35 @@ pub(crate) struct Trees {
 }
 
 /// Keeps a tree on the shelf.
-pub(crate) type Lease = Rc<Mutex<Option<Place>>>;
+type Lease = Rc<Mutex<Option<Place>>>;
 
-/// Where a tree is. The default is in place.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Place {
-    tree: Option<Arc<Item>>,
-    /// For `LD_LIBRARY_PATH`.
-    libraries: String,
+/// Where a tree is: in this copy, or else in place.
+type Place = Option<Copied>;
+
+/// This worker's copy of a tree.
+#[derive(Debug, Clone)]
+pub(crate) struct Copied {
+    pub(crate) item: Arc<Item>,
+    pub(crate) listing: Arc<Listing>,
+    pub(crate) style: Style,
+}
+
+/// What an executor has of its program's files.
+#[derive(Debug, Default)]
+pub(crate) struct Provided {
+    /// `None` if the program is of an earlier release, and knows no workspaces.
+    pub(crate) directory: Option<Directory>,
+    /// The trees that are not used in place, each with its variable.
+    pub(crate) copies: Vec<(&'static str, Copied)>,
+    _leases: Vec<Lease>,
+}
+
+/// The program's working directory.
+#[derive(Debug, Clone)]
+pub(crate) struct Directory {
+    pub(crate) path: PathBuf,
+    /// Whether this worker sees the very same.
+    pub(crate) is_shared: bool,
 }
 
 /// Why a tree is not here.
@@ -102,6 +132,7 @@ impl Trees {
         folder: &Path,
         fetcher: Fetcher,
         users: Users,
+        paths: Paths,
         agent: &AgentConfig,
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
@@ -113,6 +144,7 @@ impl Trees {
             store,
             fetcher,
             users,
+            paths,
             worker,
             glibc,
             answers,
@@ -141,35 +173,57 @@ impl Trees {
     ///
     /// # Errors
     /// Why the executor cannot start.
-    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<Vec<Lease>, Cause> {
-        let mut leases = Vec::new();
-        let options::Trees { python, files } = spawn.options.trees.clone();
-        let all = [(python, PYTHON_TREE, "Python environment"), (files, FILES_TREE, "files")];
+    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<Provided, Cause> {
+        let mut provided =
+            Provided { directory: self.directory(spawn).await, ..Provided::default() };
+        let options::Trees { python, files, libraries } = spawn.options.trees.clone();
+        let all = [
+            (python, PYTHON_TREE, "Python environment"),
+            (files, FILES_TREE, "files"),
+            (libraries, LIBRARIES_TREE, "shared libraries"),
+        ];
         for (options::Tree { stamp, listing }, variable, what) in all {
             let Some(stamp) = stamp else { continue };
             let tree = stamp::tree(&stamp).unwrap_or_default();
-            let lease = self.lease(digest(&(&spawn.owner, tree)));
-            let place = self
-                .once(&lease, (spawn.first_job, tree), self.place(spawn, listing, tree, stamp))
-                .await;
-            leases.push(lease);
+            let is_laid_out = variable == FILES_TREE || self.paths == Paths::Same;
+            let style = match provided.directory {
+                Some(_) if is_laid_out => Style::Original,
+                Some(_) | None => Style::Relocated,
+            };
+            // Equal folders for outputs would not be the program's.
+            let may_be_equal = variable != FILES_TREE || spawn.options.outputs.is_none();
+            let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
+            let find = self.place(spawn, listing, stamp, style, may_be_equal);
+            let place = self.once(&lease, (spawn.first_job, tree), find).await;
+            provided._leases.push(lease);
             let (program, worker) = (&spawn.program.name, &self.worker);
             let say =
                 |cause| format!("cannot bring the {what} of {program} to worker {worker}: {cause}");
             match place {
-                Ok(Place { tree, libraries }) => {
-                    let root = tree.map(|tree| tree.root().display().to_string());
-                    spawn.options.env.push((root_variable(variable), root.unwrap_or_default()));
-                    spawn.options.env.push((format!("{variable}_LIBRARIES"), libraries));
+                Ok(place) => {
+                    let in_place = spawn.options.variable(LIBRARY_PATH).unwrap_or_default().into();
+                    spawn.options.env.extend(variables(variable, place.as_ref(), in_place));
+                    provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
-                Err(TreeError::Unfit(cause)) if variable == PYTHON_TREE => {
-                    spawn.options.env.push((format!("{variable}_ERROR"), say(cause)));
+                Err(TreeError::Unfit(cause)) if variable != FILES_TREE => {
+                    spawn.options.env.push((error_variable(variable), say(cause)));
                 }
                 Err(TreeError::Unsent(cause)) => return Err(Cause::Unlent { message: say(cause) }),
                 Err(error) => return Err(Cause::Program { message: say(error.to_string()) }),
             }
         }
-        Ok(leases)
+        Ok(provided)
+    }
+
+    async fn directory(&self, spawn: &Spawn) -> Option<Directory> {
+        let variable = |name| spawn.options.variable(name);
+        let in_hex = || hex::decode_paths(variable(DIRECTORY_HEX)?).pop();
+        let path = variable(DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
+        let (stamp, user) =
+            (variable(DIRECTORY_STAMP)?.to_owned(), self.users.of(&spawn.owner).ok()?);
+        let look =
+            move || Directory { is_shared: stamp::is_directory_shared(&stamp, &path, user), path };
+        Some(blocking(look).await)
     }
 
     /// The place in `lease`, which `find` gives unless another executor has been first.
@@ -206,35 +260,36 @@ impl Trees {
         &self,
         spawn: &Spawn,
         kept: Option<BlobRef>,
-        tree: TreeId,
         stamp: String,
+        style: Style,
+        may_be_equal: bool,
     ) -> Result<Place, TreeError> {
-        let user = self.users.of(&spawn.owner)?;
+        let (user, tree) = (self.users.of(&spawn.owner)?, stamp::tree(&stamp).unwrap_or_default());
         if blocking(move || stamp::is_shared(&stamp, user)).await {
-            return Ok(Place::default());
+            return Ok(None);
         }
         let mut download = Download::new(self, spawn, tree);
         let listing = Arc::new(download.listing(kept).await?);
         // With the owner, so that no user's program can put files into another's tree. Only `user` may read it.
         let key = digest(&(&spawn.owner, user, &*listing));
+        let key = if style == Style::Relocated { key } else { digest(&(key, style)) };
         // Another job may be fetching the same.
         let turn = self.lease(key);
         let _turn = turn.lock().await;
         let shelf = Arc::clone(&self.shelf);
-        let tree = match blocking(move || shelf.get(&key)).await {
-            Some(tree) => tree,
-            None if self.has_copy(&listing, user).await => return Ok(Place::default()),
+        let item = match blocking(move || shelf.get(&key)).await {
+            Some(item) => item,
+            None if may_be_equal && self.has_copy(&listing, user).await => return Ok(None),
             None => {
                 self.check(&listing)?;
                 let packs = download.packs(&listing).await?;
                 let (shelf, store) = (Arc::clone(&self.shelf), self.store.clone());
                 let listing = Arc::clone(&listing);
-                blocking(move || shelf.assemble(key, &listing, packs, &store, user)).await?
+                blocking(move || shelf.assemble(key, (&listing, style), packs, &store, user))
+                    .await?
             }
         };
-        let in_tree = |folder| within(&tree.root(), folder).display().to_string();
-        let libraries = listing.libraries.iter().map(in_tree).collect::<Vec<_>>().join(":");
-        Ok(Place { tree: Some(tree), libraries })
+        Ok(Some(Copied { item, listing, style }))
     }
 
     /// Whether this machine has files of the same paths, lengths and times, as from the same image.
@@ -256,9 +311,14 @@ impl Trees {
         {
             let (file, needed) = (file.display(), number(*needed));
             let has = self.glibc.map_or_else(|| "none".into(), number);
+            let advice = match listing.selection.library_path {
+                Some(_) => {
+                    "use a Python from uv or conda, or declare the script's dependencies (PEP 723)"
+                }
+                None => "build it on a system that is as old as the worker's",
+            };
             return Err(TreeError::Unfit(format!(
-                "{file} needs glibc {needed}, and the worker has {has}: use a Python from uv or \
-                 conda, or declare the script's dependencies (PEP 723)"
+                "{file} needs glibc {needed}, and the worker has {has}: {advice}"
             )));
         }
         // The longest pack is here twice while it is unpacked.
@@ -275,7 +335,25 @@ impl Trees {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+/// The variables that tell an executor where a tree is. `in_place` is the library path if it has no copy.
+fn variables(tree: &str, copied: Option<&Copied>, in_place: String) -> [(String, String); 3] {
+    let (root, copy, libraries) = match copied {
+        None => (String::new(), String::new(), in_place),
+        Some(Copied { item, listing, style }) => {
+            let in_copy = |folder| within(&item.root(), folder).display().to_string();
+            let copy = item.root().display().to_string();
+            let root = if *style == Style::Relocated { copy.clone() } else { String::new() };
+            (root, copy, listing.libraries.iter().map(in_copy).collect::<Vec<_>>().join(":"))
+        }
+    };
+    [
+        (root_variable(tree), root),
+        (copy_variable(tree), copy),
+        (libraries_variable(tree), libraries),
+    ]
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

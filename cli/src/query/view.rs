@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
-use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId};
+use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId, WorkerId};
 use allhands_common::wire::admin::{self, OwnView};
+use allhands_common::wire::measured::Paths;
 use serde::Serialize;
 
 use super::history::FinishedJobsView;
@@ -54,6 +55,12 @@ struct WorkerView {
     resources: BTreeMap<String, u32>,
     tasks: u64,
     refuses: Option<String>,
+    /// Which paths the files of programs have there: `same` or `relocated`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    paths: Option<&'static str>,
+    /// Why they are relocated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    relocates_because: Option<String>,
     /// How long ago it was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     lost_ms: Option<u64>,
@@ -99,6 +106,22 @@ impl StatusView {
             protocol: status.protocol,
         }
     }
+
+    pub(crate) const fn protocol(&self) -> u16 {
+        self.protocol
+    }
+
+    pub(crate) fn add_paths(&mut self, paths: Vec<(WorkerId, Paths)>) {
+        let mut paths: BTreeMap<_, _> =
+            paths.into_iter().map(|(id, it)| (id.to_string(), it)).collect();
+        for worker in &mut self.workers {
+            (worker.paths, worker.relocates_because) = match paths.remove(&worker.id) {
+                Some(Paths::Same) => (Some("same"), None),
+                Some(Paths::Relocated(why)) => (Some("relocated"), Some(why)),
+                None => continue,
+            };
+        }
+    }
 }
 
 impl WorkerView {
@@ -112,6 +135,8 @@ impl WorkerView {
             resources: worker.resources.custom,
             tasks: worker.tasks,
             refuses: worker.refuses,
+            paths: None,
+            relocates_because: None,
             lost_ms: worker.lost.as_ref().map(|lost| lost.ago_ms),
             why: worker.lost.map(|lost| match lost.silent {
                 true => Self::SILENT,
@@ -131,7 +156,8 @@ impl WorkerView {
         }
         let memory = (self.memory_bytes > 0).then(|| memory(self.memory_bytes));
         let custom = self.resources.iter().map(|(name, count)| format!("{name}={count}"));
-        memory.into_iter().chain(custom).collect::<Vec<_>>().join(" ")
+        let paths = self.paths.map(|paths| format!("paths={paths}"));
+        memory.into_iter().chain(custom).chain(paths).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -183,6 +209,17 @@ impl Display for StatusView {
             ]);
         }
         write!(f, "{table}")?;
+        let causes = self
+            .workers
+            .iter()
+            .filter_map(|one| Some((one.relocates_because.as_ref()?, &one.name)));
+        for (why, name) in causes.rev().collect::<BTreeMap<_, _>>() {
+            writeln!(
+                f,
+                "\nworker {name} relocates the files of programs, because {}",
+                printable(why)
+            )?;
+        }
         self.workers.iter().try_for_each(|one| match &one.refuses {
             Some(why) => {
                 writeln!(f, "\nworker {} is passed over: {}", one.name, printable(why))

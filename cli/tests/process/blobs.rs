@@ -11,7 +11,7 @@ use allhands_common::resources::Resources;
 use allhands_store::blobs::Store;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, Bulk};
-use allhands_worker::pool::{Launch, Stored, output as printed};
+use allhands_worker::pool::{Launch, Stored};
 use allhands_worker::{Config, Coordinators, platform};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -122,10 +122,11 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
             programs: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
             users: allhands_worker::users::Users::One(None),
+            paths: allhands_common::wire::measured::Paths::Same,
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),
-        output: printed::to_own().unwrap(),
+        output: mpsc::channel(1).0,
         blobs,
         plane: Some(plane),
         alone_max: std::time::Duration::ZERO,

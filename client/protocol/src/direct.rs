@@ -286,13 +286,19 @@ impl Client {
                 direct.links.remove(&link);
                 return direct.awaited_until = None;
             }
+            // The shell prints it.
+            WorkerEvent::Received(WorkerToClient::Printed(_)) => return,
             WorkerEvent::Received(WorkerToClient::WantArguments(wanted)) => {
                 ClientToWorker::Arguments(direct.arguments(wanted))
             }
             WorkerEvent::Received(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
                 let is_kept = match self.batches.get(&batch) {
                     // No stub of this batch will be read.
-                    Some(batch_state) if !batch_state.is_wanted() => true,
+                    Some(batch_state) if !batch_state.is_wanted() => {
+                        self.config.purpose == Purpose::Own
+                    }
+                    // Those of a detached job must be there for a later reader.
+                    Some(_) if self.config.purpose != Purpose::Own => false,
                     Some(_) => Real::parse(range, segment.bytes)
                         .is_some_and(|real| direct.keep_outcomes(batch, attempt, real)),
                     None => false,

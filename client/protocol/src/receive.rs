@@ -31,7 +31,7 @@ impl Client {
             }
             ToClient::Leader { term, leader } => self.follow(term, leader, out),
             // The shell handles these: it owns the links and the files.
-            ToClient::Members(_) | ToClient::Tree(..) => {}
+            ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
             ToClient::AllowDirect => self.direct.is_allowed = true,
             ToClient::Dial(worker) => self.dial(worker, out),
             ToClient::WantArguments(worker, wanted) => {

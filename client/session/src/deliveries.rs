@@ -15,6 +15,7 @@ use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::end::End;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::names::Names;
+use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
 
@@ -143,7 +144,9 @@ impl<T: Clone> Deliveries<T> {
         let (row, _) = rows.next()?;
         let names = segment.names(row).and_then(|names| Names::read(names).ok())?;
         let task = TaskId { batch, index: range.start + row };
-        let alone = needed.by.len() == 1 && rows.next().is_none();
+        // The files of a task are in place already, and another value might not go with them.
+        let has_files = Outputs::of(segment, row).is_some();
+        let alone = needed.by.len() == 1 && rows.next().is_none() && !has_files;
         (!names.has_called).then_some((task, alone))
     }
 

@@ -25,7 +25,7 @@ use allhands_store::blobs::{Blob, Store};
 use allhands_store::in_place::FileInPlace;
 use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StorePlace};
-use allhands_worker::pool::{Environment, ExecutorCommand, Launch, output};
+use allhands_worker::pool::{Environment, ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
@@ -153,7 +153,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
         },
         launch: Launch::Own(command),
         scratch: scratch.path().join("executors"),
-        output: output::to_own().map_err(failed)?,
+        output: mpsc::channel(1).0,
         blobs: blobs.clone(),
         plane: None,
         alone_max: Duration::ZERO,

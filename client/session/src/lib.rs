@@ -20,16 +20,19 @@ mod direct;
 mod embedded;
 pub mod fetching;
 pub mod holdings;
+pub mod libraries;
 pub mod lineage;
 pub mod link;
 pub mod listeners;
 pub mod notice;
+mod outputs;
 pub mod plan;
 pub mod program;
 pub mod remote;
 mod shell;
 pub mod submits;
 pub mod thread;
+pub mod warnings;
 mod workers;
 
 use std::ffi::OsString;
@@ -145,6 +148,8 @@ struct State {
     let_go: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
     fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
+    /// What the thread that writes outputs has finished, and the loop has not seen.
+    written: Vec<outputs::Arrival>,
     /// Lost blobs to recompute, each with the channel for the answer.
     lost: Vec<(BlobId, SyncSender<Remade>)>,
     /// Stamps of trees that the loop has yet to send to all workers.
@@ -289,6 +294,16 @@ impl Session {
     /// Reports a finished fetch to the loop.
     fn fetched(&self, blob: BlobId, result: Result<Arc<Received>, CannotLoad>) {
         self.state().fetched.push((blob, result));
+        self.bell.notify_one();
+    }
+
+    /// Hands outcomes back to the loop, whose outputs are in place.
+    fn written(&self, arrival: outputs::Arrival) {
+        let mut state = self.state();
+        if state.ended.is_none() {
+            state.written.push(arrival);
+        }
+        drop(state);
         self.bell.notify_one();
     }
 

@@ -1,21 +1,31 @@
 //! Passes the notes of tasks to the program's callbacks. Each callback has its own thread, so a slow one blocks nothing else.
 //! Without callbacks, log lines become `tracing` events. Forwarded output of tasks is printed.
 
-use std::io::{self, Write};
+use std::collections::BTreeSet;
+use std::io;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_common::wire::note::{Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Level, Line, Note, PRINTED, TaskMessage};
+use allhands_os::printer::{Piece, Printer};
 
-/// Most notes queued for one callback. Further ones are dropped.
+use crate::warnings::{self, Finding};
+
+/// Most notes queued for one callback, or for the printer. Further ones are dropped.
 const WAITING_MAX: usize = 1024;
+
+/// Most warnings about the surroundings of tasks. Nobody reads more.
+const WARNINGS_MAX: usize = 16;
 
 /// The callbacks of a session, and the thread that prints the tasks' output.
 #[derive(Debug, Default)]
 pub struct Listeners {
     callbacks: Mutex<Vec<SyncSender<Note>>>,
-    printer: Mutex<Option<(SyncSender<Note>, JoinHandle<()>)>>,
+    printer: Mutex<Option<Printer>>,
+    /// Each note that waits for the printer holds a clone.
+    printing: Arc<()>,
+    /// What the program was warned about.
+    warned: Mutex<BTreeSet<String>>,
 }
 
 impl Listeners {
@@ -23,17 +33,17 @@ impl Listeners {
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn add(&self, hear: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
-        let (tell, _) = start("allhands-listen", hear)?;
+    pub fn add(&self, mut hear: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
+        let (tell, told) = sync_channel::<Note>(WAITING_MAX);
+        let listen = move || told.into_iter().for_each(&mut hear);
+        std::thread::Builder::new().name("allhands-listen".into()).spawn(listen)?;
         lock(&self.callbacks).push(tell);
         Ok(())
     }
 
     /// Distributes notes from tasks.
     pub fn tell(&self, mut notes: Vec<Note>) {
-        for printed in notes.extract_if(.., |note| stream(note).is_some()) {
-            self.print(printed);
-        }
+        notes.retain(|note| !self.takes(note));
         let mut listeners = lock(&self.callbacks);
         if listeners.is_empty() {
             return notes.iter().for_each(trace);
@@ -47,56 +57,49 @@ impl Listeners {
         }
     }
 
-    /// Prints a task's output on a separate thread, because the reader may be slow.
-    fn print(&self, note: Note) {
+    /// Handles a note that is not for callbacks. Returns whether it is one.
+    fn takes(&self, note: &Note) -> bool {
+        let TaskMessage::Line(Line { text, .. }) = &note.said else { return false };
+        if let Some(stream) = note.field(PRINTED).next() {
+            if !note.is_copy() && Arc::strong_count(&self.printing) <= WAITING_MAX {
+                let (is_error, bytes) = (stream == "stderr", format!("{text}\n").into());
+                let waits = Arc::clone(&self.printing);
+                self.print(Piece { stream: 0, is_error, is_last: true, bytes }, || drop(waits));
+            }
+        } else if note.field(LOOKED_FOR).next().is_some() {
+            warnings::add(Finding::Lookups(text.clone()));
+        } else if let Some(about) = note.field(ABOUT).next() {
+            let mut warned = lock(&self.warned);
+            if warned.len() < WARNINGS_MAX && warned.insert(about.into()) {
+                warnings::add(Finding::Warning(text.clone()));
+            }
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Prints a task's output, and then calls `done`.
+    pub(crate) fn print(&self, piece: Piece, done: impl FnOnce() + Send + 'static) {
         let mut printer = lock(&self.printer);
         if printer.is_none() {
-            *printer = start("allhands-print", |note| print(&note)).ok();
+            *printer = Printer::start().ok();
         }
-        if let Some((tell, _)) = &*printer {
-            // Dropped if the queue is full, as for callbacks.
-            _ = tell.try_send(note);
+        match &*printer {
+            Some(printer) => printer.print(piece, done),
+            None => done(),
         }
     }
 
     /// Drops the callbacks, and waits until all queued output is printed.
     pub fn end(&self) {
         lock(&self.callbacks).clear();
-        if let Some((tell, printer)) = lock(&self.printer).take() {
-            drop(tell);
-            _ = printer.join();
-        }
+        drop(lock(&self.printer).take());
     }
 }
 
 fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Starts a thread that calls `hear` for each note until the sender is dropped.
-fn start(
-    name: &str,
-    mut hear: impl FnMut(Note) + Send + 'static,
-) -> io::Result<(SyncSender<Note>, JoinHandle<()>)> {
-    let (tell, told) = sync_channel::<Note>(WAITING_MAX);
-    let listen = move || told.into_iter().for_each(&mut hear);
-    Ok((tell, std::thread::Builder::new().name(name.into()).spawn(listen)?))
-}
-
-/// The name of the stream, if `note` is a printed line.
-fn stream(note: &Note) -> Option<&str> {
-    let TaskMessage::Line(line) = &note.said else { return None };
-    let (_, stream) = line.fields.iter().find(|(name, _)| name == PRINTED)?;
-    Some(stream)
-}
-
-fn print(note: &Note) {
-    let TaskMessage::Line(line) = &note.said else { return };
-    // A closed stream is no reason to stop.
-    _ = match stream(note) {
-        Some("stderr") => writeln!(io::stderr(), "{}", line.text),
-        _ => writeln!(io::stdout(), "{}", line.text),
-    };
 }
 
 fn trace(note: &Note) {

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex, OnceLock};
 
 use allhands_common::blob::Manifest;
@@ -17,6 +17,8 @@ use allhands_store::program::compression::compress;
 use allhands_store::program::{chunk_of, encoded, id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::libraries;
 
 /// The substitute for the executable when an interpreter has loaded this library.
 #[derive(Debug)]
@@ -114,11 +116,14 @@ impl Executable {
     }
 }
 
-/// The id that a cluster would give this executable, which identifies one build. The file is read once.
+/// Identifies one build: the id that a cluster would give this executable, unless it has shared libraries, which count too. The
+/// files are read once.
 pub fn own_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
-        let file = File::open(OWN_EXECUTABLE).ok()?;
-        Some(id_of(&manifest_of(&file).ok()?))
+        let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));
+        libraries::own().iter().try_fold(of_file(OWN_EXECUTABLE.as_ref())?, |id, library| {
+            Some(ProgramId(blake3::keyed_hash(&id.0, &of_file(library)?.0).into()))
+        })
     });
     *ID
 }

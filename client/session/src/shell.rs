@@ -4,6 +4,7 @@ mod calls;
 mod direct;
 mod lineage;
 mod naming;
+mod outputs;
 mod report;
 mod results;
 mod singles;
@@ -26,6 +27,7 @@ use allhands_protocol::{Action, Client, Config, Event, Peer};
 use calls::{Call, Replacements};
 use direct::Direct;
 use lineage::{Requester, Rerun};
+use outputs::Writing;
 use report::Reporting;
 use singles::{Singles, shared_spec};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -42,6 +44,7 @@ use crate::data::Data;
 use crate::data_plane::DialOrder;
 use crate::direct::LinkOrder;
 use crate::notice::notice;
+use crate::outputs::Arrival;
 
 /// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
 /// half of the 5 ms that a user would notice.
@@ -74,6 +77,8 @@ struct Shell {
     replacements: Replacements,
     /// Outcomes that wait for results on other machines.
     deliveries: Deliveries<Arc<Received>>,
+    /// Outcomes that wait for their files to be written.
+    writing: Writing,
     /// Batches whose outcomes refer to blobs on workers.
     naming: BTreeSet<BatchId>,
     /// Tasks being rerun for lost data, each in its own batch.
@@ -145,9 +150,9 @@ impl Drop for Shell {
         let mut state = self.session.state();
         let end = state.ended.insert(self.end.take().unwrap_or(End::Closed)).clone();
         let notes = std::mem::take(&mut state.notes);
-        let lost = std::mem::take(&mut state.lost);
+        let unseen = (std::mem::take(&mut state.lost), std::mem::take(&mut state.written));
         drop(state);
-        drop(lost);
+        drop(unseen);
         self.session.attached.notify_all();
         self.session.listeners.end();
         self.session.submits_ended(&end);
@@ -171,6 +176,7 @@ impl Shell {
         }
         session.begin_submits(config.cluster, config.session);
         let shell = Self {
+            writing: Writing::new(config.session, config.purpose),
             client: Client::new(config, Instant(0)),
             upload: Upload::new(executable),
             data,
@@ -214,6 +220,7 @@ impl Shell {
     fn step(&mut self) {
         while !self.events.is_empty() {
             let now = self.now();
+            self.prepare_batches();
             self.client.handle(now, self.events.drain(..), &mut self.actions);
             self.act();
         }
@@ -228,6 +235,7 @@ impl Shell {
         let wants = std::mem::take(&mut state.wants);
         let fetched = std::mem::take(&mut state.fetched);
         let lost = std::mem::take(&mut state.lost);
+        let written = std::mem::take(&mut state.written);
         let keeps = std::mem::take(&mut state.keeps);
         let let_go = std::mem::take(&mut state.let_go);
         let direct = std::mem::take(&mut state.direct);
@@ -253,6 +261,7 @@ impl Shell {
             self.events.push(Event::LetGo { blobs: let_go });
         }
         self.take_results(fetched);
+        self.take_written(written);
         for (blob, tell) in lost {
             self.make_again(blob, Requester::Caller(tell));
         }
@@ -332,6 +341,9 @@ impl Shell {
                     self.send(peer, FromClient::Tree(Some(worker), answer));
                 }
             }
+            LinkEvent::Received { message: ToClient::JobOutputs(lists), .. } => {
+                lists.iter().for_each(|list| self.allow_outputs(list));
+            }
             LinkEvent::Received { peer, message } => {
                 if let ToClient::Attached { .. } = message {
                     let us = (self.now().0 - self.attach_sent.0).min(ROUND_TRIP_US_MAX);
@@ -390,6 +402,10 @@ impl Shell {
                 // `Renamed` follows, and decides.
                 Action::End { batch, end: End::Expired } if self.batches.contains_key(&batch) => {
                     self.session.close_batch(batch);
+                }
+                Action::End { batch, end: end @ End::Complete { .. } } => {
+                    self.session.close_batch(batch);
+                    self.arrive(Arrival::End(batch, end));
                 }
                 Action::End { batch, end } => self.end_in_order(batch, end),
                 Action::Slots(slots) => {

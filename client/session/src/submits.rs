@@ -28,6 +28,7 @@ use allhands_common::end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::outputs::Outputs;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
@@ -317,6 +318,10 @@ impl Session {
     /// Settles promises with cached outcomes, before their tasks are committed.
     pub(super) fn submits_recalled(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
+        // Files are written when their outcomes come the usual way.
+        if Outputs::all(&segment).next().is_some() {
+            return;
+        }
         let mut table = self.submits.table();
         let recalled = table.batches.get_mut(&id).map(|batch| batch.recalled(range, &segment));
         drop(table);

@@ -88,7 +88,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let plane = cluster.and_then(|cluster| cluster.data().data_plane());
     let base = call.patch().and_then(|patch| patch.base.as_deref());
     let mut trees = base.map(|base| base.options.trees.clone()).unwrap_or_default();
-    plane.map_or(Ok(()), |plane| plane.persist_trees(&mut trees))?;
+    plane.map_or(Ok(()), |plane| plane.complete_trees(&mut trees))?;
     let spec = || {
         let mut spec = call.spec(name, surroundings::environment(plane.is_some()));
         spec.options.trees.clone_from(&trees);

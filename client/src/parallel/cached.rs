@@ -23,6 +23,7 @@ use crate::payload::{Codec, Decode};
 pub(super) struct CachedCalls {
     env: Vec<(String, String)>,
     files: Vec<PathBuf>,
+    outputs: Vec<PathBuf>,
     initializer: Option<[u8; 32]>,
     /// Their digest, once it was needed: files may be long.
     given: Option<Option<Given>>,
@@ -43,7 +44,15 @@ impl CachedCalls {
     pub(super) fn of(options: &Options) -> Self {
         let (env, files) = (options.env.clone(), options.files.clone());
         let initializer = options.initializer_digest().copied();
-        Self { env, files, initializer, given: None, has_doubts: false, doubts: Mutex::default() }
+        Self {
+            env,
+            files,
+            outputs: options.outputs.clone(),
+            initializer,
+            given: None,
+            has_doubts: false,
+            doubts: Mutex::default(),
+        }
     }
 
     fn given(&mut self) -> Result<Option<Given>> {
@@ -52,6 +61,7 @@ impl CachedCalls {
             None => Ok(*self.given.insert(Given::of(
                 &self.env,
                 &self.files,
+                &self.outputs,
                 self.initializer.as_ref(),
             )?)),
         }

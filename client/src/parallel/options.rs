@@ -11,13 +11,15 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
+use allhands_os::hex;
 use allhands_session::data_plane::trees;
 
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
-use crate::function::call::{check_group, check_resources, millis};
+use crate::function::call::{Given, ParallelOptions, check_group, check_resources, millis};
+use crate::named;
 use crate::progress::{Callback, Display, Progress};
 
 /// How many tasks an executor gets at a time.
@@ -48,6 +50,7 @@ pub(crate) struct Options {
     pub(crate) policy: Policy,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Vec<PathBuf>,
+    pub(crate) outputs: Vec<PathBuf>,
     /// The call that prepares each process, or why it cannot be sent.
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
     /// Whether a Rust program prefers threads. An interpreter's executors have a lower limit on them.
@@ -85,7 +88,34 @@ impl Options {
         if let Some(Ok(n_jobs)) = n_jobs {
             policy.n_jobs = n_jobs;
         }
-        Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::of(policy) }
+        Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::named(policy) }
+    }
+
+    /// Options with what the shell has named.
+    fn named(policy: Policy) -> Self {
+        let named = named::by_variables();
+        let (env, outputs) = (named.env.clone(), named.outputs.clone());
+        Self { env, files: named.existing_files(), outputs, ..Self::of(policy) }
+    }
+
+    /// What a single call on `cluster` gets because the shell has named it, if anything. `is_cached`: it has a key.
+    pub(crate) fn of_single(
+        cluster: &Cluster,
+        is_cached: bool,
+    ) -> crate::Result<Option<ParallelOptions>> {
+        if named::by_variables().is_empty() {
+            return Ok(None);
+        }
+        let named = Self::named(Policy::default());
+        let mut options = named.of_batches(Some(cluster), &mut Vec::new())?;
+        let given = if is_cached || Given::is_needed_by_tasks() { named.given()? } else { None };
+        options.env.extend(given.as_ref().map(Given::variable));
+        Ok(Some(ParallelOptions { given, ..ParallelOptions::new(&named.policy, options, None) }))
+    }
+
+    /// What goes into the keys of cached calls. Reads the files.
+    pub(super) fn given(&self) -> crate::Result<Option<Given>> {
+        Given::of(&self.env, &self.files, &self.outputs, self.initializer_digest())
     }
 
     /// The options of batches on `cluster`, with the files and the initializer. Adds the arrays that the tasks need for that to
@@ -96,11 +126,9 @@ impl Options {
         named: &mut Vec<NamedArray>,
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
-        if !self.files.is_empty()
-            && let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane())
-        {
-            options.trees.files.stamp = Some(trees::files(&self.files)?);
-            plane.persist_trees(&mut options.trees)?;
+        if let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane()) {
+            name_files(&self.files, &self.outputs, &mut options)?;
+            plane.complete_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
             options.env.push(initializer.variable(cluster, named)?);
@@ -121,6 +149,7 @@ impl Options {
             policy,
             env: Vec::new(),
             files: Vec::new(),
+            outputs: Vec::new(),
             initializer: None,
             has_many_threads: false,
             speculates: false,
@@ -235,11 +264,12 @@ impl Options {
                 );
             });
         }
-        if !self.files.is_empty() && executor::surroundings::is_elsewhere() {
+        let names_files = !self.files.is_empty() || !self.outputs.is_empty();
+        if names_files && executor::surroundings::is_elsewhere() {
             TOLD[1].call_once(|| {
                 executor::tasks::notice(
-                    "`files` sends nothing from inside a task, whose calls get the files of the \
-                     task: name them in the program's own `Parallel`",
+                    "`files` and `outputs` have no effect inside a task, whose calls get those of \
+                     the task: name them in the program's own `Parallel`",
                 );
             });
         }
@@ -255,6 +285,21 @@ impl Options {
             None => Ok(()),
         }
     }
+}
+
+/// Names the files that tasks read, and the outputs that they write, in the options of a batch for a cluster.
+pub(crate) fn name_files(
+    files: &[PathBuf],
+    outputs: &[PathBuf],
+    options: &mut BatchOptions,
+) -> crate::Result<()> {
+    if !outputs.is_empty() {
+        options.outputs = Some(hex::encode_paths(&trees::resolved(outputs)?));
+    }
+    if !files.is_empty() || !outputs.is_empty() {
+        options.trees.files.stamp = Some(trees::files(files, outputs)?);
+    }
+    Ok(())
 }
 
 /// Refuses to speculate with calls that must not run twice.
@@ -274,6 +319,7 @@ impl fmt::Debug for Options {
             .field("policy", &self.policy)
             .field("env", &self.env)
             .field("files", &self.files)
+            .field("outputs", &self.outputs)
             .field("name", &self.name)
             .field("resume", &self.resume)
             .field("pre_dispatch", &self.pre_dispatch)
@@ -437,11 +483,30 @@ impl<M: OnError> Parallel<M> {
     }
 
     /// Adds files or folders that the tasks read. On a cluster they are sent to the workers that lack
-    /// them, as they are at the start of each run, and tasks open them by their relative paths.
+    /// them, as they are at the start of each run, and tasks open them by their paths.
     ///
     /// They are read-only there. Credentials, `.env` and `.git` in a folder are left out.
     pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.files.extend(paths.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds files or folders that the tasks write. What a task writes there is in this program's
+    /// directory before its result is, also if its worker does not see that directory.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// # fn render(frame: u32) -> Vec<u8> { Vec::new() }
+    /// std::fs::create_dir_all("frames")?;
+    /// let save = |n: u32| std::fs::write(format!("frames/{n}.png"), render(n));
+    /// Parallel::new().outputs(["frames"]).try_run((0..100).map(delayed(save)))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// On such a worker, a task finds the folders in its outputs, but only those files that are
+    /// named in [`files`](Self::files) too. Two tasks must not write different contents to one path.
+    pub fn outputs(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
+        self.options.outputs.extend(paths.into_iter().map(Into::into));
         self
     }
 
@@ -465,7 +530,7 @@ impl<M: OnError> Parallel<M> {
     /// ```
     ///
     /// A call is the same only if the build of the program, its arguments, its context, the working directory,
-    /// [`env`](Self::env) and the contents of its [`files`](Self::files) are. Equal calls of one
+    /// [`env`](Self::env), [`outputs`](Self::outputs) and the contents of its [`files`](Self::files) are. Equal calls of one
     /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
     /// option has no effect inside a task, where it prints a warning.
     ///

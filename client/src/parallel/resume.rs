@@ -77,6 +77,9 @@ impl Keys {
         if !options.files.is_empty() {
             shared.update(&digest_files(&options.files)?);
         }
+        if !options.outputs.is_empty() {
+            shared.update(format!("{:?}", options.outputs).as_bytes());
+        }
         let shared = shared.finalize().to_string();
         let earlier = Earlier::new(&name, options, &shared);
         Ok(Some(Self {

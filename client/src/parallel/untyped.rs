@@ -95,7 +95,7 @@ impl UntypedRun {
         let mut defaults = PartDefaults::clone(&self.base);
         let plane = self.outcomes.run.backend.data().and_then(Data::data_plane);
         defaults.options.extend(env);
-        let persisted = plane.map(|plane| plane.persist_trees(&mut defaults.options.trees));
+        let persisted = plane.map(|plane| plane.complete_trees(&mut defaults.options.trees));
         persisted.transpose().map_err(|error| fail(Reason::Cluster(error.into())))?;
         defaults.shared = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })

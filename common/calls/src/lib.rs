@@ -4,6 +4,7 @@
 //! * [`outbox`], [`inbox`]: the arguments of a batch go out, and its outcomes come in.
 //! * [`submission`], [`promise`]: the same for a single call.
 //! * [`arrays`]: the mappings behind array handles.
+//! * [`outputs`]: the files that come with outcomes.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are byte strings.
 
@@ -16,6 +17,7 @@ pub mod keep_alive;
 pub mod needs;
 pub mod outbox;
 pub mod outcomes;
+pub mod outputs;
 pub mod promise;
 pub mod submission;
 pub mod writer;

@@ -219,15 +219,25 @@ pub fn without(
     segment: &Segment,
     why: impl Fn(u32, u16, &[u8]) -> Option<String>,
 ) -> Result<Segment, SegmentError> {
+    with_errors(segment, |row, tag, string| {
+        let message =
+            format!("{}. To get a new result, call the task again", why(row, tag, string)?);
+        Some(Cause::ResultLost { message })
+    })
+}
+
+/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause.
+#[cold]
+pub fn with_errors(
+    segment: &Segment,
+    why: impl Fn(u32, u16, &[u8]) -> Option<Cause>,
+) -> Result<Segment, SegmentError> {
     let mut builder = SegmentBuilder::new(segment.codec());
     for row in 0..segment.tasks() {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
         match why(row, tag, strings[0]) {
-            Some(why) => {
-                let cause = Cause::ResultLost {
-                    message: format!("{why}. To get a new result, call the task again"),
-                };
+            Some(cause) => {
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
                 // Encoding this cannot fail. If it did, the empty string would decode as damage, not as a value.

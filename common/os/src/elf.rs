@@ -25,6 +25,7 @@ const PT_LOAD: u32 = 1;
 const PT_DYNAMIC: u32 = 2;
 const DT_NEEDED: u64 = 1;
 const DT_STRTAB: u64 = 5;
+const DT_SONAME: u64 = 14;
 const DT_RPATH: u64 = 15;
 const DT_RUNPATH: u64 = 29;
 const DT_VERDEF: u64 = 0x6fff_fffc;
@@ -44,8 +45,12 @@ const MACHINE: Option<u16> = match std::env::consts::ARCH.as_bytes() {
 #[derive(Debug, Default)]
 pub struct Needs {
     pub libraries: Vec<String>,
-    /// The file's own search path.
-    pub search: Vec<String>,
+    /// The name by which others need it.
+    pub name: Option<String>,
+    /// Folders that come before `LD_LIBRARY_PATH`, also for the libraries of its libraries. Void if it has a `runpath`.
+    pub rpath: Vec<String>,
+    /// Folders that come after `LD_LIBRARY_PATH`, only for its own libraries.
+    pub runpath: Vec<String>,
     pub glibc: Option<Version>,
 }
 
@@ -64,7 +69,9 @@ pub fn needs(file: &[u8]) -> Result<Option<Needs>, ElfError> {
         match dynamic.u64(entry)? {
             0 => break,
             DT_NEEDED => needs.libraries.push(text()?.into()),
-            DT_RPATH | DT_RUNPATH => needs.search.extend(text()?.split(':').map(String::from)),
+            DT_SONAME => needs.name = Some(text()?.into()),
+            DT_RPATH => needs.rpath.extend(text()?.split(':').map(String::from)),
+            DT_RUNPATH => needs.runpath.extend(text()?.split(':').map(String::from)),
             _ => {}
         }
     }

@@ -1,5 +1,9 @@
 //! Bytes as hexadecimal text, because the variables of a batch must be UTF-8.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
 /// Two digits for each byte.
 pub fn encode(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -10,6 +14,18 @@ pub fn encode(bytes: &[u8]) -> String {
 pub fn decode(digits: &str) -> Option<Vec<u8>> {
     let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     (0..digits.len()).step_by(2).map(byte).collect()
+}
+
+/// A list of paths.
+pub fn encode_paths(paths: &[PathBuf]) -> String {
+    encode(&paths.iter().map(|path| path.as_os_str().as_bytes()).collect::<Vec<_>>().join(&0))
+}
+
+/// The paths that [`encode_paths`] was given. None if the digits are damaged.
+pub fn decode_paths(digits: &str) -> Vec<PathBuf> {
+    let bytes = decode(digits).unwrap_or_default();
+    let paths = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+    paths.map(|path| OsStr::from_bytes(path).into()).collect()
 }
 
 #[cfg(test)]

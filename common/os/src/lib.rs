@@ -11,9 +11,10 @@
 //!   [`hex`]. [`last_words`] prints a panic that aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it.
-//! * [`elf`] and [`glibc`] read glibc versions.
+//! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this process has.
+//! * [`variables`] tells which ones the program has set itself. [`view`] gives files other paths, and [`printer`] prints for tasks.
 //!
-//! Only `cell.rs`, `children.rs`, `futexes.rs`, `last_words.rs`, `moment.rs`, `room.rs` and `stack.rs` use `unsafe`.
+//! Only `cell`, `children`, `futexes`, `last_words`, `loaded`, `room`, `stack`, `variables` and `view` use `unsafe`.
 
 pub mod asleep;
 pub mod cell;
@@ -26,13 +27,17 @@ pub mod futexes;
 pub mod glibc;
 pub mod hex;
 pub mod last_words;
+pub mod loaded;
 pub mod lock;
 pub mod machine;
 pub mod moment;
 pub mod open_files;
 pub mod own_threads;
 pub mod passing;
+pub mod printer;
 pub mod priority;
 pub mod proc;
 pub mod room;
 pub mod stack;
+pub mod variables;
+pub mod view;

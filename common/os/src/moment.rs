@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rustix::fs::{AtFlags, CWD};
 
+use crate::variables::addresses;
+
 /// The variable that holds the number.
 pub const VARIABLE: &str = "ALLHANDS_MOMENT";
 
@@ -51,6 +53,11 @@ pub fn follow() {
     MOMENTS.get_or_init(|| Mutex::new(Moments { first: variables(), ..Moments::default() }));
 }
 
+/// Whether [`follow`] was called.
+pub fn is_followed() -> bool {
+    MOMENTS.get().is_some()
+}
+
 fn variables() -> Variables {
     std::env::vars_os().collect()
 }
@@ -58,27 +65,6 @@ fn variables() -> Variables {
 fn directory() -> Directory {
     let status = rustix::fs::statat(CWD, c"", AtFlags::EMPTY_PATH).ok()?;
     Some((std::env::current_dir().ok()?, status.st_dev, status.st_ino))
-}
-
-/// The addresses of the variables' strings. Copying the strings would take several times as long as the rest of a `submit`.
-///
-/// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal variables.
-#[expect(unsafe_code, reason = "std can only copy the variables")]
-fn addresses() -> Option<impl Iterator<Item = usize>> {
-    unsafe extern "C" {
-        static mut environ: *const *const libc::c_char;
-    }
-    // SAFETY: a program that changes its variables must ensure that no other thread reads them, as `set_var` demands.
-    let mut next = unsafe { environ };
-    let read = move || {
-        // SAFETY: as above. The list ends with a null pointer, and `next` does not move past that.
-        let string = unsafe { *next };
-        (!string.is_null()).then(|| {
-            next = next.wrapping_add(1);
-            string.addr()
-        })
-    };
-    (cfg!(target_env = "gnu") && !next.is_null()).then(|| std::iter::from_fn(read))
 }
 
 impl Moment {

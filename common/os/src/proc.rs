@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use rustix::param::{clock_ticks_per_second, page_size};
@@ -89,6 +90,22 @@ pub(crate) fn own_statics() -> Option<Range<u64>> {
     let stat = text("self/stat")?;
     let mut fields = fields_from(&stat, 45)?;
     Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
+}
+
+/// The addresses of the variables with which this process was started.
+pub(crate) fn own_variables() -> Option<Range<usize>> {
+    let stat = text("self/stat")?;
+    let mut fields = fields_from(&stat, 50)?;
+    Some(fields.next()?.parse().ok()?..fields.next()?.parse().ok()?)
+}
+
+/// The devices and inodes of the files that this process has open for writing.
+pub fn open_for_writing() -> Vec<(u64, u64)> {
+    let links = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    // The mode of the link tells how its file was opened.
+    let links = links.filter(|link| link.metadata().is_ok_and(|stat| stat.mode() & 0o200 != 0));
+    let files = links.filter_map(|link| fs::metadata(link.path()).ok());
+    files.map(|stat| (stat.dev(), stat.ino())).collect()
 }
 
 /// Some fields of `/proc/PID/stat`.

@@ -17,8 +17,11 @@ pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
 pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
 pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
 pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
+pub const LIBRARIES_TREE: &str = "ALLHANDS_LIBRARIES_TREE";
+pub const OUTPUTS: &str = "ALLHANDS_OUTPUT_PATHS";
 const PYTHON_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
 const FILES_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
+const LIBRARIES_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
 const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 const SPECULATE: &str = "ALLHANDS_SPECULATE";
@@ -31,12 +34,33 @@ pub fn root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
 }
 
+/// The variable with the folder of the worker's copy of a tree, whichever paths its files have.
+pub fn copy_variable(tree: &str) -> String {
+    format!("{tree}_COPY")
+}
+
+/// The variable with what a tree's executables need in `LD_LIBRARY_PATH`.
+pub fn libraries_variable(tree: &str) -> String {
+    format!("{tree}_LIBRARIES")
+}
+
+/// The variable that says why the worker has no copy of a tree, and uses its own files.
+pub fn error_variable(tree: &str) -> String {
+    format!("{tree}_ERROR")
+}
+
 impl BatchOptions {
+    /// The value of a variable in `env`.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        self.env.iter().rfind(|(other, _)| other == name).map(|(_, value)| value.as_str())
+    }
+
     /// An upper bound on the length of the encoding.
     pub fn bytes_max(&self) -> usize {
         let env = self.env.iter().map(|(name, value)| 16 + name.len() + value.len());
-        let Trees { python, files } = &self.trees;
-        let stamps = python.stamp.iter().chain(&files.stamp).map(|it| OPTION_BYTES_MAX + it.len());
+        let Trees { python, files, libraries } = &self.trees;
+        let texts = [&python.stamp, &files.stamp, &libraries.stamp, &self.outputs];
+        let stamps = texts.into_iter().flatten().map(|it| OPTION_BYTES_MAX + it.len());
         let others = [
             self.isolation.is_some(),
             self.affinity.is_some(),
@@ -45,6 +69,7 @@ impl BatchOptions {
             self.speculates,
             python.listing.is_some(),
             files.listing.is_some(),
+            libraries.listing.is_some(),
         ];
         let others = others.map(|is_set| usize::from(is_set) * OPTION_BYTES_MAX);
         env.chain(stamps).chain(others).sum::<usize>() + 8
@@ -68,6 +93,9 @@ impl BatchOptions {
             FILES_TREE => set(&mut self.trees.files.stamp, Some(value.into())),
             PYTHON_LISTING => set(&mut self.trees.python.listing, listing(value)),
             FILES_LISTING => set(&mut self.trees.files.listing, listing(value)),
+            LIBRARIES_TREE => set(&mut self.trees.libraries.stamp, Some(value.into())),
+            LIBRARIES_LISTING => set(&mut self.trees.libraries.listing, listing(value)),
+            OUTPUTS => set(&mut self.outputs, Some(value.into())),
             MANY_THREADS => flag(&mut self.has_many_threads, value),
             SPECULATE => flag(&mut self.speculates, value),
             _ => false,
@@ -103,8 +131,9 @@ impl From<BatchOptions> for Variables {
             has_many_threads,
             trees,
             speculates,
+            outputs,
         } = options;
-        let Trees { python, files } = trees;
+        let Trees { python, files, libraries } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
         let all = [
             (ISOLATION, isolation.map(|isolation| isolation_text(isolation).into())),
@@ -116,6 +145,9 @@ impl From<BatchOptions> for Variables {
             (FILES_LISTING, files.listing.map(listing)),
             (MANY_THREADS, has_many_threads.then(|| "1".into())),
             (SPECULATE, speculates.then(|| "1".into())),
+            (LIBRARIES_TREE, libraries.stamp),
+            (LIBRARIES_LISTING, libraries.listing.map(listing)),
+            (OUTPUTS, outputs),
         ];
         env.extend(
             all.into_iter()
@@ -197,6 +229,9 @@ mod tests {
             ("ALLHANDS_FILES_TREE_LISTING", &listing_text),
             ("ALLHANDS_MANY_THREADS", "1"),
             ("ALLHANDS_SPECULATE", "1"),
+            ("ALLHANDS_LIBRARIES_TREE", "c"),
+            ("ALLHANDS_LIBRARIES_TREE_LISTING", &listing_text),
+            ("ALLHANDS_OUTPUT_PATHS", "2f61"),
         ]));
         let tree = |stamp: &str| Tree { stamp: Some(stamp.into()), listing: Some(listing) };
         let options = BatchOptions {
@@ -206,7 +241,8 @@ mod tests {
             cache_step: Some(CacheStep::Upload { task_us: u32::MAX }),
             has_many_threads: true,
             speculates: true,
-            trees: Trees { python: tree("a"), files: tree("b") },
+            trees: Trees { python: tree("a"), files: tree("b"), libraries: tree("c") },
+            outputs: Some("2f61".into()),
         };
         assert_eq!(encoded(&options), released);
         assert_eq!(codec::decode::<BatchOptions>(&released).unwrap(), options);

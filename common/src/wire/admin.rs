@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, Carries};
 use crate::caching::{CacheAnswer, CacheQuestion};
-use crate::frame::{DRAIN_VERSION, OLDEST_VERSION};
+use crate::frame::{DRAIN_VERSION, OLDEST_VERSION, SURROUNDINGS_VERSION};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
@@ -100,12 +100,18 @@ pub enum Question {
     Dismiss,
     /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until it is done.
     Drain { worker: WorkerId, now: bool },
+    /// Which paths the files of programs have on each worker.
+    Paths,
 }
 
 impl Question {
     /// The protocol from which on it may be asked.
     pub const fn version(&self) -> u16 {
-        if matches!(self, Self::Drain { .. }) { DRAIN_VERSION } else { OLDEST_VERSION }
+        match self {
+            Self::Drain { .. } => DRAIN_VERSION,
+            Self::Paths => SURROUNDINGS_VERSION,
+            _ => OLDEST_VERSION,
+        }
     }
 }
 
@@ -181,6 +187,8 @@ pub enum Answer {
     Tasks(RunningTasks),
     /// To [`Question::Demand`]. `None` after [`Question::Dismiss`].
     Demand(Option<Demand>),
+    /// To [`Question::Paths`]. A worker that has not said it is left out.
+    Paths(Vec<(WorkerId, super::measured::Paths)>),
 }
 
 /// What waits for more workers of one kind.

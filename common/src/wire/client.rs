@@ -439,6 +439,9 @@ pub enum ToClient {
     WantArguments(WorkerId, WantArguments),
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
     Tree(WorkerId, ToProgram),
+    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that job's batches. From
+    /// [`SURROUNDINGS_VERSION`](crate::frame::SURROUNDINGS_VERSION) on.
+    JobOutputs(Vec<String>),
 }
 
 /// A batch of a job that a client has attached to.
@@ -493,6 +496,7 @@ impl Carries for ToClient {
             | Self::AllowDirect
             | Self::Dial(_)
             | Self::DialRelay { .. }
+            | Self::JobOutputs(_)
             | Self::WantArguments(..)
             | Self::Tree(..)
             | Self::Holders { .. } => {}

@@ -1,5 +1,5 @@
 //! Client ↔ worker: the *direct link*, on which long segments bypass the coordinators. The log has
-//! [stubs](crate::segment::stub) in their place.
+//! [stubs](crate::segment::stub) in their place. What tasks print takes the same way.
 //!
 //! The client dials, because it accepts no connections. After its first message it only answers: once for each request,
 //! and a worker may have any number of requests on their way. If the client cannot reach the worker, the leader's relay
@@ -32,6 +32,19 @@ pub struct Arguments {
     pub segment: Bulk,
 }
 
+/// The next bytes of an executor's standard output or error.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Printed {
+    /// A random name of that stream.
+    pub stream: u64,
+    /// Counts the stream's pieces. One is sent again if its link ends before the answer.
+    pub number: u64,
+    pub is_error: bool,
+    /// Whether an unfinished line is to be printed too, because no task is left to finish it.
+    pub is_last: bool,
+    pub bytes: Bulk,
+}
+
 /// A worker's request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum WorkerToClient {
@@ -40,6 +53,8 @@ pub enum WorkerToClient {
     /// The values of these tasks. They count only once the leader has committed their stub. Answered by
     /// [`ClientToWorker::Received`].
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
+    /// Answered by [`ClientToWorker::Printed`]. From [`SURROUNDINGS_VERSION`](crate::frame::SURROUNDINGS_VERSION) on.
+    Printed(Printed),
 }
 
 /// A client's message.
@@ -64,12 +79,17 @@ pub enum ClientToWorker {
         /// Whether the client keeps the outcomes until their stub arrives. If not, they go through the log.
         is_kept: bool,
     },
+    /// The last piece of this stream is printed.
+    Printed {
+        stream: u64,
+    },
 }
 
 impl Carries for WorkerToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes { segment, .. } => visit(segment),
+            Self::Printed(printed) => visit(&mut printed.bytes),
             Self::WantArguments(_) => {}
         }
     }
@@ -79,7 +99,11 @@ impl Carries for ClientToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Arguments(arguments) => visit(&mut arguments.segment),
-            Self::To { .. } | Self::From { .. } | Self::Job(_) | Self::Received { .. } => {}
+            Self::To { .. }
+            | Self::From { .. }
+            | Self::Job(_)
+            | Self::Received { .. }
+            | Self::Printed { .. } => {}
         }
     }
 }

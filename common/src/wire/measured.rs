@@ -28,6 +28,17 @@ pub enum Measurement {
     Running(Load, Vec<Running>),
     /// The worker cannot write to its disk. Sent with each heartbeat while that lasts.
     Disk(DiskFault),
+    /// Which paths the files of programs have here. Sent once to each leader.
+    Paths(Paths),
+}
+
+/// Which paths a worker gives the files of a program.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Paths {
+    /// Those that the program has, by means of a mount namespace.
+    Same,
+    /// Others, for this reason.
+    Relocated(String),
 }
 
 /// What is wrong with a worker's disk.

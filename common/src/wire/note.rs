@@ -18,11 +18,20 @@ pub const FIELDS_MAX: usize = 16;
 /// Most notes in one message. With lines of maximum length, they fill half a message.
 pub const NOTES_MAX: usize = 128;
 
-/// The environment variable that makes a program echo what its tasks print.
+/// The environment variable that says whether a program echoes what its tasks print.
 pub const ECHO: &str = "ALLHANDS_ECHO";
 
 /// The field that marks a line as printed by a task. Its value is `stdout` or `stderr`.
 pub const PRINTED: &str = "printed";
+
+/// The value of a second field [`PRINTED`]: the program has got the line on a direct link, so this is only for the history.
+pub const COPY: &str = "copy";
+
+/// The field that marks a warning about a task's surroundings. A program shows one warning for each value.
+pub const ABOUT: &str = "allhands.about";
+
+/// The field that marks a list of what a Python task has looked for. Only its program can tell whether that is worth a warning.
+pub const LOOKED_FOR: &str = "allhands.looked_for";
 
 /// A [`TaskMessage`] and its sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +39,22 @@ pub struct Note {
     pub task: TaskId,
     pub attempt: AttemptId,
     pub said: TaskMessage,
+}
+
+impl Note {
+    /// The values of a line's fields with this name.
+    pub fn field<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let fields = match &self.said {
+            TaskMessage::Line(line) => &line.fields[..],
+            TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => &[],
+        };
+        fields.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Whether it is a [`COPY`].
+    pub fn is_copy(&self) -> bool {
+        self.field(PRINTED).any(|value| value == COPY)
+    }
 }
 
 /// A task's progress or log output.
@@ -119,7 +144,7 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        let mut own = self.fields.iter().filter(|(name, _)| name != PRINTED);
+        let mut own = self.fields.iter().filter(|(name, _)| name != PRINTED && name != ABOUT);
         own.try_for_each(|(name, value)| write!(f, " {name}={value}"))
     }
 }

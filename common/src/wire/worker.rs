@@ -433,7 +433,7 @@ pub enum ToWorker {
     Jobs(Vec<JobId>),
     /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
     AllowDirect,
-    /// The job's client will open no direct link: the job is detached, the client is away, or the worker has no address.
+    /// The job's client will open no direct link: the client is away, or the worker has no address.
     NoLink { job: JobId },
     /// The client's answer to [`FromWorker::WantArguments`].
     Arguments(Arguments),

@@ -151,6 +151,11 @@ pub fn beside(own: &Path, name: &str) -> Vec<PathBuf> {
     others.map(|other| other.join(name)).filter(|path| path.exists()).collect()
 }
 
+/// Whether this is the name of such a directory, made since this machine's last boot.
+pub(crate) fn is_own(name: &str) -> bool {
+    name.starts_with(PREFIX) && name.ends_with(&*BOOT_ID)
+}
+
 fn short(parent: PathBuf) -> PathBuf {
     match parent.as_os_str().len() > PATH_BYTES_MAX - 32 {
         true => "/tmp".into(),

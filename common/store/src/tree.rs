@@ -5,7 +5,7 @@
 //! in which each file has its original path. A [`stamp`] shows without any of that whether both see the same files.
 
 pub mod contents;
-mod libraries;
+pub mod libraries;
 pub mod pack;
 pub mod scan;
 mod secrets;
@@ -78,6 +78,28 @@ impl Listing {
     pub fn bytes(&self) -> u64 {
         self.packs.iter().fold(0, |sum, pack| sum.saturating_add(pack.bytes))
     }
+
+    /// Whether a link leads into the copy even if that has the program's paths. So it is on the way to the libraries of the
+    /// program's [system](is_of_system), which never replace those of the worker.
+    pub fn stays_in_copy(&self, link: &Path, target: &Path) -> bool {
+        let has_libraries = self.selection.library_path.is_some() || !self.libraries.is_empty();
+        has_libraries && (is_of_system(link) || is_of_system(target))
+    }
+}
+
+/// Which paths the links and scripts in a worker's copy of a tree name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub enum Style {
+    /// Those in the copy, which is used where it is.
+    Relocated,
+    /// Those of the program. The copy is used by way of a workspace.
+    Original,
+}
+
+/// Whether the commands of a machine depend on what is at `path`.
+pub fn is_of_system(path: &Path) -> bool {
+    let folders = ["/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr/lib", "/usr/lib64"];
+    folders.iter().any(|folder| path.starts_with(folder))
 }
 
 /// The absolute `path` as it is in the tree at `root`.

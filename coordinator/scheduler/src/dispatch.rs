@@ -305,6 +305,7 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::Demand(_)
         | Question::Dismiss
         | Question::Drain { .. }
+        | Question::Paths
         | Question::Tasks { .. }
         | Question::Status
         | Question::Jobs

@@ -61,7 +61,9 @@ impl ServerHandle {
     /// Serves a client until its link ends.
     pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
         let convert = |link, event| match event {
-            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
+            Event::Up { version, out, .. } => {
+                LinkEvent::ClientUp { link, owner: owner.clone(), version, out }
+            }
             Event::Received(message) => LinkEvent::Client { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };

@@ -69,7 +69,7 @@ const ACTIONS_KEPT: usize = 1024;
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     /// A client has connected.
-    ClientUp { link: LinkId, owner: String, out: mpsc::UnboundedSender<ToClient> },
+    ClientUp { link: LinkId, owner: String, version: u16, out: mpsc::UnboundedSender<ToClient> },
     /// A message of a client.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.

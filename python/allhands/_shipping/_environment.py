@@ -1,44 +1,30 @@
-"""Finds the program's interpreter and packages, and their copies on a worker.
-
-A worker that lacks these files copies them into a *tree*: a folder in which `/usr/lib/x` becomes
-`TREE/usr/lib/x`.
-"""
+"""Finds the program's interpreter, packages and commands. A worker that lacks them gets a copy."""
 
 import ast
-import functools
+import json
 import os
 import re
-import shlex
-import shutil
-import stat
 import sys
-import tempfile
 import time
-import warnings
 import zipimport
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from allhands import _native
 from allhands._shipping._sources import SECRET, is_installed, may_import
 
-#: The variables that name the trees of the environment, and of the files given to `init`.
-PYTHON_TREE, FILES_TREE = "ALLHANDS_PYTHON_TREE", "ALLHANDS_FILES_TREE"
+#: The variable that names the tree of the environment.
+PYTHON_TREE = "ALLHANDS_PYTHON_TREE"
 
-#: In an executor: where those are. Empty if the files are at their own paths.
-PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE}_ROOT", "")
-FILES_ROOT = os.environ.get(f"{FILES_TREE}_ROOT", "")
+#: The variable with what activating a conda environment has set, and that environment's prefix.
+ACTIVATION = "ALLHANDS_PYTHON_ACTIVATION"
 
 #: The share of the time that may go into watching the data files of editable packages.
 WATCHING_SHARE = 0.05
 
 #: How deep an editable package may lie in namespace packages, as in `google.cloud.storage`.
 NAMESPACES_MAX = 2
-
-#: The audit events of the functions that find nothing in a missing folder, without an error.
-_SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
 
 
 class Environment:
@@ -86,7 +72,7 @@ class Environment:
                 self._variables = {
                     PYTHON_TREE: _name(list(packages), self._editable),
                     f"{PYTHON_TREE}_PATH": _search_path(list(packages)),
-                }
+                } | ({ACTIVATION: _activation()} if is_conda() else {})
         return self._variables
 
 
@@ -173,10 +159,32 @@ def _name(packages: list[str], editable: list[str]) -> str:
     prefixes = [sys.prefix] if sys.prefix != sys.base_prefix else []
     prefixes += [sys.base_prefix] if is_conda() else []
     shared = [f"{prefix}/{name}" for prefix in prefixes for name in ("lib", "share", "ssl")]
+    # The commands of a system are not the program's.
+    prefixes += [sys.base_prefix] if not prefixes and not sys.prefix.startswith("/usr") else []
+    installed += [f"{prefix}/{name}" for prefix in prefixes for name in ("bin", "libexec")]
     roots = installed, library, [*packages, *shared], editable
     found = [list(filter(os.path.exists, dict.fromkeys(some))) for some in roots]
     search = os.environ.get("LD_LIBRARY_PATH", "").split(":")
     return _native.name_environment(found[0], found[1], found[2], found[3], search)
+
+
+def _activation() -> str:
+    """Encode the variables that conda has set for this environment, as far as it is active."""
+    prefix, names = Path(sys.base_prefix), {"CONDA_DEFAULT_ENV"}
+    for script in prefix.glob("etc/conda/activate.d/*.sh"):
+        with suppress(OSError):
+            names.update(re.findall(r"\bexport\s+[\"']?(\w+)", script.read_text(errors="replace")))
+    for file in [*prefix.glob("etc/conda/env_vars.d/*"), prefix / "conda-meta/state"]:
+        with suppress(OSError, ValueError, AttributeError):
+            listed = json.loads(file.read_bytes())
+            names.update(listed.get("env_vars", {}) if file.name == "state" else listed)
+    variables = {
+        name: value
+        for name, value in sorted(os.environ.items())
+        if name in names or f"{prefix}/" in f"{value}/"
+        if name != "_" and not _native.is_of_machine(os.fsencode(name))
+    }
+    return json.dumps([str(prefix), variables])
 
 
 def is_conda() -> bool:
@@ -230,83 +238,3 @@ def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
 
 def _is_package(folder: str) -> bool:
     return os.path.isfile(f"{folder}/__init__.py")
-
-
-def moved(name: str, path: str) -> str:
-    """Translate the path of module `name` on the program's machine to its copy on this worker."""
-    # The environment has nothing of what lies beside a single module.
-    is_in_package = "." in name or path.endswith("/__init__.py")
-    for root in filter(None, (FILES_ROOT, PYTHON_ROOT if is_in_package else "")):
-        if os.path.exists(root + path):
-            return root + path
-    return FILES_ROOT + path if os.path.isdir(FILES_ROOT + os.path.dirname(path)) else path
-
-
-def guard_searches(event: str, args: tuple[Any, ...]) -> None:
-    """Raise `FileNotFoundError` if a task searches a folder that has another path on this worker.
-
-    Folders from `init(files=...)` are copied to a new location, so `glob` or `os.walk` on the
-    original absolute path would silently find nothing. This is a hook for `sys.addaudithook`.
-    """
-    if event in _SEARCHES and isinstance(args[0], str | os.PathLike):
-        path = os.fsdecode(args[0])
-        folder = re.split(r"/[^/]*[*?[]", path)[0] if event == "glob.glob" else path
-        if folder[:1] == "/" and os.path.isdir(FILES_ROOT + folder) and not os.path.exists(folder):
-            raise FileNotFoundError(
-                f"cannot search {folder}: on this worker, the files from allhands.init(files=...) "
-                "are under another path. Use a path relative to the working directory"
-            )
-
-
-def make_copies_writable() -> None:
-    """Patch `shutil` so that a task can write to its own copies of files that the program sent.
-
-    The sent files are read-only because tasks share them, and `shutil` copies permissions.
-    """
-    roots = tuple(f"{root}/" for root in (FILES_ROOT, PYTHON_ROOT) if root)
-
-    def wrap(copy_mode: Callable[..., None]) -> Callable[..., None]:
-        @functools.wraps(copy_mode)
-        def wrapper(src: Any, dst: Any, *, follow_symlinks: bool = True) -> None:
-            copy_mode(src, dst, follow_symlinks=follow_symlinks)
-            if os.fsdecode(os.path.realpath(src)).startswith(roots) and not os.path.islink(dst):
-                os.chmod(dst, os.stat(dst).st_mode | stat.S_IWUSR)
-
-        return wrapper
-
-    if roots:
-        shutil.copymode, shutil.copystat = wrap(shutil.copymode), wrap(shutil.copystat)
-
-
-def warn_of_own_python() -> None:
-    """Warn once if tasks use the worker's own Python, whose packages may differ."""
-    if cause := os.environ.pop(f"{PYTHON_TREE}_ERROR", None):
-        text = (
-            f"tasks use the worker's own {sys.executable} and packages, not the program's: {cause}"
-        )
-        warnings.warn(text, RuntimeWarning, stacklevel=1)
-
-
-def hide_libraries() -> None:
-    """Make commands that a task starts use the worker's shared libraries, not the program's.
-
-    This removes the libraries copied from the program's machine from `LD_LIBRARY_PATH`. A Python
-    subprocess still needs them, so `sys.executable` becomes a script that adds them back.
-    """
-    ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
-    if not ours or not both.startswith(ours):
-        return
-    with suppress(OSError):
-        wrapper = Path(tempfile.mkdtemp(prefix="python-"), os.path.basename(sys.executable))
-        command = f'LD_LIBRARY_PATH={shlex.quote(both)} exec {shlex.quote(sys.executable)} "$@"'
-        wrapper.write_text(f"#!/bin/sh\n{command}\n")
-        wrapper.chmod(0o700)
-        if not os.access(wrapper, os.X_OK):
-            return
-        sys.executable = str(wrapper)
-        if spawn := sys.modules.get("multiprocessing.spawn"):
-            spawn.set_executable(sys.executable)
-        # The loader has read it at the start.
-        del os.environ["LD_LIBRARY_PATH"]
-        if theirs := both.removeprefix(ours).lstrip(":"):
-            os.environ["LD_LIBRARY_PATH"] = theirs

@@ -8,18 +8,22 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from itertools import islice
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from allhands._shipping._environment import moved
 from allhands._shipping._sources import Files, loaded_text
+from allhands._shipping._workspace import add_module, moved
+
+#: So many modules get their files at once, for the commands of tasks. Others do when imported.
+MODULES_WRITTEN_MAX = 1000
 
 
 class Importer:
     """An import hook that loads modules from the source that the program sent.
 
-    `__file__` is the path on the program's machine, unless the worker has a copy of that folder.
+    `__file__` is the path on the program's machine, unless the worker relocates it.
     """
 
     def __init__(self) -> None:
@@ -36,6 +40,8 @@ class Importer:
                 getattr(sys.modules.get(package), "__dict__", {}).pop(last, None)
                 del sys.modules[name]
         self.files = files
+        for name, (path, text) in islice(files.items(), MODULES_WRITTEN_MAX):
+            add_module(name, path, text)
 
     def mirror(self, name: str) -> None:
         """Write the sent modules to a temporary folder of the job, and add it to `sys.path`.
@@ -62,10 +68,14 @@ class Importer:
         if name not in self.files:
             return None
         file, text = self.files[name]
-        loader = _Loader(name, file, text)
-        spec = importlib.util.spec_from_file_location(name, moved(name, file), loader=loader)
+        add_module(name, file, text)
+        here = moved(name, file)
+        # Tracebacks show the program's path, unless only the other leads to a file.
+        is_moved = not os.path.exists(file) and os.path.exists(here)
+        loader = _Loader(name, here if is_moved else file, text)
+        spec = importlib.util.spec_from_file_location(name, here, loader=loader)
         if spec and spec.submodule_search_locations:
-            spec.submodule_search_locations[:] = [os.path.dirname(moved(name, file))]
+            spec.submodule_search_locations[:] = [os.path.dirname(here)]
         if spec and spec.submodule_search_locations and self._mirror:
             spec.submodule_search_locations.append(f"{self._mirror}/{name.replace('.', '/')}")
         return spec

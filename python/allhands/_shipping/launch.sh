@@ -14,18 +14,23 @@ refuse() {
 beside_worker=$(dirname "${ALLHANDS_WORKER_COMMAND:-$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)}")
 find_program() { PATH=$(dirname "$interpreter"):$beside_worker:$PATH command -v "$1"; }
 
+# The worker's copy of the environment has the program's paths, or else lies below `root`.
 root=${ALLHANDS_PYTHON_TREE_ROOT:-}
-copy=$root$interpreter
+tree=${ALLHANDS_PYTHON_TREE_COPY:-$root}
+of_program=$interpreter
+[ "$tree" = "$root" ] || interpreter=$beside_worker/python$version
 [ -x "$interpreter" ] || interpreter=$(find_program "python$version" || find_program python3) || interpreter=
 
-if [ -n "$root" ]; then
+if [ -n "$tree" ]; then
     # Tasks may import packages that were installed only on the workers.
-    ALLHANDS_PYTHON_OWN=$([ -z "$interpreter" ] || "$interpreter" -c "$own_packages" 2>/dev/null) || true
-    export ALLHANDS_PYTHON_OWN PYTHONPYCACHEPREFIX="${root%/*}/bytecode" PYTHONUSERBASE="$root$user_base"
+    own=$([ -z "$interpreter" ] || "$interpreter" -c "$own_packages" 2>/dev/null) || true
+    export ALLHANDS_PYTHON_OWN="${ALLHANDS_COVERED_PACKAGES:-}:$own" PYTHONUSERBASE="$root$user_base"
+    # All copies share their bytecode, by the program's paths.
+    export PYTHONPYCACHEPREFIX="${tree%/*}/bytecode${tree#"$root"}"
     [ -z "$ALLHANDS_PYTHON_TREE_LIBRARIES" ] || export LD_LIBRARY_PATH="$ALLHANDS_PYTHON_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
     # Conda has written its own path into the files that would find these.
     [ -z "$conda" ] || export SSL_CERT_FILE="${SSL_CERT_FILE:-$root$conda/ssl/cacert.pem}" PYTHONTZPATH="${PYTHONTZPATH:-$root$conda/share/zoneinfo}"
-    interpreter=$copy
+    interpreter=$root$of_program
 elif [ -n "$metadata" ]; then
     # The user of tasks may have no home.
     home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
@@ -47,6 +52,9 @@ elif [ -n "$metadata" ]; then
         ) 9>"$folder.lock" || refuse "uv could not install the dependencies that the script declares"
     fi
     interpreter=$folder/bin/python
+elif [ "$interpreter" = "$of_program" ] && [ -n "${ALLHANDS_LIBRARY_PATH:-}" ]; then
+    # A Python from `module load` finds its libraries only so.
+    export LD_LIBRARY_PATH="$ALLHANDS_LIBRARY_PATH${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 fi
 
 [ -n "$interpreter" ] || refuse "this worker has no Python: install Python $version and allhands on it"

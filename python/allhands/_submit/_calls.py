@@ -23,7 +23,7 @@ from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._shipping import _settings
-from allhands._submit import _session
+from allhands._submit import _missing, _session
 from allhands._submit._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._text import arguments_text
 from allhands._worker import _exceptions, _nesting
@@ -386,6 +386,7 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
         refusal.__cause__ = error
         return Outcome(error=refusal)
     try:
+        _missing.warn()
         if captured:
             captured.repeat()
     except Warning as error:

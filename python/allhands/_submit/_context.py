@@ -9,7 +9,6 @@ import multiprocessing
 import os
 import pickle
 import posix
-import re
 import sys
 import tempfile
 import time
@@ -19,16 +18,10 @@ from typing import NamedTuple, TypeAlias
 
 from allhands import _folders, _native, _plugin
 from allhands._serialize._pickling import Parcel
-from allhands._shipping import _launcher
-from allhands._shipping._environment import (
-    FILES_ROOT,
-    FILES_TREE,
-    Environment,
-    guard_searches,
-    warn_of_own_python,
-)
+from allhands._shipping import _launcher, _workspace
+from allhands._shipping._environment import Environment
 from allhands._shipping._importer import Importer
-from allhands._shipping._sources import Sources
+from allhands._shipping._sources import Sources, is_installed
 from allhands._worker import _output
 
 #: What goes with every call is stored once if it is longer.
@@ -41,11 +34,6 @@ _PROBE_LEVEL = -7
 CODE = "ALLHANDS_PYTHON_CODE"
 
 _TRACKER = "multiprocessing.resource_tracker"
-
-#: The variables that a worker on a cluster keeps its own of.
-_OF_MACHINE = re.compile(
-    rb"(ALLHANDS|LD|XDG)_.*|.*_VISIBLE_DEVICES|(PYTHON)?(PATH|HOME)|TMPDIR|USER|HOSTNAME|PWD"
-)
 
 _AT_IMPORT = dict(posix.environ)
 
@@ -87,6 +75,18 @@ class Surroundings(NamedTuple):
     at_start: dict[str, str]
 
 
+class Files(NamedTuple):
+    """The files that tasks read and write, as absolute paths."""
+
+    #: Those given to `init`, and those that `ALLHANDS_FILES` names, which need not exist yet.
+    given: list[str]
+    by_variable: list[str]
+    outputs: list[str]
+
+    def read(self) -> list[str]:
+        return [*self.given, *filter(os.path.exists, self.by_variable)]
+
+
 class Observer:
     """Watches the program's context (directory, path, variables) and rebuilds it on a change."""
 
@@ -95,7 +95,7 @@ class Observer:
         env: Mapping[str, str],
         is_embedded: bool,
         environment: Environment | None,
-        files: list[str],
+        files: Files,
     ) -> None:
         self._env, self._is_embedded = dict(env), is_embedded
         self._environment, self._files = environment, files
@@ -112,15 +112,25 @@ class Observer:
         """
         if self._environment and self._environment.is_stale(self._reloads()):
             self._last = None
-        if self._files and (files := _native.name_files(self._files)) != self._env.get(FILES_TREE):
-            self._env[FILES_TREE], self._last = files, None
+        if any(self._files):
+            named = dict(_native.name_files(self._files.read(), self._files.outputs))
+            if not named.items() <= self._env.items():
+                self._env, self._last = self._env | named, None
 
     def look(self) -> Surroundings:
         """Return the program's directory, path and variables. Runs per call, so must be cheap."""
         folder = _native.directory()
         tracker = tracker_pipe() if _TRACKER in sys.modules else ""
         places = {} if self._is_embedded else _folders.places(folder)
-        now = folder, places, _native.slots(), tracker, _plugin.imports, len(sys.modules)
+        now: tuple[object, ...] = (
+            folder,
+            places,
+            _native.slots(),
+            tracker,
+            _plugin.imports,
+            len(sys.modules),
+        )
+        now += (self._is_embedded or _native.assignments(),)
         if (
             self._last is None
             or (now, sys.path, sys.argv, posix.environ) != self._seen
@@ -147,9 +157,20 @@ class Observer:
             *names, _native.slots(), _output.levels(), folder, later, places, local, sources
         )
         at_start = _read_at_start(variables)
+        if not self._is_embedded and (folders := self._module_folders(folder)):
+            at_start["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(folders)).hex()
         if self._environment:
             at_start |= self._environment.variables(self._reloads())
         return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
+
+    def _module_folders(self, directory: str) -> list[str]:
+        """The folders of the script and of the program's modules, other than its `directory`."""
+        script = getattr(sys.modules.get("__main__"), "__file__", None)
+        folders = {os.path.dirname(script)} if script and os.path.isabs(script) else set()
+        for name, (path, _) in self._sources.files.items():
+            folders.add(path.rsplit("/", name.count(".") + 1 + path.endswith("/__init__.py"))[0])
+        both = {one(folder) for folder in folders for one in (os.path.abspath, os.path.realpath)}
+        return sorted(one for one in both - {directory} if not is_installed(f"{one}/"))
 
     def _reloads(self) -> tuple[int, float]:
         return _plugin.reloads, self._sources.last_patch()
@@ -167,7 +188,10 @@ class Observer:
         return hashlib.sha256(files).digest(), [array]
 
     def _changed_variables(self) -> Variables:
-        return _changed_since(self._first_variables, with_machine=self._is_embedded)
+        changed = _changed_since(self._first_variables, with_machine=self._is_embedded)
+        # The shell may have had the same value, which would not travel.
+        assigned = [] if self._is_embedded else map(os.fsencode, _native.assigned())
+        return {name: posix.environ[name] for name in assigned if name in posix.environ} | changed
 
 
 def own_variables() -> list[tuple[bytes, bytes | None]]:
@@ -181,7 +205,7 @@ def _changed_since(first: dict[bytes, bytes], *, with_machine: bool) -> Variable
         name: now.get(name)
         for name in first | now
         if first.get(name) != now.get(name)
-        if with_machine or not _OF_MACHINE.fullmatch(name)
+        if with_machine or not _native.is_of_machine(name)
     }
 
 
@@ -228,8 +252,6 @@ class Adopter:
         self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", {}, {}, None, b"")
         #: The values that the program's changes have replaced.
         self._replaced: Variables = {}
-        if FILES_ROOT:
-            sys.addaudithook(guard_searches)
 
     def adopt(self, parcel: Parcel) -> Context:
         """Apply the program's directory, import path and variables to this executor process.
@@ -246,12 +268,7 @@ class Adopter:
         if context.argv != last.argv:
             sys.argv[:] = context.argv
         if context.folder != last.folder:
-            # Another machine may not have it.
-            with suppress(OSError):
-                os.chdir(FILES_ROOT + context.folder)
-            if FILES_ROOT:
-                # Packages with compiled parts do not travel as text.
-                sys.path.append(FILES_ROOT + context.folder)
+            _workspace.change_directory(context.folder)
         if context.local is not None:
             before = last.local or Local(list(sys.path), b"", "")
             if context.local.path != before.path:
@@ -267,12 +284,12 @@ class Adopter:
             if context.local is None and self._importer.files:
                 self._importer.mirror(hashlib.sha256(context.sources).hexdigest()[:16])
         self._last = context
-        warn_of_own_python()
+        _workspace.warn_of_own_python()
         return context
 
     def _set_variables(self, before: Variables, now: Variables) -> None:
         for name in now:
-            self._replaced.setdefault(name, os.environb.get(name))
+            self._replaced.setdefault(name, posix.environ.get(name))
         changed = dict(now.items() - before.items())
         changed |= {name: self._replaced[name] for name in before.keys() - now.keys()}
         for name, value in changed.items():

@@ -7,6 +7,7 @@ the settings of the task that makes them.
 import atexit
 import multiprocessing
 import os
+import posix
 import sys
 import threading
 import time
@@ -20,9 +21,10 @@ from allhands._errors import ClusterError
 from allhands._serialize import _script
 from allhands._serialize._arrays import Arrays, in_flight, recent
 from allhands._serialize._pickling import Parcel, pack, unpack
-from allhands._shipping import _launcher
-from allhands._shipping._environment import FILES_ROOT, Environment
-from allhands._submit._context import Context, Observer, Surroundings, tracker_pipe
+from allhands._shipping import _launcher, _workspace
+from allhands._shipping._environment import Environment
+from allhands._submit import _missing
+from allhands._submit._context import Context, Files, Observer, Surroundings, tracker_pipe
 from allhands._text import error_text
 from allhands._worker import _output, _template
 
@@ -42,10 +44,11 @@ ENDED = (
 
 class Session:
     def __init__(
-        self, slots: int | None, env: Mapping[str, str], name: str | None, files: list[str]
+        self, slots: int | None, env: Mapping[str, str], name: str | None, files: Files
     ) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
         self.files = files
+        _missing.begin([*files.given, *files.by_variable])
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
         script, arguments = _launcher.script(metadata), _launcher.arguments()
@@ -59,8 +62,6 @@ class Session:
         )
         self.listener.start()
         env = dict(env)
-        if not self.is_embedded and "ALLHANDS_ECHO" not in os.environ:
-            env.setdefault("ALLHANDS_ECHO", "1")
         if not self.is_embedded:
             env[_template.VARIABLE] = _template.OF_FORKS
         if metadata:
@@ -122,6 +123,7 @@ def init(
     env: Mapping[str, str] | None = None,
     name: str | None = None,
     files: Iterable[str | os.PathLike[str]] = (),
+    outputs: Iterable[str | os.PathLike[str]] = (),
 ) -> None:
     """Connect to the cluster with these settings. Without `init`, the first call connects.
 
@@ -134,7 +136,10 @@ def init(
     name : str, optional
         The job's name in the dashboard. By default the script's.
     files : iterable of paths
-        Files and folders that tasks open by their relative paths. Workers get a read-only copy.
+        Files and folders that tasks read. Workers that lack them get a read-only copy.
+    outputs : iterable of paths
+        Files and folders that tasks write. What a task writes there is in this program's
+        directory before its result is, also if its worker does not see that directory.
 
     Raises
     ------
@@ -154,10 +159,11 @@ def init(
     global _session
     if slots is not None and slots < 1:
         raise ValueError(f"slots must be at least 1, not {slots}")
-    paths = list(map(os.path.abspath, [files] if isinstance(files, str | os.PathLike) else files))
+    paths, (by_variable, more_outputs, more_env) = _absolute(files), _native.named_by_variables()
     for path in paths:
         # A wrong name is an error without a cluster too.
         os.stat(path)
+    named = Files(paths, by_variable, _absolute(outputs) + more_outputs)
     with _lock:
         if entered is not None:
             raise ClusterError(
@@ -168,12 +174,24 @@ def init(
             raise ClusterError(
                 "allhands is already connected: call allhands.init() once, before running any task"
             )
-        _session = Session(slots, env or {}, name, paths)
+        _session = Session(slots, {**dict(more_env), **(env or {})}, name, named)
         if multiprocessing.parent_process() is not None:
             from multiprocessing.util import Finalize
 
             # Its children end without `atexit`.
             Finalize(None, shutdown, exitpriority=0)
+
+
+def _absolute(paths: Iterable[str | os.PathLike[str]]) -> list[str]:
+    return list(map(os.path.abspath, [paths] if isinstance(paths, str | os.PathLike) else paths))
+
+
+def outputs() -> str:
+    """Identify the outputs of this program's or this task's calls. Empty if there are none."""
+    if entered is not None:
+        return posix.environ.get(b"ALLHANDS_OUTPUT_PATHS", b"").decode()
+    paths = [] if session().is_embedded else session().files.outputs
+    return os.fsencode("\0".join(map(os.path.realpath, paths))).hex()
 
 
 def session() -> Session:
@@ -230,6 +248,7 @@ def _end(leave: Callable[[], None]) -> None:
             leave()
     if ended is not None:
         ended.listener.join(timeout=5)
+        _missing.warn()
 
 
 def _forked() -> None:
@@ -266,9 +285,9 @@ def directory() -> str:
 
     In a task, that path may not exist on the worker.
     """
-    if entered is not None and not FILES_ROOT and not os.path.isdir(entered.folder):
+    if entered is not None and not _workspace.files_root and not os.path.isdir(entered.folder):
         return entered.folder
-    return os.getcwd().removeprefix(FILES_ROOT)
+    return os.getcwd().removeprefix(_workspace.files_root)
 
 
 def slots() -> int:
@@ -332,6 +351,7 @@ def wait_all() -> None:
         if stream := reference():
             stream.wait_all()
     _native.wait_all()
+    _missing.warn()
 
 
 @overload

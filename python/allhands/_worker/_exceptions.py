@@ -52,7 +52,10 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
             f"use {error.name} directly in the task's function"
         )
     if type(error) is ValueError and "read-only" in parts.text:
-        trace += "Large arrays, and memmaps on a cluster, are read-only in tasks: modify a copy"
+        trace += (
+            "Large arrays, and memmaps on a cluster, are read-only in tasks. Return the new "
+            "values, or have each task write a file of its own into allhands.init(outputs=...)"
+        )
     if isinstance(error, FileNotFoundError):
         _note_local_file(error)
     if isinstance(error, ModuleNotFoundError) and error.name in withheld:
@@ -68,11 +71,19 @@ def _note_local_file(error: FileNotFoundError) -> None:
     # NumPy has the path only in its text.
     path = error.filename or str(error).removesuffix(" not found.")
     is_program_of_cluster = "ALLHANDS_CLUSTER" in os.environ
-    if is_program_of_cluster and isinstance(path, str | os.PathLike) and os.path.exists(path):
+    if not is_program_of_cluster or not isinstance(path, str | os.PathLike):
+        return
+    folder = os.path.dirname(os.path.abspath(path))
+    if not os.path.exists(path) and os.path.isdir(folder) and folder != os.getcwd():
+        error.add_note(
+            f"If the task writes that file: this machine has the folder, which comes to tasks with "
+            f"allhands.init(outputs=[{os.path.relpath(folder)!r}])"
+        )
+    elif os.path.exists(path):
         near = os.path.relpath(path)
         error.add_note(
             f"This machine has {path}, and the worker does not: call "
-            f"allhands.init(files=[{near!r}]), and open it by that relative path"
+            f"allhands.init(files=[{near!r}]) if tasks read it"
         )
 
 

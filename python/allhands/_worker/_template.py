@@ -28,7 +28,7 @@ def serve() -> None:
     answer = 0
     while True:
         worker.send(answer.to_bytes(4, "little", signed=True))
-        request, files, _, _ = socket.recv_fds(worker, 4096, 2)
+        request, files, _, _ = socket.recv_fds(worker, 1 << 16, 2)
         if not request:
             os._exit(0)
         if request.startswith(b"w"):

@@ -10,7 +10,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::worker::{Ended, FromWorker, Order, RangeEnd, Run, ToWorker};
 use allhands_store::scratch::Directory;
-use allhands_worker::pool::{ExecutorCommand, Launch, output};
+use allhands_worker::pool::{ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
 
 use crate::support::{Calls, Outcomes, PATIENCE, attempt, calls, note, number};
@@ -46,7 +46,7 @@ fn with_worker(
         agent: agent.clone(),
         launch: Launch::Own(ExecutorCommand::own(args)),
         scratch: directory.path().to_owned(),
-        output: output::to_own().unwrap(),
+        output: tokio::sync::mpsc::channel(1).0,
         blobs: crate::support::blobs(directory.path()),
         plane: None,
         alone_max: std::time::Duration::ZERO,

@@ -230,9 +230,12 @@ impl Agent {
                 link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
             }
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
-            // The shell has read these, as the first on the link.
+            // The shell reads these.
             ClientEvent::Received(
-                ClientToWorker::To { .. } | ClientToWorker::From { .. } | ClientToWorker::Job(_),
+                ClientToWorker::To { .. }
+                | ClientToWorker::From { .. }
+                | ClientToWorker::Job(_)
+                | ClientToWorker::Printed { .. },
             ) => {}
             ClientEvent::Received(ClientToWorker::Received { attempt, first, is_kept }) => {
                 let Some(Delivery { mut owed, .. }) = link.outcomes.remove(&(attempt, first))

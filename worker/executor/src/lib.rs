@@ -13,7 +13,8 @@
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
 //! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
 //! * `initializer` runs the program's function that prepares the process.
-//! * `surroundings` gives the process the directory, locale and log level of the calling program.
+//! * `surroundings` gives the process the directory, locale and log level of the calling program. [`workspace`] looks after
+//!   the files of tasks on a worker that lacks that directory. `stdout` flushes what they have printed.
 //!
 //! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor had taken.
 
@@ -29,9 +30,11 @@ pub mod panics;
 pub mod program;
 mod run;
 mod stacks;
+mod stdout;
 mod subprocesses;
 pub mod surroundings;
 mod watch;
+pub mod workspace;
 
 pub use run::call::store_pieces;
 pub use run::tasks;
@@ -90,6 +93,9 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     raise_oom_score();
     open_files::take_back();
     surroundings::install();
+    if let Err(error) = workspace::open() {
+        exit_with(REFUSES, &error.to_string());
+    }
     program::set(program);
     stacks::answer(&socket, Some(stacks::describe));
     match link::connect(&socket).and_then(|link| run(link, worker)) {

@@ -93,6 +93,12 @@ pub trait Program: fmt::Debug + Sync {
     fn run_many(&self, tasks: &mut dyn FnMut()) {
         tasks();
     }
+
+    /// What tasks have looked for since the last call, as texts for their program. Only an interpreter knows; it calls
+    /// [`note_lookup`](crate::workspace::note_lookup) when it has any.
+    fn lookups(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// A function of the program.
@@ -138,4 +144,9 @@ pub(crate) fn run_many(tasks: &mut dyn FnMut()) {
         Some(program) => program.run_many(tasks),
         None => tasks(),
     }
+}
+
+/// See [`Program::lookups`].
+pub(crate) fn lookups() -> Vec<String> {
+    PROGRAM.get().map(|program| program.lookups()).unwrap_or_default()
 }

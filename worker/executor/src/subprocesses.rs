@@ -58,6 +58,12 @@ impl Subprocesses {
         now_ms != self.checked_ms.load(Ordering::Relaxed) && self.check(now_ms)
     }
 
+    /// Whether [`Self::may_be_killed`] would check. Other work that short tasks cannot afford goes along.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        coarse_ms() != self.checked_ms.load(Ordering::Relaxed)
+    }
+
     #[cold]
     fn check(&self, now_ms: i64) -> bool {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,17 +1,23 @@
-//! Gives tasks the calling program's working directory, locale, time zone and log level.
+//! Gives tasks the calling program's working directory, locale, time zone, log level, and the variables that it has set.
 //!
 //! These travel as environment variables. Executors of an embedded cluster get the program's whole [`Moment`] instead.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
-use std::sync::LazyLock;
+use std::path::{self, Path, PathBuf};
+use std::sync::{LazyLock, Once};
 
-use allhands_common::options::variables::{FILES_TREE, root_variable};
+use allhands_common::options::surroundings::{
+    COMMAND_LIBRARIES, DIRECTORY, DIRECTORY_HEX, DIRECTORY_STAMP, LIBRARY_PATH,
+};
+use allhands_common::options::variables::{
+    FILES_TREE, LIBRARIES_TREE, libraries_variable, root_variable,
+};
 use allhands_common::wire::note::{ECHO, Level, Line};
 use allhands_os::moment::{self, Moment};
-use allhands_os::{command_line, hex};
+use allhands_os::{command_line, hex, variables};
+use allhands_store::tree::stamp;
 use log::{LevelFilter, Log, Metadata, Record};
 use rustix::process::{Resource, getrlimit};
 
@@ -20,21 +26,14 @@ use crate::tasks;
 /// The most verbose log level that tasks forward to the program.
 const LOG: &str = "ALLHANDS_LOG";
 
-/// The program's working directory at the time of the call.
-const DIRECTORY: &str = "ALLHANDS_DIRECTORY";
-
-/// The same in hexadecimal, if it is not UTF-8.
-const DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
-
 /// The size of the stack of the program's `main`, in bytes.
 const STACK: &str = "ALLHANDS_STACK";
 
 /// The stack where `ulimit -s` sets no limit, in bytes. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
-/// Variables that follow the program. Any other may be a secret, and travels only if the program names it.
-const FOLLOWING: [&str; 18] = [
-    ECHO,
+/// Variables that follow the program. Any other may be a secret, and travels only if the program sets or names it.
+const FOLLOWING: [&str; 17] = [
     "LANG",
     "LANGUAGE",
     "LC_ADDRESS",
@@ -56,6 +55,13 @@ const FOLLOWING: [&str; 18] = [
 
 /// The time zone of this machine, such as `Europe/Berlin`.
 static ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new("/etc/localtime")));
+
+/// The `LD_LIBRARY_PATH` that the loader has read.
+static LOADER_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
+    let folders = variables::at_start("LD_LIBRARY_PATH")?;
+    let folders = std::env::split_paths(&folders).filter_map(|one| path::absolute(one).ok());
+    std::env::join_paths(folders).ok()?.into_string().ok()
+});
 
 static STACK_OF_MAIN: LazyLock<usize> = LazyLock::new(|| {
     let limit = getrlimit(Resource::Stack).current;
@@ -84,10 +90,15 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
     let log = (level != LevelFilter::Off).then(|| (LOG, level.as_str().to_lowercase()));
     let mut all: Vec<(&str, String)> = log.into_iter().collect();
     if elsewhere {
-        all.extend(std::env::current_dir().ok().map(|path| match path.to_str() {
-            Some(text) => (DIRECTORY, text.to_owned()),
-            None => (DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
-        }));
+        if let Ok(path) = std::env::current_dir() {
+            all.push(match path.to_str() {
+                Some(text) => (DIRECTORY, text.to_owned()),
+                None => (DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
+            });
+            all.push((DIRECTORY_STAMP, stamp::of_directory(&path)));
+        }
+        all.push((ECHO, std::env::var(ECHO).unwrap_or_else(|_| "1".into())));
+        all.extend(LOADER_PATH.clone().map(|folders| (LIBRARY_PATH, folders)));
         all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
         if std::env::var_os("TZ").is_none() {
             all.extend(ZONE.clone().map(|zone| ("TZ", zone)));
@@ -97,7 +108,28 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
     } else {
         all.extend(Moment::now().map(|now| (moment::VARIABLE, now.value())));
     }
-    all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
+    // An interpreter's calls bring their changes themselves.
+    let assigned = (elsewhere && moment::is_followed()).then(assigned);
+    all.chain(assigned.into_iter().flatten()).collect()
+}
+
+/// The variables that the program has set, as far as a batch can hold them.
+fn assigned() -> impl Iterator<Item = (String, String)> {
+    static TOLD: Once = Once::new();
+    variables::assigned().into_iter().filter_map(|(name, value)| {
+        let texts = name.to_str().map(str::to_owned).zip(value.into_string().ok());
+        if texts.is_none() {
+            TOLD.call_once(|| {
+                let name = name.display();
+                _ = writeln!(
+                    io::stderr(),
+                    "allhands: tasks do not get the variable {name}, which is not UTF-8"
+                );
+            });
+        }
+        texts
+    })
 }
 
 /// Whether this executor was started by a worker of a real cluster.
@@ -120,14 +152,33 @@ fn level() -> LevelFilter {
     of_tracing.max(log::max_level())
 }
 
+/// The working directory of the program that this executor serves, if that is on another machine.
+pub(crate) fn directory() -> Option<PathBuf> {
+    let in_hex = || hex::decode(&std::env::var(DIRECTORY_HEX).ok()?).map(OsString::from_vec);
+    std::env::var_os(DIRECTORY).or_else(in_hex).map(PathBuf::from)
+}
+
+/// Takes the program's copies of system libraries out of the library path, which the loader has read by now. Commands that tasks
+/// start have to use the worker's.
+fn hide_libraries() {
+    let variable = |name: &str| std::env::var(name).ok();
+    let ours = variable(&libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
+    if let (Some(ours), Some(kept), Some(all)) =
+        (ours, variable(COMMAND_LIBRARIES), variable("LD_LIBRARY_PATH"))
+        && let Some(theirs) = all.strip_prefix(&ours)
+    {
+        let all = format!("{kept}{theirs}");
+        variables::replace("LD_LIBRARY_PATH", all.trim_start_matches(':').as_ref());
+    }
+}
+
 /// Applies the program's working directory and log level to this executor, where possible.
 pub fn install() {
-    let root = std::env::var_os(root_variable(FILES_TREE));
-    let in_hex = || hex::decode(&std::env::var(DIRECTORY_HEX).ok()?).map(OsString::from_vec);
-    if let Some(directory) = std::env::var_os(DIRECTORY).or_else(in_hex) {
-        let mut path = root.unwrap_or_default();
+    hide_libraries();
+    if let Some(directory) = directory() {
+        let mut path = std::env::var_os(root_variable(FILES_TREE)).unwrap_or_default();
         path.push(directory);
-        // Another machine may not have it.
+        // A worker of an earlier release may not have it.
         _ = std::env::set_current_dir(path);
     }
     let level = std::env::var(LOG).ok().and_then(|level| level.parse().ok());

@@ -9,8 +9,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_agent::Spawn;
+use allhands_common::options::surroundings::VIEW;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
+use allhands_common::wire::measured::Paths;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{moment, open_files};
 use allhands_store::spool;
@@ -18,6 +20,7 @@ use allhands_store::spool;
 use super::{PoolConfig, gpus};
 use crate::helper;
 use crate::users::{NOBODY, Users};
+use crate::workspace::{self, Workspace};
 
 /// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
 /// start a thread per core.
@@ -42,8 +45,7 @@ const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
-    let setting = spawn.options.env.iter().find(|(name, _)| name == START_VARIABLE);
-    let seconds = setting.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
+    let seconds = spawn.options.variable(START_VARIABLE).and_then(|it| it.parse::<u16>().ok());
     seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))
 }
 
@@ -110,19 +112,27 @@ impl Environment {
 /// How a worker daemon starts programs from its store.
 #[derive(Debug, Clone)]
 pub struct Stored {
-    /// The program store's directory.
+    /// The program store's directory, as an absolute path.
     pub programs: PathBuf,
     /// The executable whose hidden subcommand is [`helper::executor_helper`].
     pub helper: PathBuf,
     /// Whom to run as, where the worker is root.
     pub users: Users,
+    /// Which paths the files of programs get. See [`Stored::probe`].
+    pub paths: Paths,
     /// Variables for every executor.
     pub variables: Vec<(OsString, OsString)>,
 }
 
 impl PoolConfig {
     /// The command of an executor that is to connect to `socket` and keeps its temporary files in `tmpdir`, or else where this process does.
-    pub(super) fn command(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Command {
+    pub(super) fn command(
+        &self,
+        spawn: &Spawn,
+        workspace: &Workspace,
+        socket: &Path,
+        tmpdir: Option<&Path>,
+    ) -> Command {
         let mut is_restored = false;
         let mut command = match &self.launch {
             Launch::Own(own) => {
@@ -163,6 +173,7 @@ impl PoolConfig {
             .env_remove("NOTIFY_SOCKET")
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
             .envs(Variables::from(spawn.options.clone()))
+            .envs(workspace.variables().iter().cloned())
             .env(SOCKET_VARIABLE, announced(socket))
             .env(STORE_VARIABLE, self.blobs.dir())
             .process_group(0)
@@ -183,10 +194,41 @@ impl PoolConfig {
 }
 
 impl Stored {
+    /// The folder of the executors' workspaces.
+    pub fn workspaces(&self) -> PathBuf {
+        self.programs.with_file_name("work")
+    }
+
+    /// Finds out whether executors can have a mount namespace, by starting a process that enters one. Blocks.
+    pub fn probe(&self) -> Paths {
+        let folder = self.workspaces().join("probe");
+        let probe = || {
+            workspace::describe_plain_view(&folder)?;
+            let mut command = Command::new(&self.helper);
+            command.arg(helper::SUBCOMMAND).env_clear().env(VIEW, &folder).current_dir("/");
+            if let Some((user, group)) = self.users.any() {
+                command.uid(user).gid(group);
+            }
+            command.output()
+        };
+        let ended = probe();
+        _ = std::fs::remove_dir_all(&folder);
+        match ended {
+            Ok(ended) if ended.status.success() => Paths::Same,
+            Ok(ended) => {
+                let said = String::from_utf8_lossy(&ended.stderr);
+                Paths::Relocated(format!("it {}", said.trim().trim_start_matches("allhands: ")))
+            }
+            Err(error) => Paths::Relocated(format!("it cannot try a mount namespace: {error}")),
+        }
+    }
+
     fn command(&self, Spawn { program, owner, .. }: &Spawn, tmpdir: Option<&Path>) -> Command {
         let file = allhands_store::program::path(&self.programs, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
+        // What a task writes must not end up beside the worker.
+        command.current_dir(tmpdir.unwrap_or_else(|| "/".as_ref()));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
         command.envs(gpus::of_worker()).envs(self.variables.iter().cloned());
         if let Users::OfIdentities(_) = self.users {

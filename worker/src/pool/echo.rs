@@ -1,4 +1,7 @@
-//! Forwards what executors print to their program, if the program asks for that. The lines travel like tasks' log lines.
+//! Passes what executors print to their program, through the worker's [`Outlet`].
+//!
+//! A few lines a second also go to the leader as notes, for the history. If the program cannot be reached otherwise, or is of an
+//! earlier release, it prints those.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -6,40 +9,82 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use allhands_common::wire::note::{ECHO, Level, Line, NOTES_MAX, Note, PRINTED, TaskMessage};
+use allhands_agent::{JobClient, Spawn};
+use allhands_common::net::random;
+use allhands_common::options::surroundings::{DETACHED, SESSION};
+use allhands_common::wire::direct::Printed;
+use allhands_common::wire::note::{
+    COPY, ECHO, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED, TaskMessage,
+};
+use bytes::Bytes;
 use rustix::buffer::spare_capacity;
+use rustix::io::{Errno, ioctl_fionread};
+use rustix::pipe::fcntl_setpipe_size;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::{mpsc, oneshot};
 
 use super::handle::{ExecutorHandle, StartedTask};
-use super::output::{READ_BYTES, Stream, Tail, whole_lines};
+use super::output::{Stream, Tail};
+use crate::outlet::Outlet;
 
-/// Lines forwarded per stream and second.
+/// Lines that become notes, per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;
+
+/// What a pipe holds by default, and once it was found full. One pipe's worth travels in each round trip.
+const PIPE_BYTES: [usize; 2] = [64 << 10, 1 << 20];
+
+/// Where the output of an executor goes.
+#[derive(Clone)]
+pub(super) struct Route {
+    /// `None`: only by notes.
+    outlet: Option<Rc<Outlet>>,
+    owner: String,
+    is_detached: bool,
+}
+
+impl Route {
+    /// `None` if the program does not want what its tasks print.
+    pub(super) fn of(spawn: &Spawn, outlet: Option<&Rc<Outlet>>) -> Option<Self> {
+        let is_own = outlet.is_some_and(|outlet| outlet.links().is_none());
+        let session = spawn.options.variable(SESSION);
+        let is_wanted = spawn.options.variable(ECHO).is_some_and(|it| !matches!(it, "" | "0"));
+        (is_own || is_wanted).then(|| Self {
+            outlet: outlet.filter(|_| is_own || session.is_some()).cloned(),
+            owner: spawn.owner.clone(),
+            is_detached: session.is_some_and(|session| session.ends_with(DETACHED)),
+        })
+    }
+}
 
 /// Forwards one output stream of an executor.
 pub(super) struct Echo {
     pipe: AsyncFd<OwnedFd>,
-    stream: Stream,
     handle: Rc<ExecutorHandle>,
+    route: Route,
+    /// Whether bytes have left the pipe that are not printed yet.
+    is_behind: Cell<bool>,
+    flushes: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+/// The state of [`Echo::listen`].
+pub(super) struct Listener {
+    flushes: mpsc::Receiver<oneshot::Sender<()>>,
     tail: Option<Rc<RefCell<Tail>>>,
+    /// The last piece, without its bytes.
+    piece: Printed,
+    lines: Lines,
+}
+
+/// Makes notes of some of a stream's lines.
+struct Lines {
+    stream: Stream,
     /// The start of an incomplete line.
-    rest: RefCell<Vec<u8>>,
-    budget: Cell<Budget>,
+    rest: Vec<u8>,
+    /// The start of the current second, and the notes in it.
+    budget: (Instant, u32),
     /// Dropped lines that have not been reported yet.
-    left_out: Cell<usize>,
-}
-
-/// The lines forwarded in the current second.
-#[derive(Clone, Copy)]
-struct Budget {
-    since: Instant,
-    lines: u32,
-}
-
-/// Whether a program wants what its tasks print.
-pub(super) fn is_wanted(env: &[(String, String)]) -> bool {
-    env.iter().any(|(name, value)| name == ECHO && !matches!(value.as_str(), "" | "0"))
+    left_out: usize,
 }
 
 impl Echo {
@@ -47,100 +92,163 @@ impl Echo {
         pipe: OwnedFd,
         stream: Stream,
         handle: Rc<ExecutorHandle>,
+        route: Route,
         tail: Option<Rc<RefCell<Tail>>>,
-    ) -> io::Result<Self> {
+    ) -> io::Result<(Self, Listener)> {
         rustix::io::ioctl_fionbio(&pipe, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let pipe = AsyncFd::with_interest(pipe, Interest::READABLE)?;
-        let budget = Cell::new(Budget { since: Instant::now(), lines: 0 });
-        let (rest, left_out) = (RefCell::default(), Cell::default());
-        Ok(Self { pipe, stream, handle, tail, rest, budget, left_out })
-    }
-
-    /// Reads the stream to its end, and passes the lines to `tell`.
-    pub(super) async fn listen(&self, tell: impl AsyncFn(Vec<Note>)) {
-        while let Ok(mut ready) = self.pipe.readable().await {
-            match ready.try_io(|_| self.read()) {
-                Ok(Ok(1..)) => {
-                    let mut notes = self.notes(false);
-                    // Report dropped lines only along with forwarded ones, so that the reports do not become a flood.
-                    if !notes.is_empty() {
-                        notes.extend(self.missing());
-                    }
-                    tell(notes).await;
-                }
-                Ok(_) => break,
-                // `take` has read the data already.
-                Err(_) => {}
-            }
-        }
-        let mut notes = self.notes(true);
-        notes.extend(self.missing());
-        tell(notes).await;
-    }
-
-    /// The lines printed so far. Called before outcomes are reported, because a line cannot be attributed once
-    /// its task has ended.
-    pub(super) fn take(&self) -> Vec<Note> {
-        // `listen` handles the end of the stream.
-        _ = self.read();
-        let mut notes = self.notes(false);
-        notes.extend(self.missing());
-        notes
-    }
-
-    fn read(&self) -> io::Result<usize> {
-        let mut rest = self.rest.borrow_mut();
-        rest.reserve(READ_BYTES);
-        let before = rest.len();
-        let read = rustix::io::read(&self.pipe, spare_capacity(&mut rest))?;
-        if let Some(tail) = &self.tail {
-            tail.borrow_mut().push(&rest[before..]);
-        }
-        Ok(read)
-    }
-
-    /// The complete lines, attributed to the task that is running or ran last. With `all`, an incomplete line too.
-    fn notes(&self, all: bool) -> Vec<Note> {
-        let mut rest = self.rest.borrow_mut();
-        let whole = if all { rest.len() } else { whole_lines(&rest) };
-        let text: Vec<u8> = rest.drain(..whole).collect();
-        let Some(current_task) = self.handle.current_task() else {
-            if !text.is_empty() && self.allow(1) == 1 {
-                let text = String::from_utf8_lossy(&text);
-                tracing::info!(target: "allhands::output", executor = %self.handle.executor, "{text}");
-            }
-            return Vec::new();
+        let piece = Printed {
+            stream: u64::from_le_bytes(random::bytes()?),
+            number: 0,
+            is_error: stream == Stream::Err,
+            is_last: false,
+            bytes: Bytes::new().into(),
         };
-        let lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
-        let told = self.allow(lines.len().min(NOTES_MAX - 1));
-        self.left_out.update(|left_out| left_out + lines.len() - told);
-        let text = lines[..told].iter().map(|line| String::from_utf8_lossy(line));
-        text.map(|line| note(current_task, line.trim_end_matches('\n'), self.stream)).collect()
+        let lines = Lines { stream, rest: Vec::new(), budget: (Instant::now(), 0), left_out: 0 };
+        let (flushes, asked) = mpsc::channel(1);
+        let echo = Self { pipe, handle, route, is_behind: Cell::new(false), flushes };
+        Ok((echo, Listener { flushes: asked, tail, piece, lines }))
     }
 
-    /// A note on how many lines were dropped since the last such note, if any.
-    fn missing(&self) -> Option<Note> {
-        let current_task = self.handle.current_task().filter(|_| self.left_out.get() > 0)?;
-        let missing =
-            format!("allhands: tasks print too fast; {} lines were left out", self.left_out.take());
-        Some(note(current_task, &missing, Stream::Err))
-    }
-
-    /// Takes up to `lines` from this second's budget, and returns how many it got.
-    fn allow(&self, lines: usize) -> usize {
-        let mut budget = self.budget.get();
-        if budget.since.elapsed() >= Duration::from_secs(1) {
-            budget = Budget { since: Instant::now(), lines: 0 };
+    /// Reads the stream to its end. `tell` gets the notes.
+    pub(super) async fn listen(&self, mut listener: Listener, tell: impl AsyncFn(Vec<Note>)) {
+        loop {
+            let flush = tokio::select! {
+                biased;
+                flush = listener.flushes.recv() => flush,
+                ready = self.pipe.readable() => {
+                    let is_empty = ioctl_fionread(&self.pipe) == Ok(0);
+                    ready.into_iter().filter(|_| is_empty).for_each(|mut ready| ready.clear_ready());
+                    None
+                }
+            };
+            let was_resting = flush.is_some() && self.is_resting();
+            let (bytes, has_ended) = self.read();
+            listener.tail.iter().for_each(|tail| tail.borrow_mut().push(&bytes));
+            let is_last = has_ended || was_resting && self.is_resting();
+            if !bytes.is_empty() || is_last && self.is_behind.get() || flush.is_some() {
+                tell(self.pass_on(&mut listener, bytes.into(), is_last, flush.is_some()).await)
+                    .await;
+            }
+            if has_ended {
+                return self.is_behind.set(false);
+            }
         }
-        let allowed = lines.min((LINES_PER_SECOND_MAX - budget.lines) as usize);
-        budget.lines += allowed as u32;
-        self.budget.set(budget);
-        allowed
+    }
+
+    /// Waits until the lines that were printed so far have arrived. So they precede their task's outcome, and the program's end.
+    pub(super) async fn flush(&self) {
+        if self.is_behind.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
+            let (done, is_done) = oneshot::channel();
+            // The listener answers by dropping `done`, also when the stream has ended.
+            _ = self.flushes.send(done).await;
+            _ = is_done.await;
+        }
+    }
+
+    fn is_resting(&self) -> bool {
+        self.handle.cell.running(self.handle.lanes).next().is_none()
+    }
+
+    /// Takes all that the pipe has. Also returns whether the stream has ended.
+    fn read(&self) -> (Vec<u8>, bool) {
+        let waiting = ioctl_fionread(&self.pipe).unwrap_or(0) as usize;
+        if (PIPE_BYTES[0] / 2..=PIPE_BYTES[0]).contains(&waiting) {
+            // A user may have only so many large pipes.
+            _ = fcntl_setpipe_size(&self.pipe, PIPE_BYTES[1]);
+        }
+        let mut bytes = Vec::with_capacity(waiting.clamp(1, PIPE_BYTES[1]));
+        let read = rustix::io::read(&self.pipe, spare_capacity(&mut bytes));
+        (bytes, !matches!(read, Ok(1..) | Err(Errno::AGAIN | Errno::INTR)))
+    }
+
+    /// Has `bytes` printed, and returns their notes.
+    async fn pass_on(
+        &self,
+        Listener { piece, lines, .. }: &mut Listener,
+        bytes: Bytes,
+        is_last: bool,
+        is_flush: bool,
+    ) -> Vec<Note> {
+        let Route { outlet, owner, is_detached } = &self.route;
+        let is_open = bytes.last().map_or(self.is_behind.get(), |byte| *byte != b'\n');
+        let is_news = !bytes.is_empty() || is_last && is_open;
+        let task = self.handle.current_task();
+        self.is_behind.set(true);
+        let has_arrived = match outlet {
+            Some(outlet) if is_news => {
+                (piece.number, piece.is_last) = (piece.number + 1, is_last);
+                let piece = Printed { bytes: bytes.clone().into(), ..piece.clone() };
+                let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };
+                outlet.print(&client, *is_detached, &piece).await
+            }
+            Some(_) | None => false,
+        };
+        let notes = match outlet.as_ref().is_some_and(|outlet| outlet.links().is_none()) {
+            true => Vec::new(),
+            false => lines.notes(&bytes, is_last, task, has_arrived, is_flush),
+        };
+        self.is_behind.set(is_open && !is_last || lines.left_out > 0);
+        notes
     }
 }
 
-fn note(StartedTask { attempt, task, .. }: StartedTask, text: &str, stream: Stream) -> Note {
-    let line = Line::new(Level::Info, text, &[(PRINTED, &stream.name())]);
-    Note { task, attempt, said: TaskMessage::Line(line) }
+impl Lines {
+    /// The lines that `bytes` finish, as notes of `task`. `is_copy`: the program has got them already.
+    fn notes(
+        &mut self,
+        bytes: &[u8],
+        is_last: bool,
+        task: Option<StartedTask>,
+        is_copy: bool,
+        is_flush: bool,
+    ) -> Vec<Note> {
+        let (mut texts, mut left_out) = (Vec::new(), 0);
+        if self.budget.0.elapsed() >= Duration::from_secs(1) {
+            self.budget = (Instant::now(), 0);
+        }
+        let is_open = bytes.last().map_or(!self.rest.is_empty(), |byte| *byte != b'\n');
+        let end = (is_last && is_open).then_some(&b"\n"[..]);
+        for part in bytes.split_inclusive(|byte| *byte == b'\n').chain(end) {
+            let room = LINE_BYTES_MAX.saturating_sub(self.rest.len());
+            let line = part.strip_suffix(b"\n");
+            let text = line.unwrap_or(part);
+            self.rest.extend_from_slice(&text[..text.len().min(room)]);
+            if line.is_none() {
+                continue;
+            }
+            let is_told = self.budget.1 < LINES_PER_SECOND_MAX && texts.len() < NOTES_MAX - 1;
+            if is_told {
+                self.budget.1 += 1;
+                texts.push(String::from_utf8_lossy(&self.rest).into_owned());
+            }
+            left_out += usize::from(!is_told || self.rest.len() == LINE_BYTES_MAX);
+            self.rest.clear();
+        }
+        // Only what the program has missed is reported, and only along with lines, so that the reports do not become a flood.
+        self.left_out += if is_copy { 0 } else { left_out };
+        let missing = (self.left_out > 0 && (is_flush || is_last || !texts.is_empty())).then(|| {
+            let lines = std::mem::take(&mut self.left_out);
+            format!(
+                "allhands: {lines} printed lines were left out or cut, because the worker has no \
+                 direct link with the program"
+            )
+        });
+        let Some(StartedTask { attempt, task, .. }) = task else {
+            let missed = texts.iter().filter(|_| !is_copy);
+            missed.for_each(|text| tracing::info!(target: "allhands::output", "{text}"));
+            return Vec::new();
+        };
+        let note = |text: &str, stream: Stream, is_copy: bool| {
+            let fields: [(_, &dyn std::fmt::Display); 2] =
+                [(PRINTED, &stream.name()), (PRINTED, &COPY)];
+            // The fields must not be cut off.
+            let text = &text[..text.floor_char_boundary(LINE_BYTES_MAX - 32)];
+            let line = Line::new(Level::Info, text, &fields[..=usize::from(is_copy)]);
+            Note { task, attempt, said: TaskMessage::Line(line) }
+        };
+        let notes = texts.iter().map(|text| note(text, self.stream, is_copy));
+        notes.chain(missing.map(|text| note(&text, Stream::Err, false))).collect()
+    }
 }

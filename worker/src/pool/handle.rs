@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_agent::{Load, Share, Spawn};
 use allhands_common::bulk::Bulk;
 use allhands_common::failure::Cause;
-use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
+use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
 use allhands_common::limit::PIECES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::executor::{self, Begun, ToExecutor};
@@ -24,6 +24,8 @@ use super::outbox::Outbox;
 #[derive(Debug)]
 pub(super) struct ExecutorHandle {
     pub(super) executor: ExecutorId,
+    /// The job of its newest load.
+    pub(super) job: Cell<JobId>,
     pub(super) cell: allhands_os::cell::Cell,
     pub(super) lanes: u32,
     pub(super) outbox: Outbox,
@@ -91,6 +93,7 @@ impl ExecutorHandle {
         let lanes = u32::from(spawn.threads).clamp(1, cell.lanes_max());
         Ok(Self {
             executor: spawn.executor,
+            job: spawn.first_job.into(),
             cell,
             lanes,
             outbox: Outbox::default(),
@@ -119,6 +122,7 @@ impl ExecutorHandle {
     pub(super) fn load(&self, load: Load) {
         let Load { attempt, range, shared, segments, chained, given, earlier, ends } = load;
         let (batch, timeout_ms) = (shared.batch, shared.spec.policy.timeout_ms);
+        self.job.set(shared.job);
         let is_only_for_program = !shared.kept && shared.spec.policy.caching.is_none();
         if self.batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
             self.send(&mut ToExecutor::Batch(executor::Common {

@@ -1,4 +1,4 @@
-//! What executors print.
+//! What executors print, if their program does not want it.
 //!
 //! Their pipes are read on the worker's loop, in whole lines, and passed to a *sink*: a bounded channel to a writer thread. A
 //! full sink blocks only the printing executor, as a stalled terminal would; the loop goes on. The tail of standard error is
@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::io::{self, Write};
+use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 const WAITING_MAX: usize = 64;
 
 /// What is read at once, in bytes: a pipe's whole buffer.
-pub(super) const READ_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 64 << 10;
 
 /// Longest line; a longer one is cut into pieces.
 const LINE_BYTES_MAX: usize = 8 << 10;
@@ -105,28 +105,12 @@ pub(super) async fn forward(
 }
 
 /// The length of `bytes` up to and including the last newline. The full length if the line is too long to wait for its end.
-pub(super) fn whole_lines(bytes: &[u8]) -> usize {
+fn whole_lines(bytes: &[u8]) -> usize {
     match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(at) => at + 1,
         None if bytes.len() >= LINE_BYTES_MAX => bytes.len(),
         None => 0,
     }
-}
-
-/// A sink that writes to this process's standard output and error, so that embedded executors seem to print as the program.
-///
-/// # Errors
-/// When its thread cannot be started.
-pub fn to_own() -> io::Result<mpsc::Sender<Written>> {
-    start(|written| {
-        // A closed stream is no reason to stop.
-        _ = match written.stream {
-            Stream::Out => {
-                io::stdout().write_all(&written.lines).and_then(|()| io::stdout().flush())
-            }
-            Stream::Err => io::stderr().write_all(&written.lines),
-        };
-    })
 }
 
 /// A rate-limited sink that logs each line with its executor and batch.

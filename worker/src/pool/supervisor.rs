@@ -32,15 +32,17 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::blob_socket;
 use super::command::start_timeout;
-use super::echo::{self, Echo};
+use super::echo::{Echo, Route};
 use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, Read};
 use super::output::{self, Stream, Tail, Written};
 use super::spawner::Spawner;
 use super::template::{Fork, Kin, kind_of};
 use super::timeouts::{self, TimeoutCheck};
-use super::{PoolConfig, escaped, postmortem, stacks, temporary};
-use crate::trees::{Lease, Trees};
+use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
+use crate::outlet::Outlet;
+use crate::trees::{Provided, Trees};
+use crate::workspace::Workspace;
 
 /// The name of an executor's socket in its scratch directory.
 const SOCKET: &str = "socket";
@@ -51,6 +53,9 @@ const EXIT_GRACE: Duration = Duration::from_secs(1);
 /// How long to wait for the end of a dead executor's standard error. Another process may hold it open.
 const STDERR_WAIT_MAX: Duration = Duration::from_millis(100);
 
+/// How long a killed executor's last output may take to arrive before its end is reported. It still arrives afterwards.
+const OUTPUT_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// The task that owns an executor.
 pub(super) struct Supervisor {
     pub(super) handle: Rc<ExecutorHandle>,
@@ -59,6 +64,7 @@ pub(super) struct Supervisor {
     pub(super) spawner: Spawner,
     pub(super) kin: Option<Kin>,
     pub(super) trees: Option<Rc<Trees>>,
+    pub(super) outlet: Option<Rc<Outlet>>,
     pub(super) config: Rc<PoolConfig>,
     pub(super) events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
@@ -71,9 +77,10 @@ struct Process {
     exit: AsyncFd<OwnedFd>,
     tail: Rc<RefCell<Tail>>,
     stderr: Option<JoinHandle<()>>,
+    _workspace: Workspace,
 }
 
-/// The fields of a [`Process`] except `child`.
+/// The fields of a [`Process`] by which it is watched.
 type Watch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
 
 /// What woke the supervisor.
@@ -90,20 +97,24 @@ impl Supervisor {
     pub(super) async fn run(self, mut spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
         let scratch =
             temporary::make(format!("x{}", self.handle.executor), &spawn.owner, &self.config);
-        let leases = self.provide_trees(&mut spawn).await;
+        let provided = self.provide_trees(&mut spawn).await;
         let kills_before = machine::out_of_memory_kills();
-        let (status, was_ready, stderr_tail) = match (&scratch, &of_job) {
-            _ if leases.is_none() => (None, false, String::new()),
-            (Err(error), _) | (_, Err(error)) => {
+        let (status, was_ready, stderr_tail) = match (&scratch, &of_job, &provided) {
+            (.., None) => (None, false, String::new()),
+            (Err(error), ..) | (_, Err(error), _) => {
                 self.kill_as_broken(format!(
                     "cannot set up the task's temporary directory: {error}"
                 ));
                 (None, false, String::new())
             }
-            (Ok(scratch), Ok(of_job)) => {
-                let tmpdir = if spawn.job.is_some() { of_job.as_deref() } else { Some(scratch) };
-                let socket = scratch.path().join(SOCKET);
-                self.run_process(&spawn, &socket, tmpdir.map(Directory::path)).await
+            (Ok(scratch), Ok(of_job), Some(provided)) => {
+                let tmpdir = match (&self.config.launch, of_job) {
+                    (Launch::Own(_), _) => None,
+                    (Launch::Stored(_), of_job) => {
+                        Some(of_job.as_deref().unwrap_or(scratch).path())
+                    }
+                };
+                self.run_process(&spawn, provided, &scratch.path().join(SOCKET), tmpdir).await
             }
         };
         let (running, culprit) = postmortem::running(&self.handle);
@@ -136,8 +147,8 @@ impl Supervisor {
     }
 
     /// Returns `None` if the executor has ended before it could start.
-    async fn provide_trees(&self, spawn: &mut Spawn) -> Option<Vec<Lease>> {
-        let Some(trees) = &self.trees else { return Some(Vec::new()) };
+    async fn provide_trees(&self, spawn: &mut Spawn) -> Option<Provided> {
+        let Some(trees) = &self.trees else { return Some(Provided::default()) };
         let ended = async {
             while !self.handle.is_killed() && self.handle.stop_by.get().is_none() {
                 self.handle.changed.notified().await;
@@ -146,7 +157,7 @@ impl Supervisor {
         let kill_reason = tokio::select! {
             biased;
             provided = trees.provide(spawn) => match provided {
-                Ok(leases) => return Some(leases),
+                Ok(provided) => return Some(provided),
                 Err(why) => KillReason::Refused(why),
             },
             () = ended => KillReason::Requested,
@@ -158,10 +169,11 @@ impl Supervisor {
     async fn run_process(
         &self,
         spawn: &Spawn,
+        provided: &Provided,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> (Option<ExitStatus>, bool, String) {
-        let (listener, mut process) = match self.start(spawn, socket, tmpdir).await {
+        let (listener, mut process) = match self.start(spawn, provided, socket, tmpdir).await {
             Ok(started) => started,
             Err(error) => {
                 let why = explain(&error);
@@ -182,6 +194,8 @@ impl Supervisor {
         self.handle.kill_group();
         _ = process.exit.readable().await;
         let status = self.reap(process.child.take()).await;
+        _ = timeout(OUTPUT_WAIT_MAX, self.output_has_arrived()).await;
+        self.flush_output().await;
         if let Some(stderr) = process.stderr.take() {
             _ = timeout(STDERR_WAIT_MAX, stderr).await;
         }
@@ -193,29 +207,34 @@ impl Supervisor {
     async fn start(
         &self,
         spawn: &Spawn,
+        provided: &Provided,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> io::Result<(UnixListener, Process)> {
+        let workspace = self.workspace(spawn, provided, "x").await?;
         let listener = UnixListener::bind(socket)?;
         // The directory's permissions restrict who can connect, and the peer's process id decides who is accepted.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o666))?;
         *self.handle.stack_file.lock().await = stacks::create(socket).ok();
-        let (child, (id, output)) = match self.fork(spawn, socket, tmpdir).await {
-            Some(fork) => (None, fork),
-            None => {
-                let command = self.config.command(spawn, socket, tmpdir);
-                let mut child = self.spawner.spawn(command).await?;
-                let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
-                    unreachable!("the command has pipes");
-                };
-                let id = Pid::from_child(&child);
-                (Some(child), (id, [out.into(), err.into()]))
-            }
-        };
+        let (child, (id, output)) =
+            match self.fork(spawn, provided, &workspace, socket, tmpdir).await {
+                Some(fork) => (None, fork),
+                None => {
+                    let command = self.config.command(spawn, &workspace, socket, tmpdir);
+                    let mut child = self.spawner.spawn(command).await?;
+                    let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
+                        unreachable!("the command has pipes");
+                    };
+                    let id = Pid::from_child(&child);
+                    (Some(child), (id, [out.into(), err.into()]))
+                }
+            };
         self.handle.process.set(Some(id));
         self.config.hand_over(spawn, &output);
-        match self.watch((id, output), echo::is_wanted(&spawn.options.env)) {
-            Ok((exit, tail, stderr)) => Ok((listener, Process { child, exit, tail, stderr })),
+        match self.watch((id, output), Route::of(spawn, self.outlet.as_ref())) {
+            Ok((exit, tail, stderr)) => {
+                Ok((listener, Process { child, exit, tail, stderr, _workspace: workspace }))
+            }
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would stay a zombie.
                 self.handle.kill_group();
@@ -225,21 +244,40 @@ impl Supervisor {
         }
     }
 
+    /// Makes a workspace, whose name begins with `letter`.
+    async fn workspace(
+        &self,
+        spawn: &Spawn,
+        provided: &Provided,
+        letter: &str,
+    ) -> io::Result<Workspace> {
+        let Launch::Stored(stored) = &self.config.launch else { return Ok(Workspace::default()) };
+        let folder = stored.workspaces().join(format!("{letter}{}", self.handle.executor));
+        let own = [&stored.programs, &self.config.directory].map(Clone::clone);
+        let user = stored.users.of(&spawn.owner)?;
+        Workspace::make(folder, spawn, provided, user, &stored.paths, own).await
+    }
+
     /// Forks the process from the template of its kind, if that pays and works.
-    async fn fork(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Option<Fork> {
+    async fn fork(
+        &self,
+        spawn: &Spawn,
+        provided: &Provided,
+        workspace: &Workspace,
+        socket: &Path,
+        tmpdir: Option<&Path>,
+    ) -> Option<Fork> {
         let Kin { template, .. } = self.kin.as_ref().filter(|kin| kin.forks)?;
-        let command = |mark: &Path| self.config.command(&kind_of(spawn), mark, tmpdir);
-        let ready = template.ready(&self.spawner, command, socket.with_file_name("template"));
-        let killed = async {
-            while !self.handle.is_killed() {
-                self.handle.changed.notified().await;
-            }
+        let command = async |mark: &Path| {
+            let workspace = self.workspace(spawn, provided, "t").await?;
+            Ok((self.config.command(&kind_of(spawn), &workspace, mark, tmpdir), workspace))
         };
+        let ready = template.ready(&self.spawner, command, socket.with_file_name("template"));
         tokio::select! {
             ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
-            () = killed => return None,
+            () = self.killed() => return None,
         }
-        template.fork(spawn, socket).await
+        template.fork(spawn, workspace, socket).await
     }
 
     /// The status of the process, which has ended or was killed.
@@ -255,11 +293,11 @@ impl Supervisor {
     }
 
     /// Opens a pidfd for the process's exit, and starts forwarding its output.
-    fn watch(&self, (id, [out, err]): Fork, echoes: bool) -> io::Result<Watch> {
+    fn watch(&self, (id, [out, err]): Fork, route: Option<Route>) -> io::Result<Watch> {
         let exit = pidfd_open(id, PidfdFlags::empty())?;
         let tail = Rc::new(RefCell::new(Tail::default()));
-        self.forward(out, Stream::Out, None, echoes)?;
-        let stderr = Some(self.forward(err, Stream::Err, Some(Rc::clone(&tail)), echoes)?);
+        self.forward(out, Stream::Out, None, route.clone())?;
+        let stderr = Some(self.forward(err, Stream::Err, Some(Rc::clone(&tail)), route)?);
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let exit = AsyncFd::with_interest(exit, Interest::READABLE)?;
         Ok((exit, tail, stderr))
@@ -270,15 +308,17 @@ impl Supervisor {
         pipe: OwnedFd,
         stream: Stream,
         tail: Option<Rc<RefCell<Tail>>>,
-        echoes: bool,
+        route: Option<Route>,
     ) -> io::Result<JoinHandle<()>> {
         let handle = Rc::clone(&self.handle);
-        if echoes {
-            let echo = Rc::new(Echo::new(pipe, stream, handle, tail)?);
+        if let Some(route) = route {
+            let (echo, listener) = Echo::new(pipe, stream, handle, route, tail)?;
+            let echo = Rc::new(echo);
             self.echoes.borrow_mut().push(Rc::clone(&echo));
             let (executor, events) = (self.handle.executor, self.events.clone());
             return Ok(tokio::task::spawn_local(async move {
-                echo.listen(async |notes| send_notes(&events, executor, notes).await).await;
+                echo.listen(listener, async |notes| send_notes(&events, executor, notes).await)
+                    .await;
             }));
         }
         let pipe = pipe::Receiver::from_owned_fd(pipe)?;
@@ -288,6 +328,22 @@ impl Supervisor {
         };
         let sink = self.config.output.clone();
         Ok(tokio::task::spawn_local(output::forward(pipe, written, tail, sink)))
+    }
+
+    /// Waits until the program has what the executor has printed so far, unless that is killed.
+    async fn flush_output(&self) {
+        tokio::select! {
+            biased;
+            () = self.output_has_arrived() => {}
+            () = self.killed() => {}
+        }
+    }
+
+    async fn output_has_arrived(&self) {
+        let echo = |at: usize| self.echoes.borrow().get(at).cloned();
+        if let (Some(out), Some(error)) = (echo(0), echo(1)) {
+            tokio::join!(out.flush(), error.flush());
+        }
     }
 
     /// Waits for the program to connect, and sends it the cell. Returns `None` if that fails.
@@ -460,6 +516,12 @@ impl Supervisor {
                 Read::Some => {}
                 Read::NothingNow | Read::End => return,
             }
+        }
+    }
+
+    async fn killed(&self) {
+        while !self.handle.is_killed() {
+            self.handle.changed.notified().await;
         }
     }
 

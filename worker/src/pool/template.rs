@@ -31,6 +31,7 @@ use tokio::time::timeout;
 
 use super::escaped;
 use super::spawner::Spawner;
+use crate::workspace::Workspace;
 
 /// A program that can be a template sets this variable to a list, with commas, of the variables that are read only after the
 /// fork. Executors that differ only in those share a template. The worker sets it to `serve` for the template.
@@ -70,6 +71,8 @@ struct Server {
     is_ready: bool,
     /// The executor's socket that its variables name. It marks descendants that have not called `exec`.
     mark: PathBuf,
+    /// Each fork has one of its own. In this one the template has found the program's environment.
+    _workspace: Workspace,
 }
 
 /// A process that a template has forked, with its standard output and error.
@@ -78,7 +81,7 @@ pub(super) type Fork = (Pid, [OwnedFd; 2]);
 impl Templates {
     /// `None` if the program cannot be a template.
     pub(super) fn of(&mut self, spawn: &Spawn) -> Option<Kin> {
-        spawn.options.env.iter().find(|(name, _)| name == VARIABLE)?;
+        spawn.options.variable(VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
         let kind = kind_of(spawn);
         let existing = self.0.iter().find(|(other, _)| *other == kind);
@@ -93,8 +96,7 @@ impl Templates {
 
 /// The variables that an executor gets after the fork, and those that its template has.
 fn variables(spawn: &Spawn) -> (Variables, Variables) {
-    let list =
-        spawn.options.env.iter().find(|(name, _)| name == VARIABLE).map_or("", |(_, list)| list);
+    let list = spawn.options.variable(VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 
@@ -109,12 +111,12 @@ impl Template {
     pub(super) async fn ready(
         &self,
         spawner: &Spawner,
-        command: impl FnOnce(&Path) -> Command,
+        command: impl AsyncFnOnce(&Path) -> io::Result<(Command, Workspace)>,
         mark: PathBuf,
     ) {
         let mut state = self.0.lock().await;
         if let State::Unstarted = *state {
-            let started = Server::start(spawner, command(&mark), mark).await;
+            let started = async { Server::start(spawner, command(&mark).await?, mark).await }.await;
             *state = started.map_or(State::Failed, State::Running);
         }
         if let State::Running(server @ Server { is_ready: false, .. }) = &mut *state {
@@ -126,10 +128,15 @@ impl Template {
     }
 
     /// Forks an executor that is to connect to `socket`. `None` if the template is not ready, or has failed.
-    pub(super) async fn fork(&self, spawn: &Spawn, socket: &Path) -> Option<Fork> {
+    pub(super) async fn fork(
+        &self,
+        spawn: &Spawn,
+        workspace: &Workspace,
+        socket: &Path,
+    ) -> Option<Fork> {
         let ((out, their_out), (err, their_err)) = (io::pipe().ok()?, io::pipe().ok()?);
         let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
-        for (name, value) in variables(spawn).0 {
+        for (name, value) in variables(spawn).0.iter().chain(workspace.variables()) {
             request.extend(format!("\0{name}={value}").bytes());
         }
         let (fork, parent) = self.ask(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
@@ -161,13 +168,23 @@ impl Template {
 }
 
 impl Server {
-    async fn start(spawner: &Spawner, mut command: Command, mark: PathBuf) -> io::Result<Self> {
+    async fn start(
+        spawner: &Spawner,
+        (mut command, _workspace): (Command, Workspace),
+        mark: PathBuf,
+    ) -> io::Result<Self> {
         let (socket, theirs) = passing::pair()?;
         rustix::io::ioctl_fionbio(&socket, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
         command.env(VARIABLE, "serve").stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Self { child: Some(spawner.spawn(command).await?), socket, is_ready: false, mark })
+        Ok(Self {
+            child: Some(spawner.spawn(command).await?),
+            socket,
+            is_ready: false,
+            mark,
+            _workspace,
+        })
     }
 
     async fn answer(&self) -> io::Result<i32> {

@@ -1,7 +1,7 @@
 //! Where tasks keep their temporary files (`TMPDIR`).
 //!
-//! An executor has its own directory. If it serves only one job, its files outlive it: in the program's own `TMPDIR` without
-//! a cluster, and otherwise in a directory that stays until the job and all its executors have ended.
+//! Without a cluster that is the program's own. Otherwise an executor has a directory for itself, unless it serves only one job:
+//! then its files outlive it, in a directory that stays until the job and all its executors have ended.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;

@@ -42,6 +42,7 @@ pub(crate) struct DevDir {
     saved: Saved,
     slots: u32,
     apart: bool,
+    relocate: bool,
     durability: DurabilityName,
     /// The coordinators that serve HTTP.
     http: Vec<SocketAddr>,
@@ -111,6 +112,7 @@ impl DevDir {
             dir,
             slots: command.slots.unwrap_or(share).max(1),
             apart: command.apart,
+            relocate: command.relocate,
             saved,
             durability: command.durability,
             http,
@@ -176,6 +178,7 @@ impl DevDir {
                 ],
             );
             daemon.arguments.extend(self.apart.then(|| "--apart".into()));
+            daemon.arguments.extend(self.relocate.then(|| "--relocate".into()));
             daemon
         });
         coordinators.chain(workers).collect()

@@ -25,7 +25,7 @@ use super::DataPlane;
 use crate::holdings::{HoldError, NotPut, Offered};
 use progress::Progress;
 use sources::Source;
-pub use sources::{digest_files, environment, files};
+pub use sources::{digest_files, environment, files, resolved};
 
 /// Most trees whose blobs a session keeps. An older one is packed again if a worker asks for it.
 const TREES_MAX: usize = 8;
@@ -139,15 +139,19 @@ impl DataPlane {
         })
     }
 
-    /// In a detached job, has workers keep these trees, and notes the listings by which they find them.
+    /// Adds the program's shared libraries to the trees of a batch. In a detached job, has workers keep them all, and notes the
+    /// listings by which they find them.
     ///
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.
-    pub fn persist_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
+    pub fn complete_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
+        trees.libraries.stamp = sources::libraries()?;
         if !self.session().purpose().opens_detached() {
             return Ok(());
         }
-        for options::Tree { stamp, listing } in [&mut trees.python, &mut trees.files] {
+        for options::Tree { stamp, listing } in
+            [&mut trees.python, &mut trees.files, &mut trees.libraries]
+        {
             let Some(stamp) = stamp else { continue };
             let Some(served) = stamp::tree(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;

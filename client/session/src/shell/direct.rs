@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_common::wire::direct::ClientToWorker;
+use allhands_common::wire::direct::{ClientToWorker, Printed, WorkerToClient};
+use allhands_os::printer::Piece;
 use allhands_protocol::{Event, WorkerEvent, WorkerLink};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -17,6 +18,8 @@ use crate::direct::{DirectEvent, LinkOrder};
 pub(super) struct Direct {
     /// The send queue of each link. It has at most one answer for each of the worker's requests.
     out: BTreeMap<WorkerLink, UnboundedSender<ClientToWorker>>,
+    /// The number of the last piece of each stream that executors print.
+    printed: BTreeMap<u64, u64>,
 }
 
 impl Direct {
@@ -35,6 +38,9 @@ impl Shell {
                 self.direct.out.insert(link, out);
                 WorkerEvent::Up { round_trip, is_relayed }
             }
+            DirectEvent::Received(WorkerToClient::Printed(piece)) => {
+                return self.print(link, piece);
+            }
             DirectEvent::Received(message) => WorkerEvent::Received(message),
             DirectEvent::Down => {
                 self.direct.out.remove(&link);
@@ -45,6 +51,16 @@ impl Shell {
             }
         };
         self.events.push(Event::Worker(link, event));
+    }
+
+    /// Prints what an executor has printed, and then tells its worker to send more.
+    fn print(&mut self, link: WorkerLink, piece: Printed) {
+        let Printed { stream, number, is_error, is_last, bytes } = piece;
+        let Some(out) = self.direct.out.get(&link).cloned() else { return };
+        let is_repeated = self.direct.printed.insert(stream, number) == Some(number);
+        let bytes = if is_repeated { Vec::new() } else { bytes.bytes.into() };
+        let done = move || _ = out.send(ClientToWorker::Printed { stream });
+        self.session.listeners.print(Piece { stream, is_error, is_last, bytes }, done);
     }
 
     /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the bytes.

@@ -17,6 +17,7 @@ use allhands_protocol::Event;
 
 use super::{Opened, Shell};
 use crate::lineage::Lineage;
+use crate::outputs::Arrival;
 use crate::remote::{Maker, RemoteArray};
 
 impl Shell {
@@ -73,7 +74,7 @@ impl Shell {
 
     /// Delivers outcomes that were requested individually, and keeps their arrays.
     pub(super) fn given(&mut self, given: Vec<Given>) {
-        let keep = |mut given: Given| {
+        for mut given in given {
             let task = given.of.task;
             let range = TaskRange::new(task.index, task.index.saturating_add(1));
             let kept = Segment::parse(given.outcome.bytes.clone())
@@ -86,10 +87,8 @@ impl Shell {
                 // The reader will report the damage.
                 Err(_) => Vec::new(),
             };
-            (given, named)
-        };
-        let given = given.into_iter().map(keep).collect();
-        self.session.submits_given(given);
+            self.arrive(Arrival::Given(given, named));
+        }
     }
 
     fn keep_one(

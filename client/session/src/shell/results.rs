@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::blob::BlobRef;
 use allhands_common::end::End;
@@ -17,6 +18,7 @@ use super::{Opened, Shell};
 use crate::deliveries::Delivery;
 use crate::fetching::{CannotLoad, FetchOrder, FetchedResult};
 use crate::holdings::Received;
+use crate::outputs::Arrival;
 
 impl Shell {
     /// Handles the next outcomes of a batch.
@@ -25,8 +27,7 @@ impl Shell {
             return;
         }
         let called = self.batches.contains_key(&batch);
-        let submitted = !called && self.session.has_submitted(batch);
-        if !called && !submitted && !self.session.detached.reads(&batch) {
+        if !called && !self.session.has_submitted(batch) && !self.session.detached.reads(&batch) {
             return;
         }
         let segment = match Segment::parse(segment) {
@@ -43,7 +44,22 @@ impl Shell {
             Ok(kept) => kept,
             Err(error) => return self.unreadable(batch, &error.to_string()),
         };
-        if submitted {
+        if called && !named.is_empty() {
+            self.naming.insert(batch);
+        }
+        self.arrive(Arrival::Outcomes { batch, range, segment, named });
+    }
+
+    /// Passes outcomes to whoever reads their batch, once their long results are here.
+    pub(super) fn pass_on(
+        &mut self,
+        batch: BatchId,
+        range: TaskRange,
+        segment: Segment,
+        named: Vec<Arc<Mapping>>,
+    ) {
+        let called = self.batches.contains_key(&batch);
+        if !called && self.session.has_submitted(batch) {
             let segments = self.session.submits_came(batch, range, &segment, named);
             return self.events.push(Event::Consumed { batch, segments });
         }
@@ -54,7 +70,7 @@ impl Shell {
         if self.leaves_long(batch) {
             names.retain(|long| !named.iter().any(|left| left.content() == long.content()));
         }
-        if !names.is_empty() || !named.is_empty() {
+        if !names.is_empty() {
             self.naming.insert(batch);
         }
         if self.data.data_plane().is_none() {
@@ -188,6 +204,7 @@ impl Shell {
     pub(super) fn forget(&mut self, batch: &BatchId) -> Option<Opened> {
         let opened = self.batches.remove(batch);
         self.naming.remove(batch);
+        self.writing.close(*batch);
         let unneeded = self.deliveries.forget(batch);
         let unneeded: Vec<BlobId> =
             unneeded.into_iter().filter(|blob| !self.session.submits_fetch(blob)).collect();

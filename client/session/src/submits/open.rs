@@ -196,6 +196,12 @@ impl Session {
         table.open.iter().filter_map(OpenBatch::idle_at).chain(table.pause_ends).min()
     }
 
+    /// Seals all open batches.
+    pub(crate) fn seal_submits(&self) {
+        let mut table = self.submits.table();
+        (0..table.open.len()).for_each(|_| table.seal(0));
+    }
+
     /// Seals the idle batches.
     pub(crate) fn seal_idle_submits(&self, now: Instant) {
         let mut table = self.submits.table();

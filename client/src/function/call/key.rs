@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use allhands_common::caching::CacheKey;
 use allhands_executor as executor;
-use allhands_session::data_plane::trees::digest_files;
+use allhands_session::data_plane::trees::{digest_files, resolved};
 
 use super::{Put, refused};
 use crate::function::entry::Entry;
@@ -17,7 +17,7 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, has_more_than_i
 /// Carries a [`Given`] to tasks, whose calls inherit what they were given.
 const GIVEN: &str = "ALLHANDS_GIVEN";
 
-/// A digest of what a program gives to a call beside its arguments: variables, named files and an initializer.
+/// A digest of what a program gives to a call beside its arguments: variables, named files, outputs and an initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Given(blake3::Hash);
 
@@ -33,10 +33,11 @@ impl Given {
     pub(crate) fn of(
         env: &[(String, String)],
         files: &[PathBuf],
+        outputs: &[PathBuf],
         initializer: Option<&[u8; 32]>,
     ) -> crate::Result<Option<Self>> {
         let inherited = inherited_given();
-        if env.is_empty() && files.is_empty() && initializer.is_none() {
+        if env.is_empty() && files.is_empty() && outputs.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
         // The last value of a variable counts, and their order does not.
@@ -47,6 +48,8 @@ impl Given {
         add(&if files.is_empty() { [0; 16] } else { digest_files(files)? });
         add(initializer.map_or(&[], |digest| digest));
         env.iter().flat_map(|(name, value)| [name, value]).for_each(|text| add(text.as_bytes()));
+        // A result that was cached without its files is of no use.
+        resolved(outputs)?.iter().for_each(|path| add(path.as_os_str().as_encoded_bytes()));
         Ok(Some(Self(hasher.finalize())))
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::function::Arg;
-use crate::function::call::{Call, Given, ParallelOptions, Source};
+use crate::function::call::{Call, ParallelOptions, Source};
 use crate::function::delayed::{self, Delayed};
 use crate::parallel::Options;
 use crate::parallel::run::Run;
@@ -51,10 +51,10 @@ impl Merged {
     }
 
     fn submit(&mut self, mut call: Call) -> Result<Call> {
-        let Options { policy, env, files, call: number, cluster, .. } = &self.options;
+        let Options { policy, call: number, cluster, .. } = &self.options;
         if self.base.is_none() {
             let base = ParallelOptions::new(policy, self.of_batches.clone(), number.clone());
-            let given = Given::of(env, files, self.options.initializer_digest())?;
+            let given = self.options.given()?;
             self.base = Some(Arc::new(ParallelOptions { given, ..base }));
         }
         call.patch_mut().base.clone_from(&self.base);

@@ -1,4 +1,5 @@
-//! Finds the libraries that a shared object needs, where the dynamic loader would find them.
+//! Finds the libraries that a file needs. Those of this executable are loaded, so the loader is asked. For the files of a Python
+//! environment, most of which are not, this follows the order in ld.so(8).
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -34,64 +35,112 @@ const OF_MACHINE: [&str; 18] = [
 /// The loader's search path on this machine.
 #[derive(Debug)]
 pub(super) struct Loader {
-    folders: Vec<PathBuf>,
+    /// The `RPATH` of the interpreter, which serves all that it loads.
+    of_interpreter: Vec<Folder>,
+    library_path: Vec<Folder>,
+    of_system: Vec<Folder>,
 }
 
-/// A library that a file needs.
-#[derive(Debug)]
-pub(super) struct Found {
+/// A place to search, or a library that was found.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Folder {
     pub(super) path: PathBuf,
-    /// Whether the file names it relative to itself, so that it is found in a tree as well.
+    /// Whether a file names it relative to itself, so that it is found in a tree as well.
     pub(super) is_relative: bool,
 }
 
 impl Loader {
     pub(super) fn new(library_path: &[OsString]) -> Self {
-        let mut folders: Vec<PathBuf> = library_path.iter().map(PathBuf::from).collect();
         let listed = fs::read_dir("/etc/ld.so.conf.d").into_iter().flatten().flatten();
         let mut files: Vec<PathBuf> = listed.map(|entry| entry.path()).collect();
         files.sort();
+        let mut of_system = Vec::new();
         for file in files.iter().map(PathBuf::as_path).chain([Path::new("/etc/ld.so.conf")]) {
             let text = fs::read_to_string(file).unwrap_or_default();
-            folders.extend(text.lines().map(|line| PathBuf::from(line.trim())));
+            of_system.extend(text.lines().map(str::trim).filter_map(absolute));
         }
-        folders.extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].map(PathBuf::from));
-        folders.retain(|folder| folder.is_absolute());
-        Self { folders }
+        of_system.extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(absolute));
+        let library_path = library_path.iter().filter_map(absolute).collect();
+        Self { of_interpreter: Vec::new(), library_path, of_system }
     }
 
-    /// Adds the search path of the interpreter, which serves all that it loads.
-    pub(super) fn inherit(&mut self, path: &Path, needs: &Needs) {
-        self.folders.splice(..0, own_folders(path, needs).map(|(folder, _)| folder));
+    pub(super) fn set_interpreter(&mut self, path: &Path, needs: &Needs) {
+        self.of_interpreter = handed_down(path, needs, &[]);
     }
 
     /// Puts resolved folders into the order in which they are searched. Those that only some file names come first.
     pub(super) fn sort(&self, folders: &mut [OsString]) {
+        let all = || self.of_interpreter.iter().chain(&self.library_path).chain(&self.of_system);
         let is =
-            |one: &PathBuf, other: &OsString| one.canonicalize().is_ok_and(|one| one == *other);
-        folders.sort_by_cached_key(|folder| self.folders.iter().position(|one| is(one, folder)));
+            |one: &Folder, other: &OsString| one.path.canonicalize().is_ok_and(|one| one == *other);
+        folders.sort_by_cached_key(|folder| all().position(|one| is(one, folder)));
     }
 
-    /// The libraries of the file at `path`. One that is not found may be loaded by its package first, or never be needed.
-    pub(super) fn find(&self, path: &Path, needs: &Needs) -> Vec<Found> {
+    /// The libraries of the file at `path`. `rpath` is from [`handed_down`]. A library that is not found may be loaded by its
+    /// package first, or never be needed.
+    pub(super) fn find(&self, path: &Path, needs: &Needs, rpath: &[Folder]) -> Vec<Folder> {
+        let runpath = expanded(path, &needs.runpath);
+        let rpath = rpath.iter().chain(&self.of_interpreter).filter(|_| needs.runpath.is_empty());
+        let folders = rpath.chain(&self.library_path).chain(&runpath).chain(&self.of_system);
         let find = |name: &String| {
-            let common = self.folders.iter().map(|folder| (folder.clone(), false));
-            own_folders(path, needs)
-                .chain(common)
-                .map(|(folder, is_relative)| Found { path: folder.join(name), is_relative })
-                .find(|found| needs_of(&found.path).is_some())
+            let in_folder = |it: &Folder| Folder { path: it.path.join(name), ..*it };
+            let exists = |found: &Folder| needs_of(&found.path).is_some();
+            match name.contains('/') {
+                true => expanded(path, std::slice::from_ref(name)).into_iter().find(exists),
+                false => folders.clone().map(in_folder).find(exists),
+            }
         };
         needs.libraries.iter().filter(|name| !is_of_machine(name)).filter_map(find).collect()
     }
 }
 
-fn own_folders<'a>(path: &'a Path, needs: &'a Needs) -> impl Iterator<Item = (PathBuf, bool)> + 'a {
-    needs.search.iter().filter_map(move |folder| {
-        match folder.strip_prefix("$ORIGIN").or_else(|| folder.strip_prefix("${ORIGIN}")) {
-            Some(rest) => Some((path.parent()?.join(rest.trim_start_matches('/')), true)),
-            None => folder.starts_with('/').then(|| (PathBuf::from(folder), false)),
+/// The `RPATH` that the libraries of the file at `path` inherit, if that file has `inherited` one.
+pub(super) fn handed_down(path: &Path, needs: &Needs, inherited: &[Folder]) -> Vec<Folder> {
+    let mut all = if needs.runpath.is_empty() { expanded(path, &needs.rpath) } else { Vec::new() };
+    all.retain(|folder| !inherited.contains(folder));
+    all.extend_from_slice(inherited);
+    all
+}
+
+fn absolute(path: impl AsRef<Path>) -> Option<Folder> {
+    let path = path.as_ref();
+    path.is_absolute().then(|| Folder { path: path.into(), is_relative: false })
+}
+
+/// The places that the file at `path` names.
+fn expanded(path: &Path, names: &[String]) -> Vec<Folder> {
+    let expand = |name: &String| {
+        let Some(rest) = name.strip_prefix("$ORIGIN").or_else(|| name.strip_prefix("${ORIGIN}"))
+        else {
+            return absolute(name);
+        };
+        Some(Folder { path: path.parent()?.join(rest.trim_start_matches('/')), is_relative: true })
+    };
+    names.iter().filter_map(expand).collect()
+}
+
+/// Those of the `loaded` libraries that `executable` needs, directly or not, and that workers have to get. Others were
+/// preloaded by the machine, or opened later.
+pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
+    // Every Rust program needs it, and every machine has it.
+    let travels = |name: &String| !is_of_machine(name) && !name.starts_with("libgcc_s.");
+    let mut names = needs_of(executable).unwrap_or_default().libraries;
+    names.retain(travels);
+    let mut others: Vec<_> = loaded.iter().filter(|_| !names.is_empty()).collect();
+    let mut needed = Vec::new();
+    while let Some(name) = names.pop() {
+        let has_name = |path: &&PathBuf| {
+            path.ends_with(&name)
+                || needs_of(path).is_some_and(|it| it.name.as_ref() == Some(&name))
+        };
+        if let Some(at) = others.iter().position(has_name) {
+            let path = others.remove(at);
+            names.extend(needs_of(path).unwrap_or_default().libraries.into_iter().filter(travels));
+            needed.push(path.clone());
         }
-    })
+    }
+    needed.sort_by_key(|path| loaded.iter().position(|other| other == path));
+    needed
 }
 
 fn is_of_machine(name: &str) -> bool {

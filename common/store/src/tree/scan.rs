@@ -9,13 +9,15 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::id::PackId;
+use allhands_os::elf::Version;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::libraries::{self, Loader};
+use super::libraries::{self, Folder, Loader};
 use super::{Kind, ListedPack, Listing, Selection, cannot, digest, secrets, stamp};
 use crate::blobs::in_blocks;
+use crate::scratch;
 
 /// The longest pack, so that packing, sending and unpacking overlap. A longer file is a pack by itself.
 const PACK_BYTES: u64 = 8 << 20;
@@ -102,6 +104,21 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
     Ok(walk.finish(selection))
 }
 
+/// Lists exactly these shared libraries. Blocks.
+///
+/// # Errors
+/// One of them cannot be read.
+pub fn of_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
+    let roots = paths.iter().map(|path| (path.into(), Kind::Installed)).collect();
+    let selection = Selection { roots, library_path: None };
+    let mut walk = Walk::of(&selection)?;
+    for path in paths {
+        walk.note_glibc(path, libraries::needs_of(path).and_then(|needs| needs.glibc));
+        walk.note_library(&Folder { path: path.clone(), is_relative: false })?;
+    }
+    Ok(walk.finish(&selection))
+}
+
 #[derive(Debug, Default)]
 struct Walk {
     /// Resolved roots, and those of them that are not walked yet.
@@ -110,8 +127,8 @@ struct Walk {
     /// Files, by the package or root that they belong to.
     groups: BTreeMap<PathBuf, Vec<Entry>>,
     files: usize,
-    /// Files that may need libraries, and were not looked at yet.
-    unlinked: VecDeque<PathBuf>,
+    /// Files that may need libraries, and were not looked at yet. Each has the `RPATH` that it inherits.
+    unlinked: VecDeque<(PathBuf, Vec<Folder>)>,
     folders: BTreeSet<OsString>,
     links: BTreeMap<OsString, OsString>,
     /// The symbolic links that were met in folders, whose targets are not resolved yet.
@@ -252,6 +269,7 @@ impl Walk {
         // Bytecode comes and goes as the program runs, and each worker makes its own.
         name == "__pycache__"
             || secrets::is_secret_name(name)
+            || scratch::is_own(name)
             || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")
             || is_library && name.ends_with(".a")
             || self.is_editable(kind) && name.ends_with(".log")
@@ -280,7 +298,7 @@ impl Walk {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_root = self.roots.contains_key(path);
         if self.is_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
-            self.unlinked.push_back(path.to_owned());
+            self.unlinked.push_back((path.to_owned(), Vec::new()));
         }
         let entry = Entry::new(path, stat, self.is_editable(kind));
         self.groups.entry(group.to_owned()).or_default().push(entry);
@@ -289,20 +307,20 @@ impl Walk {
 
     /// Adds the libraries that the files need, and those that these need. The first root is the interpreter.
     fn link(&mut self, mut loader: Loader) -> io::Result<()> {
-        let mut is_first = true;
-        while let Some(path) = self.unlinked.pop_front() {
+        let (mut is_first, mut heirs) = (true, BTreeSet::new());
+        while let Some((path, inherited)) = self.unlinked.pop_front() {
             let Some(needs) = libraries::needs_of(&path) else { continue };
             if std::mem::take(&mut is_first) {
-                loader.inherit(&path, &needs);
+                loader.set_interpreter(&path, &needs);
             }
-            if needs.glibc > self.listing.glibc.as_ref().map(|(version, _)| *version) {
-                self.listing.glibc = needs.glibc.map(|version| (version, path.clone().into()));
-            }
-            for found in loader.find(&path, &needs) {
+            self.note_glibc(&path, needs.glibc);
+            let rpath = libraries::handed_down(&path, &needs, &inherited);
+            for found in loader.find(&path, &needs, &rpath) {
                 let Ok(library) = self.resolve(&found.path) else { continue };
-                let folder = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
-                if !found.is_relative && !self.listing.libraries.contains(&folder) {
-                    self.listing.libraries.push(folder);
+                self.note_library(&found)?;
+                // The loader loads a library once, for the first file that needs it.
+                if !rpath.is_empty() && heirs.insert(library.clone()) {
+                    self.unlinked.push_back((library.clone(), rpath.clone()));
                 }
                 if !self.covers(&library) {
                     self.add_root(library, Kind::Installed);
@@ -311,6 +329,21 @@ impl Walk {
             self.walk_roots()?;
         }
         loader.sort(&mut self.listing.libraries);
+        Ok(())
+    }
+
+    fn note_glibc(&mut self, path: &Path, needed: Option<Version>) {
+        if needed > self.listing.glibc.as_ref().map(|(version, _)| *version) {
+            self.listing.glibc = needed.map(|version| (version, path.into()));
+        }
+    }
+
+    /// Notes the folder of a library, if the loader has to be told of it.
+    fn note_library(&mut self, found: &Folder) -> io::Result<()> {
+        let folder = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
+        if !found.is_relative && !self.listing.libraries.contains(&folder) {
+            self.listing.libraries.push(folder);
+        }
         Ok(())
     }
 

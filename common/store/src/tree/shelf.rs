@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::stamp::User;
-use super::{ListedPack, Listing, cannot, encoded, pack};
+use super::{ListedPack, Listing, Style, cannot, encoded, pack};
 use crate::blobs::{Claim, ReserveError, Store};
 
 /// Most trees that are kept without being in use. Each edit of an editable package makes one.
@@ -155,14 +155,14 @@ impl Shelf {
     pub fn assemble(
         &self,
         key: Key,
-        listing: &Listing,
+        (listing, style): (&Listing, Style),
         packs: Vec<Arc<Item>>,
         store: &Store,
         user: Option<User>,
     ) -> io::Result<Arc<Item>> {
         let roots: Vec<PathBuf> = packs.iter().map(|pack| pack.root()).collect();
         let tree = self.make(key, Some(packs), |folder| {
-            let folders = assemble::link(listing, &roots, &folder.join("root"))?;
+            let folders = assemble::link(listing, style, &roots, &folder.join("root"))?;
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(folder, &self.folder.join("bytecode"), user)?;
             }

@@ -9,10 +9,12 @@
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use allhands_common::id::TreeId;
 use allhands_os::file_system;
 use allhands_os::proc::boot_id;
+use rustix::fs::Access;
 
 use super::Selection;
 
@@ -42,22 +44,48 @@ pub fn tree(stamp: &str) -> Option<TreeId> {
 /// them. Equal inodes alone prove nothing: a disk may be the clone of another. Blocks.
 pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
-    let is_this_machine =
-        head.split_once(' ').is_some_and(|(_, id)| !id.is_empty() && id == boot_id());
-    let is_same = |line: &str| {
-        let (inode, rest) = line.split_once(' ')?;
-        let (device, path) = rest.split_once(' ')?;
-        let stat = fs::metadata(path).ok().filter(|stat| inode.parse() == Ok(stat.ino()))?;
-        let is_local = is_this_machine && device.parse() == Ok(stat.dev());
-        Some((is_local || file_system::is_shared(path.as_ref())) && may_read(user, path.as_ref()))
-    };
-    roots.split('\n').all(|line| is_same(line) == Some(true))
+    let boot = head.split_once(' ').map_or("", |(_, boot)| boot);
+    roots.split('\n').all(|line| match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
+        [inode, device, path] => is_same([boot, inode, device], path.as_ref(), user),
+        _ => false,
+    })
+}
+
+/// The stamp of a working directory, `BOOT INODE DEVICE`.
+pub fn of_directory(path: &Path) -> String {
+    static BOOT: LazyLock<String> = LazyLock::new(boot_id);
+    let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
+    format!("{} {inode} {device}", *BOOT)
+}
+
+/// As [`is_shared`], for the stamp of the directory `path`.
+pub fn is_directory_shared(stamp: &str, path: &Path, user: Option<User>) -> bool {
+    let parts = stamp.split(' ').collect::<Vec<_>>().try_into();
+    parts.is_ok_and(|parts| is_same(parts, path, user))
+}
+
+fn is_same([boot, inode, device]: [&str; 3], path: &Path, user: Option<User>) -> bool {
+    fs::metadata(path).is_ok_and(|stat| {
+        let is_local = || !boot.is_empty() && boot == boot_id() && device.parse() == Ok(stat.dev());
+        inode.parse() == Ok(stat.ino())
+            && (is_local() || file_system::is_shared(path))
+            && may_read(user, path)
+    })
 }
 
 /// Whether `user` may read `path`, by the modes on the way to it. `None` is this process's user.
 pub fn may_read(user: Option<User>, path: &Path) -> bool {
+    may(user, path, Access::READ_OK)
+}
+
+/// Likewise, whether `user` may reach what is in the folder `path`.
+pub fn may_enter(user: Option<User>, path: &Path) -> bool {
+    may(user, path, Access::EXEC_OK)
+}
+
+fn may(user: Option<User>, path: &Path, access: Access) -> bool {
     let Some((user, group)) = user else {
-        return rustix::fs::access(path, rustix::fs::Access::READ_OK).is_ok();
+        return rustix::fs::access(path, access).is_ok();
     };
     let has = |stat: Metadata, bit: u32| match (stat.uid() == user, stat.gid() == group) {
         (true, _) => stat.mode() & bit << 6 != 0,
@@ -66,5 +94,7 @@ pub fn may_read(user: Option<User>, path: &Path) -> bool {
     };
     let may = |path: &Path, bit| user == 0 || fs::metadata(path).is_ok_and(|stat| has(stat, bit));
     let may_reach = |path: &Path| path.ancestors().skip(1).all(|folder| may(folder, 1));
-    may(path, 4) && may_reach(path) && fs::canonicalize(path).is_ok_and(|path| may_reach(&path))
+    may(path, access.bits())
+        && may_reach(path)
+        && fs::canonicalize(path).is_ok_and(|path| may_reach(&path))
 }

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::scan::{Scan, scan};
 use super::shelf::{Item, Shelf};
-use super::{Kind, Selection, digest, pack, stamp, within};
+use super::{Kind, Selection, Style, digest, pack, stamp, within};
 use crate::blobs::Store;
 
 struct Rig {
@@ -55,7 +55,13 @@ impl Rig {
             self.shelf.unpack(listed.id.0, *listed, &blob, room, &self.store)
         });
         let packs = packs.collect::<Result<_, _>>()?;
-        self.shelf.assemble(digest(&scan.listing), &scan.listing, packs, &self.store, None)
+        self.shelf.assemble(
+            digest(&scan.listing),
+            (&scan.listing, Style::Relocated),
+            packs,
+            &self.store,
+            None,
+        )
     }
 
     fn path_in(&self, tree: &Item, path: &str) -> PathBuf {

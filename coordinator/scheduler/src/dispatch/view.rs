@@ -11,19 +11,25 @@ pub(super) mod usage;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
-use allhands_common::id::{BatchId, JobId};
+use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
     shown,
 };
+use allhands_common::wire::measured::Paths;
 
 use super::Dispatcher;
 use crate::State;
 use crate::state::{Batch, Job};
 
 impl Dispatcher {
+    /// Which paths the files of programs have on the workers that have said so.
+    pub fn paths(&self) -> Vec<(WorkerId, Paths)> {
+        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.paths.clone()?))).collect()
+    }
+
     /// The cluster at a glance; the shell adds the coordinators.
     pub fn status(&self, now: Instant, state: &State) -> Status {
         let held = |worker: &_| -> u64 {

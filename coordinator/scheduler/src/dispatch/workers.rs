@@ -26,6 +26,7 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
+use allhands_common::wire::measured::Paths;
 use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
 
@@ -109,6 +110,8 @@ pub(super) struct Worker {
     given_up: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
+    /// Which paths the files of programs have on it, once it has said so.
+    pub(super) paths: Option<Paths>,
     bad_disk: Option<BadDisk>,
     /// Whether it gets nothing new because of that.
     is_benched: bool,
@@ -345,6 +348,7 @@ impl Workers {
                 present: false,
                 given_up: false,
                 draining: new.draining,
+                paths: None,
                 bad_disk: None,
                 is_benched: false,
                 last_heard: now,

@@ -645,9 +645,10 @@ impl Service {
 /// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from now on.
 fn without_worker(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
-    if let Ok(names) = Names::read(names) {
+    if let Ok((names, outputs)) = Names::split(names) {
         // Encoding numbers cannot fail.
         _ = codec::encode(&Names { worker: None, ..names }, &mut string);
+        string.extend_from_slice(outputs);
     }
     string
 }

@@ -1,10 +1,13 @@
 //! Carries out the dispatcher's actions: the only place from which the loop has side effects.
 
+use std::collections::BTreeSet;
+
 use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{BatchId, SegmentId, WorkerId};
+use allhands_common::frame::SURROUNDINGS_VERSION;
+use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
@@ -70,7 +73,12 @@ impl Shell {
                 let given = of.into_iter().map(|of| self.given(of, owner)).collect();
                 self.links.send_to_session(session, ToClient::Given(given));
             }
-            Action::Tell { session, message } => self.links.send_to_session(session, message),
+            Action::Tell { session, message } => {
+                if let ToClient::JobAttached { job, more: false, .. } = message {
+                    self.tell_outputs(session, job);
+                }
+                self.links.send_to_session(session, message);
+            }
             Action::LookUp { batch, range } => self.look_up(batch, range),
             Action::Share { of, with } => self.share(of, with),
             Action::Echo { task, is_cached } => self.echo(task, is_cached),
@@ -88,6 +96,18 @@ impl Shell {
                 };
                 self.links.send_to_session(session, message);
             }
+        }
+    }
+
+    /// Tells a client that attaches to `job` where the tasks of that job may write.
+    fn tell_outputs(&self, session: SessionId, job: JobId) {
+        let link = self.links.sessions.get(&session).and_then(|link| self.links.clients.get(link));
+        let named =
+            self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.outputs.as_ref());
+        let named: BTreeSet<&String> = named.collect();
+        if !named.is_empty() && link.is_some_and(|link| link.version >= SURROUNDINGS_VERSION) {
+            let outputs = ToClient::JobOutputs(named.into_iter().cloned().collect());
+            self.links.send_to_session(session, outputs);
         }
     }
 

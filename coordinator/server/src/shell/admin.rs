@@ -81,6 +81,7 @@ impl Shell {
                 )
             }
             Question::Drain { worker, now } => self.drain(&name, *worker, *now),
+            Question::Paths => Answer::Paths(dispatcher.paths()),
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -217,6 +218,7 @@ impl Shell {
             | Question::Demand(_)
             | Question::Dismiss
             | Question::Drain { .. }
+            | Question::Paths
             | Question::Blobs
             | Question::Cache(_)
             | Question::Trust(_)

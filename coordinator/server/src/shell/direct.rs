@@ -1,6 +1,7 @@
 //! Arranges direct links between clients and workers. The leader passes addresses on, and arguments where no link
 //! comes up. It keeps no record of either.
 
+use allhands_common::frame::SURROUNDINGS_VERSION;
 use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
@@ -44,9 +45,11 @@ impl Shell {
 
     /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
     pub(super) fn want_link(&self, worker: WorkerId, job: JobId) {
-        let attached = self.state.jobs.get(&job).filter(|job| job.detached.is_none());
-        let link = attached.and_then(|job| self.links.sessions.get(&job.session));
-        let client = link.and_then(|link| self.links.clients.get(link));
+        let client = self.state.jobs.get(&job).and_then(|job| {
+            let client = self.links.clients.get(self.links.sessions.get(&job.session)?)?;
+            // An earlier release would take the outcomes of a detached job, which a later reader needs too.
+            (job.detached.is_none() || client.version >= SURROUNDINGS_VERSION).then_some(client)
+        });
         match (client, self.dialable(worker)) {
             (Some(client), Some(worker)) => {
                 _ = client.out.send(ToClient::Dial(Some(worker.clone())))

@@ -15,7 +15,7 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, owner, out } => {
+            LinkEvent::ClientUp { link, owner, version, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
@@ -25,6 +25,7 @@ impl Shell {
                 let all_hits = Arc::default();
                 let new = ConnectedClient {
                     owner,
+                    version,
                     out,
                     attach: None,
                     session: None,

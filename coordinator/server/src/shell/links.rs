@@ -19,6 +19,8 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in its certificate.
     pub(crate) owner: String,
+    /// The link's protocol.
+    pub(crate) version: u16,
     /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
     /// requests that the client may have in flight.
     pub(crate) out: UnboundedSender<ToClient>,

@@ -12,6 +12,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
 use allhands_common::names::{NAMES_MAX, Names};
+use allhands_common::outputs::Outputs;
 use allhands_common::segment::{
     AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, STORED,
     Segment, split_argument_tag,
@@ -21,6 +22,7 @@ use allhands_common::wire::executor::Common;
 use super::fill::{Filled, GivenOutcomes};
 use super::tasks;
 use crate::program::{self, Begin, CallFn, CallStatus, Callable, Codec};
+use crate::workspace::Collected;
 use crate::{judge, panics};
 
 /// Longest encoded result, in bytes, that goes through the log: an outcome segment of one task must fit an entry.
@@ -311,6 +313,23 @@ fn write_names(
 ) -> Result<(), EncodeError> {
     let (worker, has_called) = (Some(identity.worker), tasks::has_called());
     codec::encode(&Names { worker, contents, has_called }, names)
+}
+
+/// Adds a task's outputs to the `names` of its outcome.
+#[cold]
+pub(super) fn add_outputs(identity: Identity, collected: &Collected, names: &mut Vec<u8>) {
+    let mut contents = Names::read(names).map(|names| names.contents).unwrap_or_default();
+    let outputs = match collected {
+        Collected::Inline(archive) => Outputs::Inline(archive),
+        Collected::Stored(blob) => {
+            contents.push((blob.content(), true));
+            Outputs::Stored(*blob)
+        }
+    };
+    names.clear();
+    // Encoding plain numbers cannot fail.
+    _ = write_names(identity, contents, names);
+    outputs.write(names);
 }
 
 /// Stores a long result with the worker and replaces it with a reference.

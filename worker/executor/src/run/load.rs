@@ -13,9 +13,10 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
-    ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment,
+    AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment, is_value,
 };
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
+use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
 use bytes::Bytes;
 
@@ -26,6 +27,7 @@ use super::lanes::ActiveLoad;
 use super::tasks::Current;
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome, Urgency};
+use crate::workspace::{self, TaskEnd, Workspace};
 use crate::{initializer, last_error, program, watch};
 
 /// How many errors of a load are formatted if only the history wants them.
@@ -264,6 +266,7 @@ impl Load {
         last_error::want(self.says_errors());
         // A kill from before this load must not count against its first task.
         self.die_with_subprocess(executor);
+        workspace::own().into_iter().for_each(Workspace::forget_misses);
         executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane, executor);
         crate::stacks::enter(&executor.cell, lane, rustix::thread::gettid);
@@ -289,7 +292,7 @@ impl Load {
     ) -> LoadExit {
         let several = executor.is_several();
         let (mut at, mut names) = (0, Vec::new());
-        let mut describes = self.batch.recorded;
+        let (mut describes, workspace) = (self.batch.recorded, workspace::own());
         let mut is_prepared = executor.is_prepared.load(Ordering::Acquire);
         loop {
             let Some(index) = executor.cell.take(self.sequence, lane, self.timed) else {
@@ -308,7 +311,7 @@ impl Load {
             is_prepared = unprepared.is_none();
             let (row, codec) = (index - tasks.start, segment.codec());
             let (functions, identity) = (&self.batch.functions, self.identity);
-            let ended = match unprepared {
+            let mut ended = match unprepared {
                 None => {
                     describes = describes && self.describe(current.begun(), segment, row, executor);
                     match call::as_future(functions, segment, row) {
@@ -331,7 +334,18 @@ impl Load {
                 }
                 Some(cause) => call::fail(identity, *cause, out, &mut names),
             };
-            self.die_with_subprocess(executor);
+            let is_due = executor.subprocesses.is_due();
+            if let Some(workspace) = workspace {
+                let (taken, limit) = executor.cell.taken(self.sequence);
+                if is_due || taken >= limit || workspace.is_due() {
+                    let outcome = (&mut ended, &mut *out, &mut names);
+                    self.end_in(workspace, current, outcome, taken >= limit, executor);
+                }
+            }
+            if is_due {
+                self.die_with_subprocess(executor);
+                workspace.into_iter().for_each(Workspace::forget_misses);
+            }
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             if current.end(executor) {
                 self.end_late(current, codec, ended, out, &names, executor);
@@ -358,6 +372,41 @@ impl Load {
                 return LoadExit::Yielded;
             }
         }
+    }
+
+    /// Adds the outputs of a task on a cluster to its outcome, and tells the program what it would lose. `is_last`: no task of
+    /// this load follows.
+    #[inline(never)]
+    fn end_in(
+        &self,
+        workspace: &Workspace,
+        current: &Current,
+        (ended, out, names): (&mut Completion, &mut Vec<u8>, &mut Vec<u8>),
+        is_last: bool,
+        executor: &Executor,
+    ) {
+        let (task, tag, is_native) = (current.begun(), ended.tag, executor.is_native);
+        let (has_value, recurs) = (is_value(tag), tag == AGAIN);
+        let (has_panicked, named) = (matches!(tag, ERROR | ERROR_FOR_GOOD), &ended.named[..]);
+        let end = TaskEnd { task, has_value, recurs, has_panicked, named, is_last, is_native };
+        if workspace.is_due() {
+            super::tasks::has_returned();
+        }
+        let mut lines = Vec::new();
+        match workspace.end_task(end, &mut lines) {
+            Ok(Some(outputs)) => call::add_outputs(self.identity, &outputs, names),
+            Ok(None) => {}
+            Err(cause) => *ended = call::fail(self.identity, cause, out, names),
+        }
+        // Each is said only once, so the limit on log lines must not drop it.
+        for some in lines.chunks(NOTES_MAX) {
+            let notes = some.iter().map(|line| (task, TaskMessage::Line(line.clone())));
+            executor.outcomes.say(FromExecutor::Notes(notes.collect()));
+        }
+        if is_last && is_native {
+            crate::stdout::flush();
+        }
+        workspace.forget_misses();
     }
 
     /// Does what precedes the first task of the process, as a part of that task. Returns why tasks cannot run, if so.
@@ -452,7 +501,17 @@ impl Load {
         last_error::want(self.says_errors());
         let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
-        if let Some(ended) = future.resume(&current, &mut out, &mut names) {
+        workspace::own().into_iter().for_each(Workspace::forget_misses);
+        if let Some(mut ended) = future.resume(&current, &mut out, &mut names) {
+            if let Some(workspace) = workspace::own() {
+                self.end_in(
+                    workspace,
+                    &current,
+                    (&mut ended, &mut out, &mut names),
+                    true,
+                    executor,
+                );
+            }
             self.die_with_subprocess(executor);
             current.end(executor);
             self.end_late(&current, codec, ended, &mut out, &names, executor);

@@ -10,6 +10,8 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::wire::executor::Begun;
 
+use crate::workspace;
+
 /// The most uncommitted batches that this process's tasks may have. Further calls block.
 const CALLS_MAX: usize = 1024;
 
@@ -136,7 +138,9 @@ impl Waiters {
         let told = state.outcomes.remove(&given.of);
         state.looks.remove(&given.of);
         drop(state);
-        told.into_iter().flatten().for_each(|(_, told)| told(given));
+        // If nobody waits, the task that has asked may have ended, and its call's files must not become the next one's.
+        let received = told.as_ref().and_then(|_| workspace::own()?.receive(given));
+        told.into_iter().flatten().for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
     }
 
     /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.

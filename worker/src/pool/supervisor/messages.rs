@@ -43,12 +43,7 @@ impl Supervisor {
                 self.emit(ExecutorEvent::Ready).await;
             }
             FromExecutor::Outcomes(loads) => {
-                let printed: Vec<Vec<Note>> =
-                    self.echoes.borrow().iter().map(|echo| echo.take()).collect();
-                // One message per stream: both together may exceed a message's limit.
-                for notes in printed {
-                    send_notes(&self.events, self.handle.executor, notes).await;
-                }
+                self.flush_output().await;
                 for Outcomes { sequence, parts, finished } in loads {
                     let (batch, attempt, returned) =
                         self.record_outcomes(sequence, &parts, finished)?;
@@ -74,6 +69,7 @@ impl Supervisor {
                 self.handle.changed.notify_one();
             }
             FromExecutor::Late { task, part } => {
+                self.flush_output().await;
                 let StartedTask { attempt, task: TaskId { batch, index }, .. } =
                     self.begun(task)?;
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());

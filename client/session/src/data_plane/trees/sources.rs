@@ -1,18 +1,23 @@
 //! The trees that this process has named. Any of its sessions may be asked for them.
 
 use std::collections::VecDeque;
+use std::fs;
 use std::io;
-use std::path::{self, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::os::unix::fs::MetadataExt;
+use std::path::{self, Component, Path, PathBuf};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 
 use allhands_calls::error::Error;
 use allhands_common::id::TreeId;
 use allhands_common::net::random;
-use allhands_store::tree::scan::{Scan, scan};
+use allhands_store::tree::scan::{Scan, of_libraries, scan};
 use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
 /// Most trees that are remembered. Each version of the listed files is one.
 const SOURCES_MAX: usize = 256;
+
+/// Most folders in the outputs that tasks find ready. They have to make others themselves.
+const OUTPUT_FOLDERS_MAX: usize = 1000;
 
 /// The most recently used is last.
 static SOURCES: Mutex<VecDeque<Arc<Source>>> = Mutex::new(VecDeque::new());
@@ -26,8 +31,17 @@ pub(super) struct Source {
 
 impl Source {
     /// What people call it.
-    pub(super) const fn name(&self) -> &'static str {
-        if self.selection.library_path.is_some() { "the Python environment" } else { "the files" }
+    pub(super) fn name(&self) -> &'static str {
+        match self.selection.library_path {
+            Some(_) => "the Python environment",
+            None if self.is_of_files() => "the files",
+            None => "the shared libraries",
+        }
+    }
+
+    fn is_of_files(&self) -> bool {
+        self.selection.roots.iter().all(|(_, kind)| matches!(kind, Kind::Own | Kind::Empty))
+            && self.selection.library_path.is_none()
     }
 
     /// The first call blocks.
@@ -43,21 +57,81 @@ impl Source {
 /// # Errors
 /// The system gives no random bytes.
 pub fn environment(selection: Selection) -> io::Result<String> {
-    Ok(add(Source { id: TreeId(random::bytes()?), selection, scan: OnceLock::new() }))
+    let id = TreeId(random::bytes()?);
+    let stamp = stamp::of(id, &selection);
+    add(Source { id, selection, scan: OnceLock::new() });
+    Ok(stamp)
 }
 
-/// Names files and folders as they are now, with the working directory. Returns the value of their variable, which changes
-/// when they do.
+/// Names the shared libraries of a Rust program, as they are at its first call. `None` if it has none.
+pub(super) fn libraries() -> Result<Option<String>, Error> {
+    static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
+        let paths = crate::libraries::own();
+        let scan = (!paths.is_empty()).then(|| of_libraries(paths)).transpose();
+        Ok(scan.map_err(|error| error.to_string())?.map(|scan| {
+            let selection = scan.listing.selection.clone();
+            stamp::of(add_scanned(scan), &selection)
+        }))
+    });
+    STAMP.clone().map_err(Error::files)
+}
+
+/// Names files and folders as they are now, with the working directory and the folders of the `outputs`. Returns the value of
+/// their variable, which changes when they do.
 ///
 /// # Errors
 /// One of them cannot be read.
-pub fn files(paths: &[PathBuf]) -> Result<String, Error> {
+pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     let named = || {
-        let selection = select(paths)?;
-        let scan = scan(&selection)?;
-        Ok(add(Source { id: TreeId(digest(&scan.listing)), selection, scan: Ok(scan).into() }))
+        let mut selection = select(paths)?;
+        let outputs = outputs.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
+        // A worker that sees these folders needs no copy, and one that does not gets the links on the way to them.
+        let existing = outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
+        selection.roots.extend(existing.map(|folder| (folder.into(), Kind::Empty)));
+        let stamped = selection.clone();
+        selection.roots.extend(folders_in(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
+        Ok(stamp::of(add_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
+}
+
+/// The folders below `outputs`, the highest first.
+fn folders_in(outputs: &[PathBuf]) -> Vec<PathBuf> {
+    let (mut all, mut next) = (outputs.to_vec(), 0);
+    while let Some(folder) = all.get(next).filter(|_| all.len() < OUTPUT_FOLDERS_MAX) {
+        // On most file systems, a folder has two links unless it has folders. It may have many files.
+        let listed =
+            folder.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(folder));
+        let entries = listed.into_iter().flatten().flatten().flatten();
+        let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        // Hidden folders, as of git, are none of a task's business.
+        let entries = entries.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
+        let mut folders: Vec<_> = entries.map(|entry| entry.path()).collect();
+        folders.sort();
+        all.extend(folders);
+        next += 1;
+    }
+    all.into_iter().skip(outputs.len()).take(OUTPUT_FOLDERS_MAX).collect()
+}
+
+/// The absolute paths of `outputs`, without links. They need not exist.
+///
+/// # Errors
+/// One is the root folder, or leaves a missing folder by `..`.
+pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
+    let resolve = |output: &Path| {
+        let path = path::absolute(output).ok()?;
+        let (real, rest) = path
+            .ancestors()
+            .find_map(|one| Some((one.canonicalize().ok()?, path.strip_prefix(one).ok()?)))?;
+        let is_plain = rest.components().all(|one| matches!(one, Component::Normal(_)));
+        let real: PathBuf = real.iter().chain(rest).collect();
+        (is_plain && real.parent().is_some()).then_some(real)
+    };
+    let refuse = |output: &Path| {
+        Error::files(format!("{output:?} cannot be an output: name a file, or a folder below `/`"))
+    };
+    outputs.iter().map(|output| resolve(output).ok_or_else(|| refuse(output))).collect()
 }
 
 /// A digest of the paths and contents of files and folders. Blocks.
@@ -75,17 +149,21 @@ fn select(paths: &[PathBuf]) -> io::Result<Selection> {
     Ok(Selection { roots: roots.chain(here).collect::<io::Result<_>>()?, library_path: None })
 }
 
-fn add(source: Source) -> String {
-    let stamp = stamp::of(source.id, &source.selection);
+fn add_scanned(scan: Scan) -> TreeId {
+    let (id, selection) = (TreeId(digest(&scan.listing)), scan.listing.selection.clone());
+    add(Source { id, selection, scan: Ok(scan).into() });
+    id
+}
+
+fn add(source: Source) {
     let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|other| other.id != source.id);
     if all.len() == SOURCES_MAX {
         // An environment is named once, and needed to the end.
-        let oldest = all.iter().position(|other| other.selection.library_path.is_none());
+        let oldest = all.iter().position(|other| other.is_of_files());
         all.remove(oldest.unwrap_or(0));
     }
     all.push_back(Arc::new(source));
-    stamp
 }
 
 pub(super) fn get(tree: TreeId) -> Option<Arc<Source>> {

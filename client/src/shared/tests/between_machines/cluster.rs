@@ -29,7 +29,7 @@ use allhands_store::blobs::Store;
 use allhands_test_support::eventually_async;
 use allhands_worker::blobs;
 use allhands_worker::fetch::{self, Bulk, FetchError, Fetcher};
-use allhands_worker::pool::{Launch, Stored, output};
+use allhands_worker::pool::{Launch, Stored};
 use allhands_worker::{Coordinators, platform};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -303,9 +303,10 @@ fn config(
             helper: "/proc/self/exe".into(),
             users: allhands_worker::users::Users::One(None),
             variables: Vec::new(),
+            paths: allhands_common::wire::measured::Paths::Same,
         }),
         scratch: dir.join("scratch").join("x"),
-        output: output::to_own().unwrap(),
+        output: tokio::sync::mpsc::channel(1).0,
         blobs,
         plane: Some(plane),
         alone_max: Duration::ZERO,

@@ -6,24 +6,31 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use super::make_folder;
 use crate::tree::stamp::User;
-use crate::tree::{Listing, cannot, pack, within};
+use crate::tree::{Listing, Style, cannot, pack, within};
 
 /// Fills the empty folder `root` from the unpacked `packs`, and makes it read-only. Returns the number of its folders.
-pub(super) fn link(listing: &Listing, packs: &[PathBuf], root: &Path) -> io::Result<u64> {
+pub(super) fn link(
+    listing: &Listing,
+    style: Style,
+    packs: &[PathBuf],
+    root: &Path,
+) -> io::Result<u64> {
     let mut folders = Folders { root, made: BTreeSet::from([root.to_owned()]) };
     let mut with_paths = Vec::new();
+    let is_relocated = style == Style::Relocated;
     for pack in packs {
         for (number, file) in pack::index(pack)?.into_iter().enumerate() {
             let (from, to) = (pack.join(number.to_string()), folders.prepare(&file.path)?);
-            if listing.selection.library_path.is_some() && has_paths(&to) {
-                with_paths.push((from, File::create_new(&to).map_err(cannot("make", &to))?));
+            let has_paths = || has_paths(&to) || file.is_executable && is_script(&from, &to);
+            if is_relocated && listing.selection.library_path.is_some() && has_paths() {
+                with_paths.push((from, file, File::create_new(&to).map_err(cannot("make", &to))?));
             } else {
                 fs::hard_link(from, &to).map_err(cannot("make", &to))?;
             }
@@ -33,18 +40,25 @@ pub(super) fn link(listing: &Listing, packs: &[PathBuf], root: &Path) -> io::Res
         let folder = folders.prepare(folder)?;
         folders.make(&folder)?;
     }
-    let links = listing.links.iter().map(|(link, target)| Ok((folders.prepare(link)?, target)));
-    for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
+    let links = listing.links.iter().map(|(link, target)| {
         let target = Path::new(target);
-        let target = if target.is_absolute() { within(root, target) } else { target.into() };
+        let moves =
+            target.is_absolute() && (is_relocated || listing.stays_in_copy(link.as_ref(), target));
+        Ok((folders.prepare(link)?, if moves { within(root, target) } else { target.into() }))
+    });
+    for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
         symlink(target, &link).map_err(cannot("make", &link))?;
     }
-    for (from, mut to) in with_paths {
-        to.write_all(&relocated(&fs::read(&from)?, root))?;
+    for (from, file, mut to) in with_paths {
+        let text = fs::read(&from)?;
+        to.write_all(&match Path::new(&file.path).parent() {
+            Some(folder) if folder.ends_with("bin") => relocated_script(&text, folder, root),
+            _ => relocated(&text, root),
+        })?;
         // A time of its own, for the sake of bytecode: the text differs from tree to tree.
         let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(bytes(root)) >> 40);
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
-        to.set_permissions(Permissions::from_mode(0o444))?;
+        to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
     }
     for folder in &folders.made {
         fs::set_permissions(folder, Permissions::from_mode(0o555))?;
@@ -97,6 +111,24 @@ fn has_paths(path: &Path) -> bool {
     name == "pyvenv.cfg"
         || (name.ends_with(".pth") || name.ends_with(".py") && name.contains("editable"))
             && is_installed()
+}
+
+/// Whether `file`, which is to be at `place`, is a command that names its interpreter.
+fn is_script(file: &Path, place: &Path) -> bool {
+    let mut start = [0; 2];
+    place.parent().is_some_and(|folder| folder.ends_with("bin"))
+        && File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        && start == *b"#!"
+}
+
+/// The script with `root` before an interpreter that lies beside it, in `folder`. pip names a long one in the second line.
+fn relocated_script(text: &[u8], folder: &Path, root: &Path) -> Vec<u8> {
+    let head: usize = text.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
+    let folder = [bytes(folder), b"/"].concat();
+    match text[..head].windows(folder.len()).position(|part| part == folder) {
+        Some(at) => [&text[..at], bytes(root), &text[at..]].concat(),
+        None => text.into(),
+    }
 }
 
 /// The text with `root` before each absolute path that the tree has. A path is a line, the rest of one after `=`, or a string of Python.

@@ -14,7 +14,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Level, Line, Note, PRINTED, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -144,11 +144,17 @@ impl Dispatcher {
                 theirs && attempt.open.contains(note.task.index)
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            self.keep_note(job, &note);
-            let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
+            let is_lookup = note.field(LOOKED_FOR).next().is_some();
+            if !is_lookup {
+                self.keep_note(job, &note);
+            }
+            let session = state.jobs.get(&job).map(|job| job.session);
+            let Some(session) = session.filter(|_| !note.is_copy()) else { continue };
             let Some(message_budget) = self.clients.message_budget(session) else { continue };
-            // A `Dropped` note is short, and is never dropped itself.
-            let counts = matches!(note.said, TaskMessage::Dropped(_));
+            // A `Dropped` note is short, and is never dropped itself. Nor is what an executor says only once.
+            let counts = matches!(note.said, TaskMessage::Dropped(_))
+                || is_lookup
+                || note.field(ABOUT).next().is_some();
             if !message_budget.admit(now, bytes_of(&note)) && !counts {
                 let before = message_budget.dropped.as_ref().map_or(0, lines_of);
                 let lines = before.saturating_add(lines_of(&note));

@@ -76,6 +76,9 @@ impl Dispatcher {
                         }
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
                         Measurement::Disk(fault) => self.note_disk(now, state, id, fault),
+                        Measurement::Paths(paths) => {
+                            self.workers.change(id, |worker| worker.paths = Some(paths));
+                        }
                         Measurement::Needs(needs) => self.note_needs(now, id, &needs),
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {

@@ -92,7 +92,15 @@ fn rig_in(dir: TempDir) -> Rig {
         let (out, owner) = (out.clone(), String::new());
         let all_hits = Arc::default();
         let (attach, term) = (None, None);
-        let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
+        let link = ConnectedClient {
+            owner,
+            version: 0,
+            out,
+            attach,
+            session: Some(session),
+            term,
+            all_hits,
+        };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }

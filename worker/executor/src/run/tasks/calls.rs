@@ -14,8 +14,8 @@ use allhands_common::wire::executor::{FromExecutor, Submitted};
 use bytes::Bytes;
 
 use super::{TaskCallError, with_task};
-use crate::initializer;
 use crate::run::seats::Held;
+use crate::{initializer, workspace};
 
 /// The most calls that one task may make one by one. Every coordinator keeps each until the task has ended, so that a retry
 /// finds it. That costs about 150 bytes a call, or a kilobyte if it has no plain value.
@@ -127,7 +127,8 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.wait_for_room(bytes);
     }
-    if called.cut.tasks == 1 {
+    let is_single = called.cut.tasks == 1;
+    if is_single {
         held.state.calls.open.push_back(batch);
     }
     let Called { call, mut spec, context, cut, arrays } = called;
@@ -138,6 +139,10 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
     let theirs =
         load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
     spec.options.extend(theirs.cloned());
+    spec.isolate_outputs();
+    if let Some(workspace) = workspace::own() {
+        workspace.calls(batch, is_single && spec.cache_step().is_none());
+    }
     let (context, segment) = (context.into(), segment.into());
     let submitted =
         Submitted { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };

@@ -1,0 +1,100 @@
+//! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through it
+//! on their way to the caller, so a file is there before its result is.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::outputs::Receiver;
+use allhands_common::blob::BlobRef;
+use allhands_common::end::End;
+use allhands_common::execution::Given;
+use allhands_common::failure::Cause;
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::outputs::Outputs;
+use allhands_common::range::TaskRange;
+use allhands_common::segment::Segment;
+
+/// What arrives for callers, each with the arrays that it refers to.
+#[derive(Debug)]
+pub(super) enum Arrival {
+    Outcomes {
+        batch: BatchId,
+        range: TaskRange,
+        segment: Segment,
+        named: Vec<Arc<Mapping>>,
+    },
+    /// An outcome that was asked for by itself.
+    Given(Given, Vec<Arc<Mapping>>),
+    /// The end of a batch, which must not overtake its outcomes.
+    End(BatchId, End),
+}
+
+#[derive(Debug)]
+pub(super) enum Order {
+    /// Tasks may write to these paths.
+    Allow(Vec<PathBuf>),
+    Open(BatchId),
+    Close(BatchId),
+    Write(Arrival),
+}
+
+/// Starts the thread, which ends with the sender. `done` gets each arrival back, in order. The leader's credit limits how many wait.
+pub(super) fn start(done: impl Fn(Arrival) + Send + 'static) -> io::Result<Sender<Order>> {
+    let (orders, ordered) = channel();
+    let serve = move || {
+        let mut receiver = Receiver::default();
+        for order in ordered {
+            match order {
+                Order::Allow(outputs) => receiver.allow(outputs),
+                Order::Open(batch) => receiver.open(batch),
+                Order::Close(batch) => receiver.close(batch),
+                Order::Write(arrival) => done(write(&mut receiver, arrival)),
+            }
+        }
+    };
+    std::thread::Builder::new().name("allhands-outputs".into()).spawn(serve)?;
+    Ok(orders)
+}
+
+fn write(receiver: &mut Receiver, mut arrival: Arrival) -> Arrival {
+    match &mut arrival {
+        Arrival::Outcomes { batch, range, segment, named } => {
+            let first = TaskId { batch: *batch, index: range.start };
+            match write_all(receiver, first, segment.clone(), named) {
+                Ok(written) => *segment = written,
+                Err(why) => return Arrival::End(*batch, End::Unreadable(why)),
+            }
+        }
+        Arrival::Given(given, named) => {
+            let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
+            let written = outcome.and_then(|it| write_all(receiver, given.of.task, it, named));
+            // The reader reports an empty segment as damaged.
+            given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
+        }
+        Arrival::End(..) => {}
+    }
+    arrival
+}
+
+/// Writes the outputs of `outcomes`, and lets the workers drop the long archives among the `named` arrays.
+fn write_all(
+    receiver: &mut Receiver,
+    first: TaskId,
+    outcomes: Segment,
+    named: &mut Vec<Arc<Mapping>>,
+) -> Result<Segment, String> {
+    let is_archive = |array: &mut Arc<Mapping>| {
+        let is_it = |(_, outputs)| matches!(outputs, Outputs::Stored(it) if it.content() == array.content());
+        Outputs::all(&outcomes).any(is_it)
+    };
+    let archives: Vec<_> = named.extract_if(.., is_archive).collect();
+    let find = |blob: BlobRef| {
+        let archive = archives.iter().find(|archive| archive.content() == blob.content());
+        let message = "no worker has the task's files any more".into();
+        archive.cloned().ok_or(Cause::BlobLost { message, blob: Some(blob.id) })
+    };
+    receiver.receive(first, outcomes, find).map_err(|error| error.to_string())
+}

@@ -1,0 +1,126 @@
+//! Prepares batches for other machines, and sends outcomes that have files by way of the [thread](crate::outputs) that writes those.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use allhands_common::end::End;
+use allhands_common::id::{BatchId, SessionId};
+use allhands_common::options::surroundings::{DETACHED, SESSION};
+use allhands_common::outputs::Outputs;
+use allhands_common::segment::Segment;
+use allhands_os::hex;
+use allhands_protocol::{Event, Purpose};
+
+use super::Shell;
+use crate::outputs::{self, Arrival, Order};
+
+/// The loop's side of that thread.
+#[derive(Debug)]
+pub(super) struct Writing {
+    /// The value of [`SESSION`].
+    session: String,
+    /// `None` until outputs are named.
+    orders: Option<Sender<Order>>,
+    /// How many arrivals of each batch are with the thread.
+    waiting: BTreeMap<BatchId, usize>,
+}
+
+impl Writing {
+    pub(super) fn new(session: SessionId, purpose: Purpose) -> Self {
+        let end = if purpose == Purpose::Own { "" } else { DETACHED };
+        Self { session: format!("{session}{end}"), orders: None, waiting: BTreeMap::new() }
+    }
+
+    pub(super) fn close(&self, batch: BatchId) {
+        self.orders.iter().for_each(|orders| _ = orders.send(Order::Close(batch)));
+    }
+
+    fn is_waiting(&self, batch: &BatchId) -> bool {
+        self.waiting.contains_key(batch)
+    }
+}
+
+impl Shell {
+    /// Completes the batches that the next events open on a cluster, and notes their outputs.
+    pub(super) fn prepare_batches(&mut self) {
+        if self.data.data_plane().is_none() {
+            return;
+        }
+        for at in 0..self.events.len() {
+            let Event::Open { batch, spec, .. } = &mut self.events[at] else { continue };
+            // One that is submitted again has it.
+            if spec.options.variable(SESSION).is_none() {
+                let spec = Arc::make_mut(spec);
+                spec.options.env.push((SESSION.into(), self.writing.session.clone()));
+                spec.isolate_outputs();
+            }
+            if let (batch, Some(outputs)) = (*batch, spec.options.outputs.clone()) {
+                self.allow_outputs(&outputs);
+                self.order(Order::Open(batch));
+            }
+        }
+    }
+
+    /// Lets tasks write to the paths in this list.
+    pub(super) fn allow_outputs(&mut self, list: &str) {
+        self.order(Order::Allow(hex::decode_paths(list)));
+    }
+
+    fn order(&mut self, order: Order) {
+        if self.writing.orders.is_none() {
+            let session = Arc::clone(&self.session);
+            match outputs::start(move |arrival| session.written(arrival)) {
+                Ok(orders) => self.writing.orders = Some(orders),
+                Err(error) => {
+                    let why = format!("cannot start the thread that writes outputs: {error}");
+                    self.end = Some(End::Unreadable(why));
+                }
+            }
+        }
+        _ = self.writing.orders.as_ref().map(|orders| orders.send(order));
+    }
+
+    /// Hands `arrival` to its caller, once its files and those of earlier outcomes are in place.
+    pub(super) fn arrive(&mut self, arrival: Arrival) {
+        let has_files = |segment: &Segment| Outputs::all(segment).next().is_some();
+        let (batch, has_files) = match &arrival {
+            Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
+            Arrival::End(batch, _) => (Some(*batch), false),
+            Arrival::Given(given, _) => {
+                (None, Segment::parse(given.outcome.bytes.clone()).is_ok_and(|it| has_files(&it)))
+            }
+        };
+        if !has_files && !batch.is_some_and(|batch| self.writing.is_waiting(&batch)) {
+            return self.hand_over(arrival);
+        }
+        batch.into_iter().for_each(|batch| *self.writing.waiting.entry(batch).or_default() += 1);
+        self.order(Order::Write(arrival));
+    }
+
+    /// Takes arrivals back from the thread.
+    pub(super) fn take_written(&mut self, written: Vec<Arrival>) {
+        if !written.is_empty() {
+            // A call that is made after these files have arrived may replace them, so it needs a newer batch.
+            self.session.seal_submits();
+        }
+        for arrival in written {
+            if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival
+                && let Some(count) = self.writing.waiting.remove(batch).filter(|count| *count > 1)
+            {
+                self.writing.waiting.insert(*batch, count - 1);
+            }
+            self.hand_over(arrival);
+        }
+    }
+
+    fn hand_over(&mut self, arrival: Arrival) {
+        match arrival {
+            Arrival::Outcomes { batch, range, segment, named } => {
+                self.pass_on(batch, range, segment, named);
+            }
+            Arrival::Given(given, named) => self.session.submits_given(vec![(given, named)]),
+            Arrival::End(batch, end) => self.end_in_order(batch, end),
+        }
+    }
+}

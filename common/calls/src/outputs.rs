@@ -1,0 +1,208 @@
+//! Takes the [outputs](allhands_common::outputs) out of outcomes, and puts them in place before the outcomes are read. A program
+//! does that for its calls, and a task for its own, whose files so become its outputs.
+//!
+//! Two calls that overlap in time must not write different contents to one path: the result would depend on their order. A call
+//! that was made after the file had arrived may replace it.
+
+pub mod archive;
+mod place;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use allhands_common::blob::BlobRef;
+use allhands_common::failure::Cause;
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::outputs::{Contents, Entry, Outputs};
+use allhands_common::segment::{Segment, SegmentError};
+
+use crate::arrays::mapping::Mapping;
+use crate::outcomes::with_errors;
+use place::Place;
+
+/// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
+const ORIGINALS_MAX: usize = 256;
+
+/// Hashes of the paths at which this process had no file before an output arrived.
+static CREATED: Mutex<BTreeSet<[u8; 16]>> = Mutex::new(BTreeSet::new());
+
+/// Whether the file at `path` came from a task, and has replaced none of the program's own.
+pub fn was_created(path: &Path) -> bool {
+    CREATED.lock().unwrap_or_else(PoisonError::into_inner).contains(&key(path))
+}
+
+fn key(path: &Path) -> [u8; 16] {
+    archive::short(blake3::hash(path.as_os_str().as_bytes()))
+}
+
+/// Puts outputs in place, and knows which task has written what.
+#[derive(Debug, Default)]
+pub struct Receiver {
+    /// Stands for `/`. Empty in a program.
+    root: PathBuf,
+    /// The outputs that were named. Nothing is written elsewhere.
+    named: BTreeSet<PathBuf>,
+    /// Counts the tasks whose outputs have arrived.
+    clock: u64,
+    /// When each unfinished batch was opened, and when the newest was.
+    open: BTreeMap<BatchId, u64>,
+    newest: u64,
+    written: BTreeMap<[u8; 16], Written>,
+    /// What the program had at some of those paths.
+    originals: BTreeMap<[u8; 16], File>,
+}
+
+#[derive(Debug)]
+struct Written {
+    digest: [u8; 16],
+    at: u64,
+    by: TaskId,
+}
+
+impl Receiver {
+    /// A receiver that writes below `root`.
+    pub fn within(root: PathBuf) -> Self {
+        Self { root, ..Self::default() }
+    }
+
+    /// Lets tasks write to these absolute paths, and below them.
+    pub fn allow(&mut self, outputs: impl IntoIterator<Item = PathBuf>) {
+        self.named.extend(outputs);
+    }
+
+    /// Notes that the calls of `batch` are made now.
+    pub fn open(&mut self, batch: BatchId) {
+        if self.open.is_empty() {
+            self.written.clear();
+        }
+        self.newest = self.clock;
+        self.open.insert(batch, self.clock);
+    }
+
+    /// Notes that `batch` has ended.
+    pub fn close(&mut self, batch: BatchId) {
+        if self.open.remove(&batch).is_some() && self.open.is_empty() {
+            self.originals.clear();
+        }
+    }
+
+    /// Writes the outputs of `outcomes`, whose first row is that of the task `first`. A task whose outputs cannot be written gets
+    /// an error as its outcome. `find` maps a long archive. Blocks.
+    ///
+    /// # Errors
+    /// The rewritten segment is invalid.
+    pub fn receive(
+        &mut self,
+        first: TaskId,
+        outcomes: Segment,
+        find: impl Fn(BlobRef) -> Result<Arc<Mapping>, Cause>,
+    ) -> Result<Segment, SegmentError> {
+        let mut failed = BTreeMap::new();
+        for (row, outputs) in Outputs::all(&outcomes) {
+            let task = TaskId { index: first.index.saturating_add(row), ..first };
+            let written = match outputs {
+                Outputs::Inline(mut archive) => self.unpack(task, &mut archive),
+                Outputs::Stored(blob) => find(blob)
+                    .map_err(|cause| io::Error::other(cause.to_string()))
+                    .and_then(|mapping| self.unpack(task, &mut archive::Stored::new(mapping))),
+            };
+            failed.extend(written.err().map(|error| (row, error.to_string())));
+        }
+        match failed.is_empty() {
+            true => Ok(outcomes),
+            false => with_errors(&outcomes, |row, _, _| {
+                Some(Cause::BadResult { message: failed.get(&row)?.clone() })
+            }),
+        }
+    }
+
+    fn unpack(&mut self, task: TaskId, archive: &mut dyn Read) -> io::Result<()> {
+        let entries = archive::entries(archive)?;
+        let path_of = |entry: &Entry| PathBuf::from(OsStr::from_bytes(&entry.path));
+        // A task that is refused writes nothing.
+        for entry in &entries {
+            let path = path_of(entry);
+            self.output_of(&path)?;
+            entry.file.map_or(Ok(()), |contents| self.check(task, &path, contents))?;
+        }
+        self.clock += 1;
+        for entry in &entries {
+            let path = path_of(entry);
+            self.write(task, &path, entry.file, archive).map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display()))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The named output that `path` belongs to.
+    fn output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
+        let is_plain = path.components().skip(1).all(|one| matches!(one, Component::Normal(_)));
+        let output = path.ancestors().find(|folder| self.named.contains(*folder));
+        output.filter(|_| is_plain).ok_or_else(|| {
+            io::Error::other(format!(
+                "it has sent {}, which is not among the outputs that this program has named",
+                path.display()
+            ))
+        })
+    }
+
+    /// Fails if a task that ran meanwhile has written other contents to `path`. The program then gets its own file back.
+    fn check(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
+        // The calls of a task were made no earlier than that task was.
+        let called = self.open.get(&task.batch).copied().unwrap_or(self.newest);
+        let Some(&Written { digest, at, by }) = self.written.get(&key(path)) else { return Ok(()) };
+        if at <= called || by == task || digest == contents.digest {
+            return Ok(());
+        }
+        let restore = |mut original: File| {
+            Place::open(&self.root, self.output_of(path)?, path)?.write(&mut original, None)
+        };
+        let original = self.originals.get(&key(path)).map(File::try_clone);
+        let has = match original.map(|original| original.and_then(rewound).and_then(restore)) {
+            Some(Ok(())) => "The program's file stays as it was",
+            Some(Err(_)) | None => "The file has what the first has written",
+        };
+        Err(io::Error::other(format!(
+            "two tasks have written different contents to {}: this one and execution {by}. {has}. \
+             Give each task a file of its own, or let tasks return their rows",
+            path.display()
+        )))
+    }
+
+    fn write(
+        &mut self,
+        by: TaskId,
+        path: &Path,
+        contents: Option<Contents>,
+        archive: &mut dyn Read,
+    ) -> io::Result<()> {
+        let place = Place::open(&self.root, self.output_of(path)?, path)?;
+        let Some(contents) = contents else { return place.make_folder() };
+        let (key, original) = (key(path), place.file());
+        if original.is_none() {
+            CREATED.lock().unwrap_or_else(PoisonError::into_inner).insert(key);
+        }
+        place.write(&mut archive.take(contents.bytes), Some(contents))?;
+        let written = Written { digest: contents.digest, at: self.clock, by };
+        let called = self.open.get(&by.batch).copied().unwrap_or(self.newest);
+        let is_first = self.written.insert(key, written).is_none_or(|earlier| earlier.at <= called);
+        if is_first {
+            self.originals.remove(&key);
+            let has_room = self.originals.len() < ORIGINALS_MAX;
+            self.originals.extend(original.filter(|_| has_room).map(|file| (key, file)));
+        }
+        Ok(())
+    }
+}
+
+fn rewound(mut file: File) -> io::Result<File> {
+    io::Seek::rewind(&mut file).map(|()| file)
+}

@@ -1,0 +1,130 @@
+//! Writes and reads the archive of a task's outputs.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use allhands_common::codec;
+use allhands_common::outputs::{Contents, Entry};
+use allhands_store::map::Map;
+use allhands_store::tree::within;
+
+use crate::arrays::mapping::Mapping;
+
+/// So much of a long archive is fetched at a time.
+const WINDOW_BYTES: u64 = 32 << 20;
+
+/// The longest list of entries.
+const LIST_BYTES_MAX: u64 = 256 << 20;
+
+/// The files and folders of an archive that is yet to be written.
+#[derive(Debug)]
+pub struct Planned {
+    head: Vec<u8>,
+    files: Vec<(PathBuf, u64)>,
+}
+
+impl Planned {
+    /// Reads the files and folders that have these `paths` below `root`.
+    ///
+    /// # Errors
+    /// One of them cannot be read, or is neither.
+    pub fn of<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
+        let (mut entries, mut files) = (Vec::new(), Vec::new());
+        for path in paths {
+            let place = within(root, path);
+            let file = contents(&place).map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot send {}: {error}", path.display()))
+            })?;
+            files.extend(file.map(|contents| (place, contents.bytes)));
+            entries.push(Entry { path: path.as_os_str().as_bytes().into(), file });
+        }
+        let mut list = Vec::new();
+        codec::encode(&entries, &mut list).map_err(io::Error::other)?;
+        Ok(Self { head: [&(list.len() as u64).to_le_bytes(), &list[..]].concat(), files })
+    }
+
+    /// The length of the archive.
+    pub fn bytes(&self) -> u64 {
+        self.head.len() as u64 + self.files.iter().map(|(_, bytes)| bytes).sum::<u64>()
+    }
+
+    /// # Errors
+    /// A file has become shorter, or `out` fails.
+    pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
+        out.write_all(&self.head)?;
+        self.files.iter().try_for_each(|(place, bytes)| {
+            match io::copy(&mut File::open(place)?.take(*bytes), out)? == *bytes {
+                true => Ok(()),
+                false => Err(io::Error::other("a file was changed after its task had ended")),
+            }
+        })
+    }
+}
+
+fn contents(place: &Path) -> io::Result<Option<Contents>> {
+    let stat = place.symlink_metadata()?;
+    if stat.is_dir() {
+        return Ok(None);
+    }
+    if !stat.is_file() {
+        return Err(io::Error::other(
+            "only files and folders come back from a task, and no links, pipes or sockets: write \
+             a copy",
+        ));
+    }
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(File::open(place)?)?;
+    let (digest, is_executable) = (short(hasher.finalize()), stat.mode() & 0o100 != 0);
+    Ok(Some(Contents { bytes: hasher.count(), digest, is_executable }))
+}
+
+pub(super) fn short(hash: blake3::Hash) -> [u8; 16] {
+    std::array::from_fn(|at| hash.as_bytes()[at])
+}
+
+/// Reads the start of an archive. The bytes of its files follow, in this order.
+pub(super) fn entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
+    let (mut length, mut list) = ([0; 8], Vec::new());
+    archive.read_exact(&mut length)?;
+    archive.take(u64::from_le_bytes(length).min(LIST_BYTES_MAX)).read_to_end(&mut list)?;
+    codec::decode_snapshot(&list).map_err(io::Error::other)
+}
+
+/// Reads an archive that is a blob, without holding all of it.
+pub(super) struct Stored {
+    mapping: Arc<Mapping>,
+    at: u64,
+    /// The fetched part that has `at`, and where it begins.
+    window: Option<(u64, Map)>,
+}
+
+impl Stored {
+    pub(super) const fn new(mapping: Arc<Mapping>) -> Self {
+        Self { mapping, at: 0, window: None }
+    }
+}
+
+impl Read for Stored {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let range = self.at..self.mapping.length().min(self.at + WINDOW_BYTES);
+        if range.is_empty() {
+            return Ok(0);
+        }
+        self.window.take_if(|(start, map)| *start + map.len() as u64 <= range.start);
+        if self.window.is_none() && self.mapping.bytes(&range).is_none() {
+            let loaded = self.mapping.load(&range);
+            let loaded = loaded.map_err(|cause| io::Error::other(cause.to_string()))?;
+            self.window = loaded.map(|map| (range.start, map));
+        }
+        let read = match &self.window {
+            Some((start, map)) => (&map[(self.at - start) as usize..]).read(into)?,
+            None => self.mapping.bytes(&range).unwrap_or_default().read(into)?,
+        };
+        self.at += read as u64;
+        Ok(read)
+    }
+}

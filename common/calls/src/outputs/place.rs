@@ -1,0 +1,113 @@
+//! Writes one file of an output: whole or not at all, and through no link.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+
+use allhands_common::outputs::Contents;
+use allhands_os::proc;
+use allhands_store::tree::within;
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, fchmod, linkat, mkdirat, openat, renameat, statat,
+    unlinkat,
+};
+use rustix::io::Errno;
+
+const FOLDER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
+/// A name in an open folder.
+pub(super) struct Place {
+    folder: OwnedFd,
+    name: OsString,
+}
+
+impl Place {
+    /// Makes the folders above `path`, which lies in the named `output`. A `root` that is not empty stands for `/`.
+    pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
+        let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
+        let start = if root.as_os_str().is_empty() { above.into() } else { within(root, above) };
+        let open = || rustix::fs::open(&start, FOLDER, Mode::empty());
+        let mut folder = match open() {
+            Err(Errno::NOENT) => fs::create_dir_all(&start).and_then(|()| Ok(open()?))?,
+            folder => folder?,
+        };
+        let mut names = path.strip_prefix(above).map_err(io::Error::other)?.iter();
+        let name = names.next_back().ok_or(io::ErrorKind::InvalidFilename)?.to_owned();
+        for name in names {
+            folder = enter(&folder, name)?;
+        }
+        Ok(Self { folder, name })
+    }
+
+    pub(super) fn make_folder(&self) -> io::Result<()> {
+        enter(&self.folder, &self.name).map(drop)
+    }
+
+    /// The file that is here now.
+    pub(super) fn file(&self) -> Option<File> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        openat(&self.folder, &self.name, flags, Mode::empty()).ok().map(File::from)
+    }
+
+    /// Puts a file with `bytes` here, which must have the length in `contents`. A file that it replaces passes its mode on.
+    pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<Contents>) -> io::Result<()> {
+        let is_executable = contents.is_some_and(|contents| contents.is_executable);
+        let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
+        let temporary = format!(".allhands-{}", rustix::thread::gettid().as_raw_pid());
+        let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+        // Without a name, nothing is left of it if this process is killed.
+        let nameless = openat(&self.folder, ".", flags | OFlags::TMPFILE, mode);
+        let is_nameless = nameless.is_ok();
+        let named = flags | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW;
+        let mut file =
+            File::from(nameless.or_else(|_| openat(&self.folder, &temporary, named, mode))?);
+        let mut write = || {
+            let written =
+                io::copy(&mut BufReader::with_capacity(128 << 10, &mut *bytes), &mut file)?;
+            if contents.is_some_and(|contents| contents.bytes != written) {
+                return Err(io::Error::other("the task's archive is truncated"));
+            }
+            let before = statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW);
+            if let Ok(stat) = before
+                && FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
+            {
+                // Some file systems have no modes.
+                _ = fchmod(&file, Mode::from_raw_mode(stat.st_mode & 0o777));
+            }
+            let link = |name: &OsStr| {
+                let path = proc::descriptor(file.as_fd());
+                linkat(CWD, path, &self.folder, name, AtFlags::SYMLINK_FOLLOW)
+            };
+            match is_nameless {
+                true if before.is_err() && link(&self.name).is_ok() => return Ok(()),
+                true => link(temporary.as_ref())?,
+                // A network file system reports a full disk only now.
+                false => file.sync_data()?,
+            }
+            Ok(renameat(&self.folder, &temporary, &self.folder, &self.name)?)
+        };
+        write().inspect_err(|_| _ = unlinkat(&self.folder, &temporary, AtFlags::empty()))
+    }
+}
+
+/// Opens the folder `name` in `folder`, and makes it if need be.
+fn enter(folder: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+    let open = || openat(folder, name, FOLDER | OFlags::NOFOLLOW, Mode::empty());
+    let opened = match open() {
+        Err(Errno::NOENT) => match mkdirat(folder, name, Mode::from_raw_mode(0o777)) {
+            Ok(()) | Err(Errno::EXIST) => open(),
+            Err(error) => Err(error),
+        },
+        opened => opened,
+    };
+    opened.map_err(|error| match error {
+        Errno::NOTDIR | Errno::LOOP => io::Error::other(format!(
+            "{} is a file or a link on the program's machine, and no folder: remove it, or name \
+             it in the outputs too",
+            name.display()
+        )),
+        error => error.into(),
+    })
+}

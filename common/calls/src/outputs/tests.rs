@@ -1,0 +1,104 @@
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use allhands_common::codec;
+use allhands_common::failure::Failed;
+use allhands_common::names::Names;
+use allhands_common::segment::{DONE, SegmentBuilder};
+use tempfile::TempDir;
+
+use super::*;
+
+/// A program whose only output is the folder `out`.
+struct Program {
+    folder: TempDir,
+    receiver: Receiver,
+    tasks: u32,
+}
+
+impl Program {
+    fn new() -> Self {
+        let (folder, mut receiver) = (tempfile::tempdir().unwrap(), Receiver::default());
+        receiver.allow([folder.path().join("out")]);
+        receiver.open(BatchId([1; 16]));
+        Self { folder, receiver, tasks: 0 }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn read(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.path(name)).ok()
+    }
+
+    /// Receives the outcome of a new task of `batch`, which claims that these files have `length` more bytes than they do.
+    fn receive(&mut self, batch: u8, files: &[(&str, &str)], more: u64) -> Result<(), String> {
+        let entry = |(name, text): &(&str, &str)| {
+            let (bytes, digest) = (text.len() as u64 + more, key(text.as_ref()));
+            let file = Some(Contents { bytes, digest, is_executable: false });
+            Entry { path: self.path(name).into_os_string().into_encoded_bytes(), file }
+        };
+        let (mut list, mut names) = (Vec::new(), Vec::new());
+        codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();
+        let texts: String = files.iter().map(|(_, text)| *text).collect();
+        let archive = [&(list.len() as u64).to_le_bytes(), &list[..], texts.as_bytes()].concat();
+        let none = Names { worker: None, contents: Vec::new(), has_called: false };
+        codec::encode(&none, &mut names).unwrap();
+        Outputs::Inline(&archive).write(&mut names);
+        let mut builder = SegmentBuilder::new(1);
+        builder.push(DONE, [&b"value"[..], &names].into_iter());
+        self.tasks += 1;
+        let task = TaskId { batch: BatchId([batch; 16]), index: self.tasks };
+        let outcomes = Segment::parse(builder.finish()).unwrap();
+        match self.receiver.receive(task, outcomes, |_| unreachable!()).unwrap().value(0).unwrap() {
+            (DONE, _) => Ok(()),
+            (_, failed) => Err(codec::decode::<Failed>(failed).unwrap().cause.to_string()),
+        }
+    }
+}
+
+#[test]
+fn nothing_is_written_outside_the_named_outputs() {
+    let mut program = Program::new();
+    program.receive(1, &[("out/deep/a", "a"), ("out/b", "")], 0).unwrap();
+    assert_eq!(
+        [program.read("out/deep/a"), program.read("out/b")],
+        [Some("a".into()), Some("".into())]
+    );
+    fs::create_dir(program.path("other")).unwrap();
+    symlink(program.path("other"), program.path("out/link")).unwrap();
+    for name in ["other/x", "out/../other/x", "outside/x", "out/link/x"] {
+        let error = program.receive(1, &[(name, "x")], 0).unwrap_err();
+        assert!(error.contains(name), "{error}");
+    }
+    symlink(program.path("other/x"), program.path("out/to-file")).unwrap();
+    program.receive(1, &[("out/to-file", "x")], 0).unwrap();
+    assert_eq!(fs::read_dir(program.path("other")).unwrap().count(), 0);
+    assert!(!program.path("outside").exists());
+}
+
+#[test]
+fn calls_that_overlap_may_not_write_different_contents_to_one_path() {
+    let mut program = Program::new();
+    fs::create_dir(program.path("out")).unwrap();
+    fs::write(program.path("out/same"), "own").unwrap();
+    program.receive(1, &[("out/same", "first")], 0).unwrap();
+    program.receive(1, &[("out/same", "first")], 0).unwrap();
+    let error = program.receive(1, &[("out/new", ""), ("out/same", "second")], 0).unwrap_err();
+    assert!(error.contains("different contents to") && error.contains("out/same"), "{error}");
+    assert_eq!([program.read("out/same"), program.read("out/new")], [Some("own".into()), None]);
+    program.receiver.open(BatchId([2; 16]));
+    program.receive(2, &[("out/same", "later")], 0).unwrap();
+    assert_eq!(program.read("out/same").unwrap(), "later");
+}
+
+#[test]
+fn file_that_cannot_be_finished_leaves_nothing_and_replaces_nothing() {
+    let mut program = Program::new();
+    program.receive(1, &[("out/file", "whole")], 0).unwrap();
+    program.receiver.open(BatchId([2; 16]));
+    assert!(program.receive(2, &[("out/file", "half")], 4).is_err());
+    assert_eq!(program.read("out/file").unwrap(), "whole");
+    assert_eq!(fs::read_dir(program.path("out")).unwrap().count(), 1);
+}

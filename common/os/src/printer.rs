@@ -1,0 +1,142 @@
+//! Prints what executors have printed, on this process's standard output and error. Lines of different streams never mix.
+//!
+//! It does not take std's lock, which a program may hold while it waits for its tasks.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::mpsc::{Sender, channel};
+use std::thread::{self, JoinHandle};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+
+/// A write of up to this length is not interleaved with others, even into a pipe.
+const ATOMIC_BYTES: usize = 4096;
+
+/// So much of an unfinished line is printed without waiting for its end. It is probably no text.
+const LINE_BYTES_MAX: usize = 1 << 30;
+
+/// The next bytes of a stream.
+#[derive(Debug)]
+pub struct Piece {
+    pub stream: u64,
+    pub is_error: bool,
+    /// Whether an unfinished line is to be printed too.
+    pub is_last: bool,
+    pub bytes: Vec<u8>,
+}
+
+type Queued = (Piece, Box<dyn FnOnce() + Send>);
+
+/// A thread that prints, because the reader may be slow. Dropping it waits until all is printed.
+#[derive(Debug)]
+pub struct Printer(Option<(Sender<Queued>, JoinHandle<()>)>);
+
+impl Printer {
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start() -> io::Result<Self> {
+        let (queue, queued) = channel::<Queued>();
+        let print = move || {
+            let mut lines = Lines::default();
+            for (piece, done) in queued {
+                print(piece.is_error, &lines.add(piece));
+                done();
+            }
+            lines.0.into_iter().for_each(|((_, is_error), rest)| print(is_error, &rest));
+        };
+        Ok(Self(Some((queue, thread::Builder::new().name("allhands-print".into()).spawn(print)?))))
+    }
+
+    /// Prints the lines that `piece` finishes, and then calls `done`. The caller must limit what waits for that.
+    pub fn print(&self, piece: Piece, done: impl FnOnce() + Send + 'static) {
+        if let Some((queue, _)) = &self.0 {
+            _ = queue.send((piece, Box::new(done)));
+        }
+    }
+}
+
+impl Drop for Printer {
+    fn drop(&mut self) {
+        if let Some((queue, thread)) = self.0.take() {
+            drop(queue);
+            _ = thread.join();
+        }
+    }
+}
+
+/// The unfinished line of each stream.
+#[derive(Debug, Default)]
+struct Lines(BTreeMap<(u64, bool), Vec<u8>>);
+
+impl Lines {
+    /// Returns what can be printed now.
+    fn add(&mut self, Piece { stream, is_error, is_last, bytes }: Piece) -> Vec<u8> {
+        let mut all = self.0.remove(&(stream, is_error)).unwrap_or_default();
+        // A progress bar never ends its line.
+        let end = bytes.iter().rposition(|byte| *byte == b'\n' || is_error && *byte == b'\r');
+        let whole = end.map_or(0, |at| all.len() + at + 1);
+        all.extend(bytes);
+        if is_last || whole == all.len() || all.len() > LINE_BYTES_MAX {
+            return all;
+        }
+        let (whole, rest) = match whole {
+            0 => (Vec::new(), all),
+            _ => {
+                let rest = all.split_off(whole);
+                (all, rest)
+            }
+        };
+        self.0.insert((stream, is_error), rest);
+        whole
+    }
+}
+
+fn print(is_error: bool, mut bytes: &[u8]) {
+    let (out, error) = (io::stdout(), io::stderr());
+    let file = if is_error { error.as_fd() } else { out.as_fd() };
+    while !bytes.is_empty() {
+        // The program's own lines can come between these writes, so each ends with a line.
+        let is_end = |byte: &u8| *byte == b'\n';
+        let end = bytes[..bytes.len().min(ATOMIC_BYTES)].iter().rposition(is_end);
+        let end = end.or_else(|| bytes.iter().position(is_end)).map_or(bytes.len(), |at| at + 1);
+        // A closed stream is no reason to stop.
+        if write(file, &bytes[..end]).is_err() {
+            return;
+        }
+        bytes = &bytes[end..];
+    }
+}
+
+fn write(file: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
+    while !bytes.is_empty() {
+        match rustix::io::write(file, bytes) {
+            Ok(written) => bytes = &bytes[written..],
+            Err(Errno::AGAIN) => _ = poll(&mut [PollFd::new(&file, PollFlags::OUT)], None),
+            Err(Errno::INTR) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_line_waits_for_its_end_while_other_streams_go_on() {
+        let mut lines = Lines::default();
+        let mut add = |stream, text: &str, is_last| {
+            let piece = Piece { stream, is_error: stream == 3, is_last, bytes: text.into() };
+            String::from_utf8(lines.add(piece)).unwrap()
+        };
+        assert_eq!(add(1, "one\ntw", false), "one\n");
+        assert_eq!(add(2, "other\r", false), "");
+        assert_eq!(add(1, "o", false), "");
+        assert_eq!(add(3, "10 %\r20", false), "10 %\r");
+        assert_eq!(add(1, "\nthree", false), "two\n");
+        assert_eq!(add(1, "", true), "three");
+    }
+}

@@ -1,0 +1,111 @@
+//! Tells the variables that a program has set itself from those that it has inherited. Only the former go to other machines:
+//! the others may be secrets.
+
+use std::collections::BTreeSet;
+use std::ffi::{CStr, OsStr, OsString};
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::LazyLock;
+
+use crate::proc;
+
+/// Where the kernel has put the variables with which this process was started.
+static INHERITED: LazyLock<Range<usize>> = LazyLock::new(|| proc::own_variables().unwrap_or(0..0));
+
+/// Whether a worker keeps its own value of this variable, whatever the program does with it.
+pub fn is_of_machine(name: &[u8]) -> bool {
+    const NAMES: [&str; 9] = [
+        "GLIBC_TUNABLES",
+        "HOME",
+        "HOSTNAME",
+        "PATH",
+        "PWD",
+        "PYTHONHOME",
+        "PYTHONPATH",
+        "TMPDIR",
+        "USER",
+    ];
+    NAMES.iter().any(|one| one.as_bytes() == name)
+        || ["ALLHANDS_", "LD_", "XDG_"].iter().any(|start| name.starts_with(start.as_bytes()))
+        || name.ends_with(b"_VISIBLE_DEVICES")
+}
+
+/// The variables' strings, each `NAME=VALUE`.
+#[expect(unsafe_code, reason = "std can only copy the variables")]
+fn strings() -> Option<impl Iterator<Item = *const libc::c_char>> {
+    unsafe extern "C" {
+        static mut environ: *const *const libc::c_char;
+    }
+    // SAFETY: a program that changes its variables must ensure that no other thread reads them, as `set_var` demands.
+    let mut next = unsafe { environ };
+    let read = move || {
+        // SAFETY: as above. The list ends with a null pointer, and `next` does not move past that.
+        let string = unsafe { *next };
+        (!string.is_null()).then(|| {
+            next = next.wrapping_add(1);
+            string
+        })
+    };
+    (!next.is_null()).then(|| std::iter::from_fn(read))
+}
+
+/// The addresses of the variables' strings. Copying the strings would take several times as long as the rest of a `submit`.
+///
+/// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal variables.
+pub(crate) fn addresses() -> Option<impl Iterator<Item = usize>> {
+    Some(strings().filter(|_| cfg!(target_env = "gnu"))?.map(<*const libc::c_char>::addr))
+}
+
+/// How many variables were assigned since the start. It is cheap, and changes when an inherited one is.
+pub fn assignments() -> usize {
+    strings().into_iter().flatten().filter(|string| !INHERITED.contains(&string.addr())).count()
+}
+
+/// The variables that this process has set, even to the value that they had. Those [of the machine](is_of_machine) are left out.
+#[expect(unsafe_code, reason = "std does not tell where a variable is")]
+pub fn assigned() -> Vec<(OsString, OsString)> {
+    let all: Vec<_> = strings().into_iter().flatten().collect();
+    let mut new: Vec<_> = all.iter().filter(|one| !INHERITED.contains(&one.addr())).collect();
+    // To set the title of the process moves all variables, and so does restoring a saved copy. Then only changed values count.
+    let first = (new.len() == all.len()).then(inherited);
+    let first: Option<BTreeSet<&[u8]>> =
+        first.as_ref().map(|bytes| bytes.split(|byte| *byte == 0).collect());
+    // A title has overwritten the first values, so nothing is known to be the program's own.
+    if first.iter().flatten().any(|one| !one.is_empty() && !one.contains(&b'=')) {
+        new.clear();
+    }
+    let split = |string: &*const libc::c_char| {
+        // SAFETY: as in `strings`. Each string ends with a zero byte.
+        let bytes = unsafe { CStr::from_ptr(*string) }.to_bytes();
+        let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
+        let is_own = !is_of_machine(name) && first.as_ref().is_none_or(|it| !it.contains(bytes));
+        is_own.then(|| (OsStr::from_bytes(name).into(), OsStr::from_bytes(&value[1..]).into()))
+    };
+    new.into_iter().filter_map(split).collect()
+}
+
+/// The variables with which this process was started, each ended by a zero byte. If they are unknown or were erased, that is a
+/// word without `=`.
+fn inherited() -> Vec<u8> {
+    match std::fs::read("/proc/self/environ") {
+        Ok(bytes) if bytes.is_empty() || bytes.contains(&b'=') => bytes,
+        _ => b"unknown".into(),
+    }
+}
+
+/// The value that a variable had when this process was started.
+pub fn at_start(name: &str) -> Option<OsString> {
+    let (all, start) = (inherited(), format!("{name}="));
+    let value = all.split(|byte| *byte == 0).find_map(|one| one.strip_prefix(start.as_bytes()))?;
+    Some(OsStr::from_bytes(value).into())
+}
+
+/// Gives a variable that exists another value. Call it only while this process starts.
+#[expect(unsafe_code, reason = "the commands of tasks inherit the variables")]
+pub fn replace(name: &str, value: &OsStr) {
+    if std::env::var_os(name).is_some() {
+        // SAFETY: no task has run yet. For a variable that exists, libc only exchanges one pointer, so even a thread that a
+        // runtime has started before reads either value.
+        unsafe { std::env::set_var(name, value) };
+    }
+}

@@ -1,0 +1,136 @@
+//! A *view* is a mount namespace in which files have other paths. A worker describes one in a folder, and an executor's
+//! process enters it.
+//!
+//! ```text
+//! FOLDER/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
+//! FOLDER/view/in   where the new root is put together
+//! ```
+//!
+//! Any user but root needs a user namespace for that. The process keeps its user and group in it, and gains no rights.
+
+use std::ffi::OsStr;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive,
+    mount_change, mount_remount, unmount,
+};
+use rustix::process::{chroot, getegid, geteuid, pivot_root};
+use rustix::thread::{CapabilitySet, CapabilitySets, UnshareFlags, set_capabilities};
+
+/// Shows the file or folder `from` at the path `to`, where the earlier binds have put one of the same kind. The first is the root.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Bind {
+    pub kind: Kind,
+    pub from: PathBuf,
+    pub to: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Kind {
+    Writable = b'w',
+    ReadOnly = b'r',
+    /// Writable, and left out if it is gone or out of reach.
+    IfThere = b'i',
+}
+
+/// Describes a view in the existing `folder`.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn describe(folder: &Path, binds: &[Bind]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    for Bind { kind, from, to } in binds {
+        for field in [&[*kind as u8], from.as_os_str().as_bytes(), to.as_os_str().as_bytes()] {
+            bytes.extend(field.iter().chain(&[0]));
+        }
+    }
+    fs::write(folder.join("binds"), bytes)?;
+    fs::create_dir_all(folder.join("view/in"))?;
+    let open = |name| fs::set_permissions(folder.join(name), Permissions::from_mode(0o755));
+    ["binds", "view", "view/in"].into_iter().try_for_each(open)
+}
+
+/// Enters the view that `folder` describes. This process must have only one thread.
+///
+/// # Errors
+/// The kernel allows no namespace, or a source is missing.
+pub fn enter(folder: &Path) -> io::Result<()> {
+    let (binds, directory) = (fs::read(folder.join("binds"))?, std::env::current_dir());
+    let is_root = geteuid().is_root();
+    unshare(is_root).map_err(cannot("make a mount namespace".into()))?;
+    let (view, root) = (folder.join("view"), folder.join("view/in"));
+    // What the machine mounts later still appears. A bind of a folder above the view does not copy the view.
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
+        .and_then(|()| mount_bind(&view, &view))
+        .and_then(|()| mount_change(&view, MountPropagationFlags::UNBINDABLE))
+        .map_err(io::Error::from)
+        .map_err(cannot("mount".into()))?;
+    let fields: Vec<&[u8]> = binds.split(|byte| *byte == 0).collect();
+    for [kind, from, to] in fields.as_chunks().0 {
+        let [from, to] = [from, to].map(|path| Path::new(OsStr::from_bytes(path)));
+        let target = root.join(to.strip_prefix("/").unwrap_or(to));
+        match bind(from, &target, *kind == [Kind::ReadOnly as u8]) {
+            // An empty file must not stand in for it.
+            Err(_) if *kind == [Kind::IfThere as u8] => {
+                _ = fs::remove_file(&target).or_else(|_| fs::remove_dir(&target));
+            }
+            bound => bound.map_err(cannot(format!("mount {}", to.display())))?,
+        }
+    }
+    std::env::set_current_dir(&root)?;
+    match pivot_root(".", ".") {
+        Ok(()) => unmount(".", UnmountFlags::DETACH)?,
+        // A root file system that is the initial RAM disk cannot be left.
+        Err(_) => chroot(".")?,
+    }
+    if !is_root {
+        let none = CapabilitySet::empty();
+        set_capabilities(
+            None,
+            CapabilitySets { effective: none, permitted: none, inheritable: none },
+        )?;
+    }
+    directory.and_then(std::env::set_current_dir).or_else(|_| std::env::set_current_dir("/"))
+}
+
+#[expect(unsafe_code, reason = "rustix marks it for the sake of other flags")]
+fn unshare(is_root: bool) -> io::Result<()> {
+    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let of_users = if is_root { UnshareFlags::empty() } else { UnshareFlags::NEWUSER };
+    // SAFETY: only `UnshareFlags::FILES` could take descriptors from other threads.
+    unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS | of_users) }?;
+    if !is_root {
+        fs::write("/proc/self/setgroups", "deny")?;
+        fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+        fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
+    }
+    Ok(())
+}
+
+fn bind(from: &Path, target: &Path, is_read_only: bool) -> io::Result<()> {
+    mount_bind_recursive(from, target)?;
+    if is_read_only {
+        // A user namespace may not drop these.
+        let locked = [
+            (StatVfsMountFlags::NOSUID, MountFlags::NOSUID),
+            (StatVfsMountFlags::NODEV, MountFlags::NODEV),
+            (StatVfsMountFlags::NOEXEC, MountFlags::NOEXEC),
+        ];
+        let has = statvfs(target)?.f_flag;
+        let kept = locked.into_iter().filter(|(flag, _)| has.contains(*flag)).map(|(_, it)| it);
+        let flags = kept.fold(MountFlags::BIND | MountFlags::RDONLY, MountFlags::union);
+        mount_remount(target, flags, "")?;
+    }
+    Ok(())
+}
+
+fn cannot(what: String) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("cannot {what}: {error}"))
+}

@@ -1,0 +1,73 @@
+//! The files that a task has written into the program's *outputs*. They are a part of its outcome, so they come only from the
+//! attempt that counts, and are cached and kept with its value.
+//!
+//! ```text
+//! after the names   0 | archive,  or  1 | the reference of a blob with the archive
+//! archive           length u64 LE | encoded list of entries | the bytes of each file
+//! ```
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::blob::BlobRef;
+use crate::names::Names;
+use crate::segment::Segment;
+
+/// A longer archive is a blob, as a long result is.
+pub const INLINE_BYTES_MAX: u64 = 1 << 20;
+
+/// Where the archive of a task's outputs is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outputs<'a> {
+    Inline(&'a [u8]),
+    /// The outcome's [`Names`] list this blob, so that it is kept like an array.
+    Stored(BlobRef),
+}
+
+/// A file or folder in an archive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Absolute, as on the program's machine.
+    pub path: Vec<u8>,
+    /// `None` for a folder.
+    pub file: Option<Contents>,
+}
+
+/// Describes the contents of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    pub bytes: u64,
+    pub digest: [u8; 16],
+    pub is_executable: bool,
+}
+
+impl<'a> Outputs<'a> {
+    /// Those of a row of outcomes, if it has any.
+    pub fn of(segment: &'a Segment, row: u32) -> Option<Self> {
+        match Names::split(segment.names(row)?).ok()?.1.split_first()? {
+            (0, archive) => Some(Self::Inline(archive)),
+            (_, reference) => BlobRef::from_bytes(reference).map(Self::Stored),
+        }
+    }
+
+    /// Those of all rows, each with its row.
+    pub fn all(segment: &'a Segment) -> impl Iterator<Item = (u32, Self)> {
+        let rows = segment.naming().flat_map(|rows| rows.start..rows.end);
+        rows.filter_map(|row| Some((row, Self::of(segment, row)?)))
+    }
+
+    /// Appends them to the encoded `names` of their outcome.
+    pub fn write(self, names: &mut Vec<u8>) {
+        match self {
+            Self::Inline(archive) => {
+                names.push(0);
+                names.extend_from_slice(archive);
+            }
+            Self::Stored(blob) => {
+                names.push(1);
+                names.extend_from_slice(&blob.to_bytes());
+            }
+        }
+    }
+}

@@ -1,0 +1,223 @@
+"""The program's environment and files, as a process for tasks finds them on a worker.
+
+They have the program's paths if the worker can mount them there. Otherwise it *relocates* them:
+`/usr/lib/x` becomes `ROOT/usr/lib/x`. `worker/src/workspace.rs` has the other side.
+"""
+
+import functools
+import json
+import os
+import re
+import shlex
+import shutil
+import stat
+import sys
+import tempfile
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from allhands import _native
+from allhands._shipping._environment import ACTIVATION, PYTHON_TREE, is_conda
+
+#: The root of the relocated environment. Empty if its files have their own paths.
+PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE}_ROOT", "")
+
+#: Whether the environment is a copy, whichever paths it has.
+IS_COPY = bool(PYTHON_ROOT or os.environ.get(f"{PYTHON_TREE}_COPY"))
+
+#: Likewise the root of the program's directory and files. `enter` sets this and the next two.
+files_root = ""
+
+#: The folder of this process's workspace. Empty if the worker sees the program's directory.
+folder = ""
+
+#: Why the worker relocates, if it does.
+relocates = ""
+
+#: The `PATH` that a worker gives, unless the program has asked for another.
+_STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
+
+#: The audit events of the functions that find nothing in a missing folder, without an error.
+_SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
+
+
+def is_on_cluster() -> bool:
+    """Whether a worker of a real cluster has started this process."""
+    return "ALLHANDS_STACK" in os.environ
+
+
+def activate() -> None:
+    """Make the environment active, for the commands that tasks start."""
+    if not is_on_cluster():
+        return
+    if sys.prefix != sys.base_prefix:
+        os.environ.setdefault("VIRTUAL_ENV", sys.prefix)
+    if is_conda():
+        os.environ.setdefault("CONDA_PREFIX", sys.base_prefix)
+    # A worker that uses its own Python sets no root.
+    if ACTIVATION in os.environ and f"{PYTHON_TREE}_ROOT" in os.environ:
+        prefix, variables = json.loads(os.environ[ACTIVATION])
+        for name, value in variables.items():
+            os.environ.setdefault(name, value.replace(prefix, PYTHON_ROOT + prefix))
+    if os.environ.get("PATH") == _STANDARD_PATH:
+        own = [os.path.dirname(sys.executable), *[f"{sys.base_prefix}/bin"] * is_conda()]
+        own = [one for one in dict.fromkeys(own) if one not in _STANDARD_PATH.split(":")]
+        os.environ["PATH"] = ":".join([*own, _STANDARD_PATH])
+    if IS_COPY:
+        _hide_libraries()
+        _refuse_rebuilding_packages()
+
+
+def enter() -> None:
+    """Take up this process's own workspace. A fork has another than its template."""
+    global files_root, folder, relocates
+    _native.enter_view()
+    files_root = os.environ.get("ALLHANDS_FILES_TREE_ROOT", "")
+    folder = os.environ.get("ALLHANDS_WORKSPACE", "")
+    relocates = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
+    if IS_COPY or files_root or folder:
+        _make_copies_writable()
+    if files_root:
+        sys.addaudithook(_guard_searches)
+
+
+def change_directory(path: str) -> None:
+    """Go to a directory of the program."""
+    with suppress(OSError):
+        # The program has gone there after this process was started.
+        if folder and not os.path.isdir(files_root + path):
+            os.makedirs(f"{folder}/root{path}")
+    with suppress(OSError):
+        os.chdir(files_root + path)
+    if files_root or folder:
+        # Packages with compiled parts do not travel as text.
+        sys.path.append(files_root + path)
+
+
+def add_module(name: str, path: str, text: bytes) -> None:
+    """Give a module of the program a file. numba's cache and many other tools need one."""
+    if folder and not _is_in_environment(name, path):
+        with suppress(OSError):
+            _native.add_module(os.path.normpath(path), text)
+
+
+def _is_in_environment(name: str, path: str) -> bool:
+    # The environment has nothing of what lies beside a single module.
+    is_in_package = "." in name or path.endswith("/__init__.py")
+    return bool(PYTHON_ROOT) and is_in_package and os.path.exists(PYTHON_ROOT + path)
+
+
+def moved(name: str, path: str) -> str:
+    """Translate the path of module `name` on the program's machine to its copy on this worker."""
+    if not os.path.exists(files_root + path) or not files_root:
+        if _is_in_environment(name, path):
+            return PYTHON_ROOT + path
+        if not os.path.isdir(files_root + os.path.dirname(path)):
+            return path
+    return files_root + path
+
+
+def is_relocated(path: str) -> bool:
+    """Whether the absolute `path` is that of a file of the program which has another here."""
+    return any(root and os.path.exists(root + path) for root in (files_root, PYTHON_ROOT))
+
+
+def relocation() -> str:
+    """Explain why an absolute path of the program does not work."""
+    return (
+        f"the worker gives the program's files other paths, because {relocates}. Use a path "
+        "relative to the working directory, or to a module's __file__ in the task"
+    )
+
+
+def explain(error: BaseException) -> None:
+    """Add the cause to the error of a task that has used a path which is relocated."""
+    if isinstance(error, FileNotFoundError) and isinstance(error.filename, str | os.PathLike):
+        path = os.fsdecode(error.filename)
+        if os.path.isabs(path) and is_relocated(os.path.dirname(path) if files_root else path):
+            error.add_note(f"On worker {os.uname().nodename}, {relocation()}")
+
+
+def _guard_searches(event: str, args: tuple[Any, ...]) -> None:
+    """Raise `FileNotFoundError` if a task searches a folder that has another path on this worker.
+
+    `glob` or `os.walk` would silently find nothing. This is a hook for `sys.addaudithook`.
+    """
+    if event in _SEARCHES and isinstance(args[0], str | os.PathLike):
+        path = os.fsdecode(args[0])
+        start = re.split(r"/[^/]*[*?[]", path)[0] if event == "glob.glob" else path
+        if start[:1] == "/" and os.path.isdir(files_root + start) and not os.path.exists(start):
+            raise FileNotFoundError(f"cannot search {start}: {relocation()}")
+
+
+def _make_copies_writable() -> None:
+    """Patch `shutil` so that a task can write to its own copies of files that the program sent.
+
+    The sent files are read-only because tasks share them, and `shutil` copies permissions.
+    """
+
+    def wrap(copy_mode: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(copy_mode)
+        def wrapper(src: Any, dst: Any, *, follow_symlinks: bool = True) -> None:
+            copy_mode(src, dst, follow_symlinks=follow_symlinks)
+            if not os.path.islink(dst) and (mode := os.stat(dst).st_mode) & 0o666 == 0o444:
+                os.chmod(dst, mode | stat.S_IWUSR)
+
+        return wrapper
+
+    shutil.copymode, shutil.copystat = wrap(shutil.copymode), wrap(shutil.copystat)
+
+
+def warn_of_own_python() -> None:
+    """Warn once if tasks use the worker's own Python, whose packages may differ."""
+    if cause := os.environ.pop(f"{PYTHON_TREE}_ERROR", None):
+        text = (
+            f"tasks use the worker's own {sys.executable} and packages, not the program's: {cause}"
+        )
+        warnings.warn(text, RuntimeWarning, stacklevel=1)
+
+
+def _hide_libraries() -> None:
+    """Make commands that a task starts use the worker's system libraries, not the program's.
+
+    This removes those from `LD_LIBRARY_PATH`, which the loader has read at the start. Where the
+    worker relocates, `sys.executable` becomes a script that adds them back.
+    """
+    ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
+    if not ours or not both.startswith(ours):
+        return
+    with suppress(OSError):
+        if PYTHON_ROOT:
+            wrapper = Path(tempfile.mkdtemp(prefix="python-"), os.path.basename(sys.executable))
+            command = f'LD_LIBRARY_PATH={shlex.quote(both)} exec {shlex.quote(sys.executable)} "$@"'
+            wrapper.write_text(f"#!/bin/sh\n{command}\n")
+            wrapper.chmod(0o700)
+            if not os.access(wrapper, os.X_OK):
+                return
+            sys.executable = str(wrapper)
+            if spawn := sys.modules.get("multiprocessing.spawn"):
+                spawn.set_executable(sys.executable)
+        del os.environ["LD_LIBRARY_PATH"]
+        kept = os.environ.get("ALLHANDS_COMMAND_LIBRARIES", "") + both.removeprefix(ours)
+        if kept := kept.lstrip(":"):
+            os.environ["LD_LIBRARY_PATH"] = kept
+
+
+def _refuse_rebuilding_packages() -> None:
+    """Explain why an editable install of meson-python cannot be imported. It builds at import."""
+
+    def refuse(finder: Any) -> None:
+        names = ", ".join(sorted(finder._top_level_modules))
+        raise ImportError(
+            f"cannot send the package {names} to workers: meson-python builds an editable install "
+            "at each import, in a folder that they lack. Install it without `-e`"
+        )
+
+    for finder in sys.meta_path:
+        if type(finder).__name__ == "MesonpyMetaFinder":
+            vars(finder).update(
+                dict.fromkeys(("_rebuild", "rebuild"), functools.partial(refuse, finder))
+            )

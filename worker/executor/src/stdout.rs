@@ -1,0 +1,40 @@
+//! Flushes the unfinished line that a Rust task may have left in std's buffer. On a cluster nobody waits for the executor's end.
+//!
+//! A thread of its own does it, because another thread may hold std's lock for ever.
+
+use std::io::{self, Write};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{LazyLock, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use allhands_os::own_threads;
+
+/// How long a flush is waited for. After that, no other is asked for until it has ended.
+const FLUSH_MAX: Duration = Duration::from_millis(100);
+
+struct Flusher {
+    ask: SyncSender<()>,
+    done: Receiver<()>,
+    is_late: bool,
+}
+
+static FLUSHER: LazyLock<Mutex<Flusher>> = LazyLock::new(|| {
+    let ((ask, asked), (tell, done)) = (sync_channel(1), sync_channel(1));
+    let flush = move || {
+        for () in asked {
+            _ = (io::stdout().flush(), tell.send(()));
+        }
+    };
+    // Without the thread, both channels are closed.
+    _ = own_threads::spawn(thread::Builder::new().name("allhands-stdout".into()), flush);
+    Mutex::new(Flusher { ask, done, is_late: false })
+});
+
+pub(crate) fn flush() {
+    let Ok(mut flusher) = FLUSHER.try_lock() else { return };
+    if !flusher.is_late || flusher.done.try_recv().is_ok() {
+        _ = flusher.ask.send(());
+        flusher.is_late = flusher.done.recv_timeout(FLUSH_MAX).is_err();
+    }
+}

@@ -1,0 +1,258 @@
+//! The files of tasks on another machine than their program's. The worker has made them a private folder, the *workspace*,
+//! unless it sees the program's directory.
+//!
+//! * [`outputs`] takes what a task has written into the named outputs, for its outcome.
+//! * [`strays`] finds what tasks have left elsewhere, or have looked for in vain. That becomes a warning in the program.
+//!
+//! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
+//! also at the path itself.
+
+mod outputs;
+mod strays;
+
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use allhands_common::execution::Given;
+use allhands_common::failure::Cause;
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::options::surroundings::{
+    RELOCATES, VIEW, WORKSPACE, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
+};
+use allhands_common::options::variables::{FILES_TREE, OUTPUTS, root_variable};
+use allhands_common::wire::executor::Begun;
+use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Level, Line};
+use allhands_os::{hex, view};
+use allhands_store::tree::within;
+
+use crate::{program, surroundings};
+pub(crate) use outputs::Collected;
+use outputs::Outputs;
+use strays::Strays;
+
+/// Set in an executor on a cluster.
+static OWN: OnceLock<Workspace> = OnceLock::new();
+
+/// Whether the interpreter has [lookups](crate::program::Program::lookups).
+static HAS_LOOKUPS: AtomicBool = AtomicBool::new(false);
+
+/// Whether the interpreter has seen a task use files since the last look, and so knows itself which were missing.
+static IS_EXPLAINED: AtomicBool = AtomicBool::new(false);
+
+#[derive(Debug)]
+pub(crate) struct Workspace {
+    site: Site,
+    /// `None` if none are named.
+    outputs: Option<Mutex<Outputs>>,
+    strays: Mutex<Strays>,
+}
+
+/// Where the tasks of this executor run.
+#[derive(Debug)]
+struct Site {
+    /// Stands for `/`. `None` if the worker sees the program's directory.
+    root: Option<PathBuf>,
+    /// The program's working directory.
+    directory: PathBuf,
+    outputs: Vec<PathBuf>,
+    /// Why the program's files have other paths here, if so.
+    relocates: Option<String>,
+}
+
+/// Something that the program should be told once.
+#[derive(Debug)]
+pub(crate) struct Warning {
+    /// Of warnings about the same, the program shows the first.
+    about: String,
+    text: String,
+}
+
+/// In a process that was forked from a template: gives the program's files their paths, as the worker's helper does for others.
+///
+/// # Errors
+/// As [`view::enter`].
+pub fn enter_view() -> io::Result<()> {
+    std::env::var_os(VIEW).map_or(Ok(()), |folder| view::enter(folder.as_ref()))
+}
+
+/// Takes up the workspace of this executor, if it is on a cluster.
+///
+/// # Errors
+/// It cannot be read, or the worker cannot bring outputs back.
+pub(crate) fn open() -> io::Result<()> {
+    let Some(directory) = surroundings::directory().filter(|_| surroundings::is_elsewhere()) else {
+        return Ok(());
+    };
+    let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());
+    let is_copied = std::env::var_os(root_variable(FILES_TREE)).is_some_and(|it| !it.is_empty());
+    let folder = match std::env::var_os(WORKSPACE) {
+        None if is_copied && !outputs.is_empty() => {
+            return Err(io::Error::other(
+                "the worker runs an earlier release, which cannot bring outputs back: upgrade it",
+            ));
+        }
+        folder => folder.filter(|folder| !folder.is_empty()).map(PathBuf::from),
+    };
+    let list = folder.as_ref().map(|it| fs::read(it.join(WORKSPACE_PRIVATE))).transpose()?;
+    let private = list.iter().flat_map(|list| list.split(|byte| *byte == 0));
+    let private = private.filter(|path| !path.is_empty()).map(|it| OsStr::from_bytes(it).into());
+    let (root, relocates) =
+        (folder.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
+    let site = Site { root, directory, outputs, relocates };
+    let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
+    let strays = Mutex::new(Strays::new(&site, private.collect()));
+    _ = OWN.set(Workspace { outputs: outputs.transpose()?, strays, site });
+    Ok(())
+}
+
+/// `None` in an embedded cluster.
+pub(crate) fn own() -> Option<&'static Workspace> {
+    OWN.get()
+}
+
+/// For an interpreter: a task has used a file. `is_news`: there is a [lookup](crate::program::Program::lookups) to be taken when
+/// that task ends.
+pub fn note_lookup(is_news: bool) {
+    IS_EXPLAINED.store(true, Ordering::Relaxed);
+    HAS_LOOKUPS.fetch_or(is_news, Ordering::Relaxed);
+}
+
+/// Whether `folder` is a private one that stands for a folder of the program.
+pub fn is_private(folder: &Path) -> bool {
+    own().is_some_and(|own| {
+        own.site.root.is_some() && (own.site.is_output(folder) || lock(&own.strays).watches(folder))
+    })
+}
+
+/// Writes a module of the program to its path, if that is in a private folder and free. It counts as no task's file.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn add_module(path: &Path, text: &[u8]) -> io::Result<()> {
+    let Some((own, root)) = own().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
+        return Ok(());
+    };
+    let missing = path.ancestors().take_while(|one| within(root, one).symlink_metadata().is_err());
+    let missing: Vec<&Path> = missing.collect();
+    if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
+        return Ok(());
+    }
+    missing[1..].iter().rev().try_for_each(|folder| fs::create_dir(within(root, folder)))?;
+    let mut file = File::create_new(within(root, path))?;
+    file.write_all(text)?;
+    // Bytecode and numba's cache are trusted if the time is equal, so each text has a time of its own, between 1980 and 2014.
+    let [a, b, c, d, ..] = *blake3::hash(text).as_bytes();
+    let seconds = 315_705_600 + u64::from(u32::from_le_bytes([a, b, c, d]) >> 2);
+    file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
+    file.set_permissions(Permissions::from_mode(0o444))?;
+    for new in missing.into_iter().rev() {
+        match own.outputs.as_ref().filter(|_| own.site.is_output(new)) {
+            Some(outputs) => lock(outputs).adopt(root, new),
+            None => lock(&own.strays).adopt(root, new),
+        }
+    }
+    Ok(())
+}
+
+fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Site {
+    fn is_output(&self, path: &Path) -> bool {
+        self.outputs.iter().any(|output| path.starts_with(output))
+    }
+
+    /// A path as the program would write it.
+    fn shown<'a>(&self, path: &'a Path) -> &'a Path {
+        path.strip_prefix(&self.directory).ok().filter(|rest| *rest != "").unwrap_or(path)
+    }
+}
+
+impl Workspace {
+    /// Whether something is to be done at the end of the running task, even if others follow at once.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        self.outputs.is_some() || HAS_LOOKUPS.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the running task makes calls. `is_single`: it need not wait for them.
+    pub(crate) fn calls(&self, batch: BatchId, is_single: bool) {
+        self.outputs.iter().for_each(|outputs| lock(outputs).calls(batch, is_single));
+    }
+
+    /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the outcomes if that changes them.
+    pub(crate) fn receive(&self, given: &Given) -> Option<Given> {
+        lock(self.outputs.as_ref()?).receive(given)
+    }
+
+    /// Ends a task. Returns its outputs if they count, and adds what the program has to hear to `lines`.
+    pub(crate) fn end_task(
+        &self,
+        end: TaskEnd<'_>,
+        lines: &mut Vec<Line>,
+    ) -> Result<Option<Collected>, Cause> {
+        let has_missed = strays::has_missed() && !end.has_panicked;
+        let has_missed = !IS_EXPLAINED.swap(false, Ordering::Relaxed) && has_missed;
+        if HAS_LOOKUPS.swap(false, Ordering::Relaxed) {
+            let line = |text: String| Line::new(Level::Debug, &text, &[(LOOKED_FOR, &"")]);
+            lines.extend(program::lookups().into_iter().map(line));
+            IS_EXPLAINED.store(false, Ordering::Relaxed);
+        }
+        let mut warnings = Vec::new();
+        let collected =
+            self.outputs.as_ref().map(|it| lock(it).collect(&self.site, &end, &mut warnings));
+        // `create_dir_all` finds out by failing which folders it has to make.
+        let is_making = self.outputs.as_ref().is_some_and(|it| lock(it).has_new_folders());
+        lock(&self.strays).look(&self.site, &end, has_missed && !is_making, &mut warnings);
+        lines.extend(warnings.into_iter().map(|Warning { about, text }| {
+            // The field comes last, and must not be cut off.
+            Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(ABOUT, &about)])
+        }));
+        collected.unwrap_or(Ok(None))
+    }
+
+    /// Forgets that a file was missing: that was none of a task's.
+    pub(crate) fn forget_misses(&self) {
+        if self.site.root.is_some() {
+            strays::forget_misses();
+        }
+    }
+}
+
+/// How a task has ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TaskEnd<'a> {
+    pub(crate) task: Begun,
+    /// Whether it has a value, so that its outputs count.
+    pub(crate) has_value: bool,
+    /// Whether it is to run another round.
+    pub(crate) recurs: bool,
+    pub(crate) has_panicked: bool,
+    /// The executions in its result.
+    pub(crate) named: &'a [TaskId],
+    /// Whether no task follows at once.
+    pub(crate) is_last: bool,
+    /// Whether the program is no interpreter.
+    pub(crate) is_native: bool,
+}
+
+impl TaskEnd<'_> {
+    /// How the program names `path` among its `what`, which is `files` or `outputs`.
+    fn argument(&self, what: &str, path: &Path) -> String {
+        let (path, variable) = (path.to_string_lossy(), what.to_uppercase());
+        match self.is_native {
+            true => {
+                format!("`Parallel::new().{what}([{path:?}])`, or set ALLHANDS_{variable}={path}")
+            }
+            false => format!("allhands.init({what}=[{path:?}]), or set ALLHANDS_{variable}={path}"),
+        }
+    }
+}

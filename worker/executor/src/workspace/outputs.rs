@@ -1,0 +1,261 @@
+//! Takes what a task has written into the outputs, and leaves them as the next task expects them. Such a task has its process to
+//! itself, so all that is new is its own, or has come from its calls.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use allhands_calls::arrays::blob_socket::{self, BlobStream};
+use allhands_calls::arrays::mapping;
+use allhands_calls::outputs::Receiver;
+use allhands_calls::outputs::archive::Planned;
+use allhands_common::blob::BlobRef;
+use allhands_common::execution::Given;
+use allhands_common::failure::Cause;
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::options::variables::{FILES_TREE, copy_variable};
+use allhands_common::outputs::INLINE_BYTES_MAX;
+use allhands_common::segment::Segment;
+use allhands_os::proc;
+use allhands_store::tree::within;
+
+use super::{Site, TaskEnd, Warning};
+
+/// So many folders that tasks have made stay for later tasks, which may count on an initializer or an import. Each costs every
+/// task a look.
+const FOLDERS_KEPT_MAX: usize = 64;
+
+/// The archive of a task's outputs.
+#[derive(Debug)]
+pub(crate) enum Collected {
+    Inline(Vec<u8>),
+    Stored(BlobRef),
+}
+
+/// The outputs of an executor.
+#[derive(Debug)]
+pub(super) struct Outputs {
+    /// What each task finds in them: the program's folders, and the named files that lie there.
+    known: BTreeMap<PathBuf, Version>,
+    folders_kept: usize,
+    has_new_folders: bool,
+    /// Takes the outputs of the running task's calls.
+    receiver: Receiver,
+    /// Its single calls whose outcomes have not come.
+    unread: BTreeSet<BatchId>,
+}
+
+/// Changes whenever a file does. `None` for a folder.
+type Version = Option<(u64, u64, i64, i64)>;
+
+fn version(stat: &Metadata) -> Version {
+    (!stat.is_dir()).then(|| (stat.ino(), stat.len(), stat.mtime(), stat.mtime_nsec()))
+}
+
+impl Outputs {
+    pub(super) fn new(site: &Site) -> io::Result<Self> {
+        let known = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
+        let (receiver, unread) = (receiver(site), BTreeSet::new());
+        Ok(Self { known, folders_kept: 0, has_new_folders: false, receiver, unread })
+    }
+
+    /// Counts the file or folder at `path` as one that was always there.
+    pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
+        let stat = within(root, path).symlink_metadata();
+        self.known.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
+    }
+
+    /// Whether the last task has made a folder.
+    pub(super) const fn has_new_folders(&self) -> bool {
+        self.has_new_folders
+    }
+
+    pub(super) fn calls(&mut self, batch: BatchId, is_single: bool) {
+        self.receiver.open(batch);
+        self.unread.extend(is_single.then_some(batch));
+    }
+
+    pub(super) fn receive(&mut self, given: &Given) -> Option<Given> {
+        let first = TaskId { index: given.first, ..given.of.task };
+        self.unread.remove(&first.batch);
+        let outcomes = Segment::parse(given.outcome.bytes.clone()).ok()?;
+        let outcomes = self.receiver.receive(first, outcomes, mapping::lend).ok()?;
+        Some(Given { outcome: outcomes.bytes().clone().into(), ..given.clone() })
+    }
+
+    pub(super) fn collect(
+        &mut self,
+        site: &Site,
+        end: &TaskEnd<'_>,
+        warnings: &mut Vec<Warning>,
+    ) -> Result<Option<Collected>, Cause> {
+        self.receiver = receiver(site);
+        let mut unread = std::mem::take(&mut self.unread);
+        end.named.iter().for_each(|task| _ = unread.remove(&task.batch));
+        let Some(root) = &site.root else { return Ok(None) };
+        let mut warn = |about: &str, text: String| {
+            warnings.extend(
+                (end.has_value || end.recurs).then(|| Warning { about: about.into(), text }),
+            );
+        };
+        if !unread.is_empty() {
+            let text = "a task has ended without waiting for a call that it has submitted. What \
+                        that call writes to the outputs does not come back: let the task wait for \
+                        it, or return its execution";
+            warn("unread", text.into());
+        }
+        let bad = |error: io::Error| Cause::BadResult { message: error.to_string() };
+        let now = list(site).map_err(bad)?;
+        let is_new =
+            |(path, stat): &(&PathBuf, &Metadata)| self.known.get(*path) != Some(&version(stat));
+        let new: Vec<_> = now.iter().filter(is_new).collect();
+        let gone: Vec<_> = self.known.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
+        self.has_new_folders = new.iter().any(|(_, stat)| stat.is_dir());
+        let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
+        let first = files.peek().map(|(path, _)| site.shown(path).display());
+        let open = first.as_ref().map(|_| proc::open_for_writing()).unwrap_or_default();
+        if let Some(path) = first.filter(|_| end.recurs) {
+            warn(
+                "round",
+                format!(
+                    "{path} does not come back: only the last round of a recurring task has outputs"
+                ),
+            );
+        }
+        if let Some((path, _)) = files.find(|(_, it)| open.contains(&(it.dev(), it.ino()))) {
+            let path = site.shown(path).display();
+            warn(
+                "open",
+                format!(
+                    "a task has ended while {path} was still open. What is written to it later does \
+                 not come back: close the file in the task"
+                ),
+            );
+        }
+        if let Some(path) = gone.iter().find(|path| self.known[*path].is_some()) {
+            let path = site.shown(path).display();
+            warn(
+                "removed",
+                format!(
+                    "a task has removed {path}, but only on its worker: remove it in the program"
+                ),
+            );
+        }
+        let paths = new.iter().map(|(path, _)| path.as_path());
+        let counts = end.has_value && !new.is_empty();
+        let collected = counts.then(|| pack(&Planned::of(root, paths)?, end)).transpose();
+        let kept = self.clear(root, &new, counts && collected.is_ok());
+        let restored = kept.and_then(|()| {
+            let changed = new.iter().map(|(path, _)| *path).chain(&gone);
+            changed.collect::<BTreeSet<_>>().into_iter().try_for_each(|it| self.restore(root, it))
+        });
+        restored.and(collected).map_err(bad)
+    }
+
+    /// Removes what is `new`, but for a few folders. `is_sent`: the program gets those.
+    fn clear(
+        &mut self,
+        root: &Path,
+        new: &[(&PathBuf, &Metadata)],
+        is_sent: bool,
+    ) -> io::Result<()> {
+        for (path, stat) in new {
+            let place = within(root, path);
+            let is_kept = stat.is_dir()
+                && self.folders_kept < FOLDERS_KEPT_MAX
+                && !self.known.contains_key(*path);
+            let removed = match stat.is_dir() {
+                true if is_kept && is_sent => {
+                    self.folders_kept += 1;
+                    self.known.insert(path.to_path_buf(), None);
+                    Ok(())
+                }
+                true if is_kept => Ok(()),
+                true => fs::remove_dir_all(place),
+                false => fs::remove_file(place),
+            };
+            // It has gone with its folder.
+            removed.or_else(|error| {
+                if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Makes the file or folder again that tasks find at `path`, if any.
+    fn restore(&mut self, root: &Path, path: &Path) -> io::Result<()> {
+        let place = within(root, path);
+        match self.known.get(path) {
+            None => Ok(()),
+            Some(None) => fs::create_dir_all(place),
+            Some(Some(_)) => {
+                self.known.remove(path);
+                let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
+                // A module has no such copy.
+                if let Some(mut original) =
+                    tree.and_then(|it| File::open(within(it.as_ref(), path)).ok())
+                {
+                    let (mut copy, stat) = (File::create_new(place)?, original.metadata()?);
+                    io::copy(&mut original, &mut copy)?;
+                    copy.set_modified(stat.modified()?)?;
+                    copy.set_permissions(Permissions::from_mode(stat.mode() | 0o200))?;
+                    self.adopt(root, path);
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn receiver(site: &Site) -> Receiver {
+    let mut receiver = Receiver::within(site.root.clone().unwrap_or_default());
+    receiver.allow(site.outputs.iter().cloned());
+    receiver
+}
+
+/// All that is in the outputs of a private workspace.
+fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
+    let Some(root) = &site.root else { return Ok(BTreeMap::new()) };
+    let (mut all, mut unseen) = (BTreeMap::new(), site.outputs.clone());
+    while let Some(path) = unseen.pop() {
+        let place = within(root, &path);
+        let stat = match place.symlink_metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            stat => stat?,
+        };
+        for entry in stat.is_dir().then(|| fs::read_dir(place)).transpose()?.into_iter().flatten() {
+            let name = entry?.file_name();
+            unseen.extend((name != "__pycache__").then(|| path.join(name)));
+        }
+        all.insert(path, stat);
+    }
+    Ok(all)
+}
+
+fn pack(planned: &Planned, end: &TaskEnd<'_>) -> io::Result<Collected> {
+    if planned.bytes() <= INLINE_BYTES_MAX {
+        let mut archive = Vec::with_capacity(planned.bytes() as usize);
+        return planned.write(&mut archive).map(|()| Collected::Inline(archive));
+    }
+    let refused = |cause: Cause| io::Error::other(cause.to_string());
+    let stream = Pushed(blob_socket::stream(end.task).map_err(refused)?);
+    let mut out = BufWriter::with_capacity(INLINE_BYTES_MAX as usize, stream);
+    planned.write(&mut out)?;
+    let Pushed(stream) = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    stream.finish().map(Collected::Stored).map_err(refused)
+}
+
+/// Writes to the worker's store.
+struct Pushed(BlobStream);
+
+impl Write for Pushed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.push(bytes).map(|()| bytes.len()).map_err(|it| io::Error::other(it.to_string()))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

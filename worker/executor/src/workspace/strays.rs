@@ -1,0 +1,244 @@
+//! Looks between tasks for what would be lost or wrong without a word: files that were left outside the outputs, files that were
+//! missing, and libraries that are not the program's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, FileTimes};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use allhands_common::options::variables::{
+    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
+};
+use allhands_os::{children, loaded};
+use allhands_store::tree::within;
+
+use super::{Site, TaskEnd, Warning};
+
+/// Looking takes at most this part of the time, except after the last of some tasks.
+const SHARE_OF_TIME: u32 = 50;
+
+/// A look that takes longer is not made after the last task either. That needs thousands of private folders.
+const LOOK_MAX: Duration = Duration::from_millis(5);
+
+/// Where libraries keep what they can make again.
+const CACHES: [&str; 8] =
+    ["__pycache__", ".cache", ".config", ".keras", ".local", ".matplotlib", ".nv", ".triton"];
+
+/// The times that a private folder is given. The kernel replaces them when it is changed, or listed.
+const UNTOUCHED: Duration = Duration::from_secs(315_705_600);
+
+#[derive(Debug)]
+pub(super) struct Strays {
+    /// The private folders outside the outputs, with what they are known to have.
+    folders: BTreeMap<PathBuf, Entries>,
+    /// Whether a task can write to the named files, which then are copies.
+    has_copies: bool,
+    /// Where the worker relocates: the times of its own folders at the paths of the program's.
+    unmoved: Vec<(PathBuf, Option<SystemTime>)>,
+    /// How many shared libraries were checked.
+    libraries: usize,
+    /// The subjects of the warnings so far.
+    told: BTreeSet<String>,
+    /// When the last look has ended, and how long it took.
+    last: Option<(Instant, Duration)>,
+}
+
+/// Each name, with the inode and time of a file.
+type Entries = BTreeMap<OsString, Option<(u64, i64, i64)>>;
+
+/// Whether the last failed call of libc on this thread has missed a file.
+pub(super) fn has_missed() -> bool {
+    io::Error::last_os_error().kind() == io::ErrorKind::NotFound
+}
+
+pub(super) fn forget_misses() {
+    if has_missed() {
+        // Safe code can replace `errno` only by failing in another way.
+        _ = fs::metadata("/dev/null/none");
+    }
+}
+
+fn entries(place: &Path) -> Entries {
+    let entry = |entry: fs::DirEntry| {
+        let stat = entry.metadata().ok()?;
+        let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
+        Some((entry.file_name(), version))
+    };
+    let all = fs::read_dir(place).into_iter().flatten().flatten().filter_map(entry).collect();
+    let time = SystemTime::UNIX_EPOCH + UNTOUCHED;
+    // If that fails, the folder is listed at each look.
+    _ = File::open(place)
+        .and_then(|it| it.set_times(FileTimes::new().set_accessed(time).set_modified(time)));
+    all
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
+}
+
+impl Strays {
+    pub(super) fn new(site: &Site, private: Vec<PathBuf>) -> Self {
+        let private = private.into_iter().filter(|folder| !site.is_output(folder));
+        let folders =
+            private.filter_map(|it| Some((entries(&within(site.root.as_ref()?, &it)), it)));
+        let relocates = site.relocates.is_some() && site.root.is_some();
+        let unmoved = site.outputs.iter().chain([&site.directory]).filter(|_| relocates);
+        Self {
+            folders: folders.map(|(entries, folder)| (folder, entries)).collect(),
+            has_copies: relocates && rustix::process::geteuid().is_root(),
+            unmoved: unmoved.map(|path| (path.clone(), modified(path))).collect(),
+            libraries: 0,
+            told: BTreeSet::new(),
+            last: None,
+        }
+    }
+
+    pub(super) fn watches(&self, folder: &Path) -> bool {
+        self.folders.contains_key(folder)
+    }
+
+    /// Counts the file or folder at `path` as one that was always there.
+    pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
+        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return };
+        let Ok(stat) = within(root, path).symlink_metadata() else { return };
+        let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
+        self.folders.entry(folder.into()).or_default().insert(name.into(), version);
+        if stat.is_dir() {
+            self.folders.entry(path.into()).or_default();
+        }
+    }
+
+    /// Looks, unless that would take too much of the time. Of `warnings`, leaves only those that are new.
+    pub(super) fn look(
+        &mut self,
+        site: &Site,
+        end: &TaskEnd<'_>,
+        has_missed: bool,
+        warnings: &mut Vec<Warning>,
+    ) {
+        let is_due = |(ended, took): (Instant, Duration)| {
+            end.is_last && took < LOOK_MAX || ended.elapsed() > SHARE_OF_TIME * took
+        };
+        let mut has_searched = false;
+        if self.last.is_none_or(is_due) {
+            let begun = Instant::now();
+            self.check_libraries(site, warnings);
+            if let Some(root) = &site.root {
+                has_searched = end.is_native && self.has_searched(site, root);
+                self.find_left(site, root, end, warnings);
+            }
+            // The first has listed what the process's start has made.
+            self.last =
+                Some((Instant::now(), self.last.map_or(Duration::ZERO, |_| begun.elapsed())));
+        }
+        if site.root.is_some() && (has_missed || has_searched) {
+            let (directory, argument) =
+                (site.directory.display(), end.argument("files", "NAME".as_ref()));
+            let relocates = site.relocates.iter().map(|why| {
+                format!(". Open it by a relative path: the worker relocates files, because {why}")
+            });
+            let text = format!(
+                "a task has looked for files, but its worker does not see the program's directory \
+                 {directory}. If it needs one of the program's, use {argument}{}",
+                relocates.collect::<String>()
+            );
+            warnings.push(Warning { about: "directory".into(), text });
+        }
+        warnings.retain(|warning| self.told.insert(warning.about.clone()));
+    }
+
+    /// Whether a task has listed its directory, or has started a command, in a program that has named no files.
+    fn has_searched(&self, site: &Site, root: &Path) -> bool {
+        let is_listed = || {
+            let stat = within(root, &site.directory).metadata();
+            stat.is_ok_and(|stat| {
+                stat.atime() > UNTOUCHED.as_secs() as i64
+                    && stat.mtime() == UNTOUCHED.as_secs() as i64
+            })
+        };
+        let has_files = !site.outputs.is_empty() || std::env::var_os(FILES_TREE).is_some();
+        !has_files && (self.watches(&site.directory) && is_listed() || children::page_faults() > 0)
+    }
+
+    fn find_left(
+        &mut self,
+        site: &Site,
+        root: &Path,
+        end: &TaskEnd<'_>,
+        warnings: &mut Vec<Warning>,
+    ) {
+        let is_changed = |folder: &&PathBuf| {
+            self.has_copies
+                || modified(&within(root, folder)) != Some(SystemTime::UNIX_EPOCH + UNTOUCHED)
+        };
+        let mut unseen: Vec<PathBuf> = self.folders.keys().filter(is_changed).cloned().collect();
+        while let Some(folder) = unseen.pop() {
+            let now = entries(&within(root, &folder));
+            let before = self.folders.insert(folder.clone(), now.clone()).unwrap_or_default();
+            let is_cache = |name: &OsStr| CACHES.iter().any(|cache| name == *cache);
+            for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
+                let path = folder.join(name);
+                if is_cache(name) || site.is_output(&path) {
+                    continue;
+                } else if version.is_none() {
+                    unseen.push(path);
+                    continue;
+                }
+                // The folder in the program's directory that has it, or else the file.
+                let shown = site.shown(&path);
+                let top =
+                    shown.iter().next().filter(|_| shown.is_relative()).map_or(shown, Path::new);
+                let about = if top == shown { &folder } else { top };
+                let text = format!(
+                    "a task has written {}, which is lost: its worker does not see the program's \
+                     directory. To get it back, use {}",
+                    shown.display(),
+                    end.argument("outputs", top)
+                );
+                warnings.push(Warning { about: format!("left {}", about.display()), text });
+            }
+        }
+        let changed = self.unmoved.iter().find(|(path, before)| modified(path) != *before);
+        if let Some(((path, _), why)) = changed.zip(site.relocates.as_ref()) {
+            let text = format!(
+                "files were written to {} on a worker, and do not come back. Write to relative \
+                 paths: the worker relocates the program's directory, because {why}",
+                path.display()
+            );
+            warnings.push(Warning { about: "unmoved".into(), text });
+        }
+    }
+
+    /// Asks the loader whether it has taken a library of the worker's, of which the program has sent another.
+    fn check_libraries(&mut self, site: &Site, warnings: &mut Vec<Warning>) {
+        if self.last.is_none()
+            && let Ok(cause) = std::env::var(error_variable(LIBRARIES_TREE))
+        {
+            let text =
+                format!("tasks use the worker's own shared libraries, not the program's: {cause}");
+            warnings.push(Warning { about: "libraries".into(), text });
+        }
+        let Some(why) = &site.relocates else { return };
+        let all = loaded::libraries();
+        let new = all.get(std::mem::replace(&mut self.libraries, all.len())..).unwrap_or_default();
+        let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(root_variable(tree)));
+        for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
+            let is_other = |path: &&PathBuf| {
+                let copy = fs::read(within(root.as_ref(), path));
+                copy.is_ok_and(|copy| fs::read(path).is_ok_and(|own| own != copy))
+            };
+            warnings.extend(new.iter().find(is_other).map(|path| {
+                let text = format!(
+                    "tasks use the worker's own {}, which differs from the program's. An absolute \
+                     RPATH or name leads there, and the worker cannot put the program's file at \
+                     that path, because {why}. Link with `-Wl,--enable-new-dtags`, or with `$ORIGIN`",
+                    path.display()
+                );
+                Warning { about: "libraries".into(), text }
+            }));
+        }
+    }
+}

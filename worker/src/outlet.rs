@@ -1,0 +1,170 @@
+//! Brings what executors print to their program, and returns when it is printed. So a task that prints too fast has to wait.
+//!
+//! On a cluster it takes the [direct link](crate::direct) of its job.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use allhands_agent::JobClient;
+use allhands_common::frame::SURROUNDINGS_VERSION;
+use allhands_common::id::JobId;
+use allhands_common::wire::direct::{Printed, WorkerToClient};
+use allhands_common::wire::worker::FromWorker;
+use allhands_os::printer::{Piece, Printer};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+use crate::fetch::Fetcher;
+
+/// How often a program without a link is asked to dial.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// How long a program that is connected may take to dial. It may have to try several addresses, and then the relay.
+const DIAL_MAX: Duration = Duration::from_secs(30);
+
+/// How long a program may be away, unless its job is detached. The job usually ends sooner, with the program's lease.
+const AWAY_MAX: Duration = Duration::from_secs(600);
+
+/// So many links may end while they carry one piece. Then the other side probably cannot read it.
+const LINKS_MAX: u32 = 4;
+
+/// The way from a worker's executors to their programs' standard output and error.
+#[derive(Debug)]
+pub(crate) enum Outlet {
+    /// The program is this process.
+    Own(Printer),
+    Links(Links),
+}
+
+#[derive(Debug)]
+pub(crate) struct Links {
+    fetcher: Fetcher,
+    ways: RefCell<BTreeMap<JobClient, Way>>,
+    changed: Notify,
+}
+
+/// The link to one program, or the wait for it.
+#[derive(Debug, Default)]
+struct Way {
+    /// Its queue and its protocol.
+    link: Option<(mpsc::UnboundedSender<WorkerToClient>, u16)>,
+    /// Streams that wait for the answer to a piece.
+    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    asked: Option<Instant>,
+    /// When the leader last said that the program is not connected.
+    away: Option<Instant>,
+    /// Whether nothing waits for the link any more, although it is still asked for.
+    is_given_up: bool,
+}
+
+impl Outlet {
+    pub(crate) fn of_worker(fetcher: Fetcher) -> Self {
+        Self::Links(Links { fetcher, ways: RefCell::default(), changed: Notify::new() })
+    }
+
+    /// `None` in an embedded cluster.
+    pub(crate) const fn links(&self) -> Option<&Links> {
+        match self {
+            Self::Own(_) => None,
+            Self::Links(links) => Some(links),
+        }
+    }
+
+    /// Has the program of a job print `piece`. Returns `false` if it cannot be reached.
+    pub(crate) async fn print(&self, to: &JobClient, is_detached: bool, piece: &Printed) -> bool {
+        match self {
+            Self::Own(printer) => {
+                let Printed { stream, is_error, is_last, ref bytes, .. } = *piece;
+                let (done, is_done) = oneshot::channel();
+                let piece = Piece { stream, is_error, is_last, bytes: bytes.bytes.to_vec() };
+                printer.print(piece, move || _ = done.send(()));
+                is_done.await.is_ok()
+            }
+            Self::Links(links) => {
+                for _ in 0..LINKS_MAX {
+                    let Some(answer) = links.send(to, is_detached, piece).await else { break };
+                    if answer.await.is_ok() {
+                        return true;
+                    }
+                }
+                false
+            }
+        }
+    }
+}
+
+impl Links {
+    /// Sends `piece` as soon as there is a link. The answer fails if that link ends.
+    async fn send(
+        &self,
+        to: &JobClient,
+        is_detached: bool,
+        piece: &Printed,
+    ) -> Option<oneshot::Receiver<()>> {
+        let begun = Instant::now();
+        self.ways.borrow_mut().entry(to.clone()).or_default();
+        loop {
+            let (asks, is_given_up) = {
+                let mut ways = self.ways.borrow_mut();
+                // Its job has ended meanwhile.
+                let way = ways.get_mut(to)?;
+                if let Some((out, version)) = &way.link {
+                    (*version >= SURROUNDINGS_VERSION).then_some(())?;
+                    let (tell, answer) = oneshot::channel();
+                    way.waiting.insert(piece.stream, tell);
+                    // A closed link is reported by its own event.
+                    _ = out.send(WorkerToClient::Printed(piece.clone()));
+                    return Some(answer);
+                }
+                way.is_given_up |= is_detached && way.away.is_some()
+                    || way.away.map_or(begun, |away| away.max(begun)).elapsed() > DIAL_MAX
+                    || begun.elapsed() > AWAY_MAX;
+                let asks = way.asked.is_none_or(|asked| asked.elapsed() >= ASK_EVERY);
+                way.asked = if asks { Some(Instant::now()) } else { way.asked };
+                (asks, way.is_given_up)
+            };
+            let changed = self.changed.notified();
+            if asks {
+                self.fetcher.send(FromWorker::WantLink { job: to.job }).await;
+            }
+            if is_given_up {
+                return None;
+            }
+            _ = timeout(ASK_EVERY, changed).await;
+        }
+    }
+
+    /// Notes the new link of a program, or that it has none any more.
+    pub(crate) fn set(
+        &self,
+        of: &JobClient,
+        link: Option<(mpsc::UnboundedSender<WorkerToClient>, u16)>,
+    ) {
+        self.ways.borrow_mut().insert(of.clone(), Way { link, ..Way::default() });
+        self.changed.notify_waiters();
+    }
+
+    /// Notes that a program has printed the last piece of `stream`.
+    pub(crate) fn printed(&self, by: &JobClient, stream: u64) {
+        let waiting =
+            self.ways.borrow_mut().get_mut(by).and_then(|way| way.waiting.remove(&stream));
+        waiting.into_iter().for_each(|tell| _ = tell.send(()));
+    }
+
+    /// Notes that the program of `job` is not connected to the leader.
+    pub(crate) fn is_away(&self, job: JobId) {
+        let mut ways = self.ways.borrow_mut();
+        let theirs = ways.iter_mut().filter(|(client, _)| client.job == job);
+        theirs.for_each(|(_, way)| way.away = Some(Instant::now()));
+        self.changed.notify_waiters();
+    }
+
+    /// Stops waiting for the programs of all other jobs.
+    pub(crate) fn keep_jobs(&self, jobs: &[JobId]) {
+        self.ways
+            .borrow_mut()
+            .retain(|client, way| way.link.is_some() || jobs.contains(&client.job));
+        self.changed.notify_waiters();
+    }
+}

@@ -1,0 +1,228 @@
+//! An executor's *workspace*: the private folder in which its tasks run if the worker lacks the program's directory, and the
+//! mounts that give the program's files their own paths. It ends with the executor.
+//!
+//! ```text
+//! DIR/work/NAME/root/        stands for `/`: the folders that the worker lacks, or that must be private
+//! DIR/work/NAME/private      lists those in which a new file would be lost
+//! DIR/work/NAME/binds        the mounts of its view
+//! DIR/work/NAME/libraries/   links to the system libraries of the program that this machine lacks
+//! DIR/work/NAME/covered/     the worker's own Python packages, where those of the program have their path
+//! ```
+//!
+//! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative paths are right.
+//! [`wants`] says what must be at which path, and [`layout`] puts it there.
+
+mod layout;
+mod wants;
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
+
+use allhands_agent::Spawn;
+use allhands_common::options::surroundings::{
+    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_FOLDERS, RELOCATES, VIEW, WORKSPACE,
+    WORKSPACE_PRIVATE, WORKSPACE_ROOT,
+};
+use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
+use allhands_common::wire::measured::Paths;
+use allhands_os::hex;
+use allhands_os::view::{self, Bind, Kind};
+use allhands_store::scratch::Directory;
+use allhands_store::tree::stamp::User;
+use allhands_store::tree::{Style, is_of_system, within};
+
+use crate::trees::{Copied, Provided, blocking};
+use layout::Layout;
+use wants::{Want, Wants};
+
+/// A workspace. The default has no folder: its executor uses the machine as it is.
+#[derive(Debug, Default)]
+pub(crate) struct Workspace {
+    folder: Option<Directory>,
+    variables: Variables,
+}
+
+/// What a workspace is made of.
+struct Plan {
+    /// Empty unless it is private. The first is the program's directory.
+    private: Vec<PathBuf>,
+    outputs: Vec<PathBuf>,
+    copies: Vec<Copied>,
+    /// Folders of the worker that the executor needs.
+    own: [PathBuf; 2],
+    user: Option<User>,
+    relocates: bool,
+}
+
+impl Workspace {
+    /// Makes the workspace of an executor in `folder`, if it needs one. `own` are folders of the worker that must stay visible.
+    pub(crate) async fn make(
+        folder: PathBuf,
+        spawn: &Spawn,
+        Provided { directory, copies, .. }: &Provided,
+        user: Option<User>,
+        paths: &Paths,
+        own: [PathBuf; 2],
+    ) -> io::Result<Self> {
+        let Some(directory) = directory else { return Ok(Self::default()) };
+        // Relative paths lead from the directory to the files, so both are copied or neither is.
+        let is_private = !directory.is_shared || copies.iter().any(|(tree, _)| *tree == FILES_TREE);
+        let mut workspace = Self::default();
+        workspace.variables.push((WORKSPACE.into(), String::new()));
+        if !is_private && copies.is_empty() {
+            return Ok(workspace);
+        }
+        let list = |digits: Option<&str>| {
+            hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
+        };
+        let directory = is_private.then(|| directory.path.clone());
+        let plan = Plan {
+            private: directory
+                .into_iter()
+                .chain(list(spawn.options.variable(MODULE_FOLDERS)))
+                .collect(),
+            outputs: list(spawn.options.outputs.as_deref()),
+            copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
+            own,
+            user,
+            relocates: *paths != Paths::Same,
+        };
+        if let Paths::Relocated(why) = paths {
+            workspace.variables.push((RELOCATES.into(), why.clone()));
+        }
+        let made = blocking(move || workspace.fill(folder, &plan).map(|()| workspace)).await;
+        made.map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot set up the folder for its tasks: {error}"))
+        })
+    }
+
+    /// What its executor is told.
+    pub(crate) fn variables(&self) -> &Variables {
+        &self.variables
+    }
+
+    fn set(&mut self, name: &str, paths: &[PathBuf]) {
+        let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+        self.variables.push((name.into(), paths.join(":")));
+    }
+
+    fn fill(&mut self, folder: PathBuf, plan: &Plan) -> io::Result<()> {
+        let Plan { private, outputs, copies, own, user, relocates } = plan;
+        prepare(&folder)?;
+        self.folder = Some(Directory::make(folder.clone())?);
+        let (root, mut wants) = (folder.join(WORKSPACE_ROOT), Wants::default());
+        let laid_out = || copies.iter().filter(|copied| copied.style == Style::Original);
+        laid_out().try_for_each(|copied| wants.add_tree(copied))?;
+        private.iter().try_for_each(|path| wants.add_private(path))?;
+        outputs.iter().try_for_each(|path| wants.add_output(path))?;
+        if !relocates {
+            // The store of blobs, the trees and this workspace are beside the programs.
+            let own = [own[0].parent().unwrap_or(&own[0]), &own[1]];
+            own.iter().try_for_each(|path| wants.add(&path.canonicalize()?, Want::Own))?;
+        }
+        let mut layout = Layout::new(&root, &wants, *user, *relocates);
+        if !relocates || !private.is_empty() {
+            layout.lay_out()?;
+        }
+        let Layout { mut binds, private: lost_in, .. } = layout;
+        if binds.iter().any(|bind| bind.from != bind.to) {
+            let covered =
+                laid_out().flat_map(covered_packages).enumerate().map(|(number, from)| {
+                    let to = folder.join(format!("covered/{number}"));
+                    make_folders(&to)?;
+                    binds.push(Bind { kind: Kind::IfThere, from, to: to.clone() });
+                    Ok(to)
+                });
+            let covered = covered.collect::<io::Result<Vec<_>>>()?;
+            self.set(COVERED_PACKAGES, &covered);
+            view::describe(&folder, &binds)?;
+            self.set(VIEW, std::slice::from_ref(&folder));
+        }
+        if !private.is_empty() {
+            let list = lost_in.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"]);
+            fs::write(folder.join(WORKSPACE_PRIVATE), list.collect::<Vec<_>>().concat())?;
+            fs::set_permissions(folder.join(WORKSPACE_PRIVATE), Permissions::from_mode(0o644))?;
+            self.set(WORKSPACE, std::slice::from_ref(&folder));
+            self.set(&root_variable(FILES_TREE), relocates.then_some(root).as_slice());
+        }
+        if copies.iter().any(|copied| !copied.listing.libraries.is_empty()) {
+            let libraries = command_libraries(copies, &folder.join("libraries"))?;
+            self.set(COMMAND_LIBRARIES, &libraries);
+        }
+        // Only now may the tasks' user come in: root has followed no link of theirs.
+        if let Some((_, group)) = user {
+            chown(&folder, None, Some(*group))?;
+            fs::set_permissions(&folder, Permissions::from_mode(0o710))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        if let Some(folder) = self.folder.take() {
+            // Removing it takes time, and the runtime may be shutting down.
+            _ = std::thread::Builder::new().name("allhands-remove".into()).spawn(|| drop(folder));
+        }
+    }
+}
+
+/// Describes a view in which all stays as it is.
+pub(crate) fn describe_plain_view(folder: &Path) -> io::Result<()> {
+    prepare(folder)?;
+    make_folders(folder)?;
+    view::describe(folder, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
+}
+
+/// Makes the folder above a workspace, which others may pass but not list.
+fn prepare(folder: &Path) -> io::Result<()> {
+    let all = folder.parent().unwrap_or(folder);
+    DirBuilder::new().recursive(true).mode(0o711).create(all)?;
+    fs::set_permissions(all, Permissions::from_mode(0o711))
+}
+
+/// Makes `path` and the folders above it, readable for all whatever the umask is.
+fn make_folders(path: &Path) -> io::Result<()> {
+    let missing: Vec<_> =
+        path.ancestors().take_while(|one| one.symlink_metadata().is_err()).collect();
+    missing.into_iter().rev().try_for_each(|folder| {
+        fs::create_dir(folder)?;
+        fs::set_permissions(folder, Permissions::from_mode(0o755))
+    })
+}
+
+/// The folders of Python packages that this machine has at the same paths as an environment.
+fn covered_packages(copied: &Copied) -> impl Iterator<Item = PathBuf> + '_ {
+    let roots = copied.listing.selection.roots.iter().map(|(path, _)| PathBuf::from(path));
+    let is_environment = copied.listing.selection.library_path.is_some();
+    roots.filter(move |path| {
+        is_environment && path.as_os_str().as_bytes().ends_with(b"-packages") && path.is_dir()
+    })
+}
+
+/// The library path of the commands that tasks start. They keep the system libraries of this machine, and get those that it
+/// lacks by links in the new folder `links`.
+fn command_libraries(copies: &[Copied], links: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut folders = Vec::new();
+    for Copied { item, listing, .. } in copies {
+        for folder in listing.libraries.iter().map(Path::new) {
+            let copy = within(&item.root(), folder);
+            if !is_of_system(folder) {
+                folders.push(copy);
+                continue;
+            }
+            for entry in fs::read_dir(&copy).into_iter().flatten().flatten() {
+                let link = links.join(entry.file_name());
+                if !folder.join(entry.file_name()).exists() && link.symlink_metadata().is_err() {
+                    make_folders(links)?;
+                    symlink(entry.path(), link)?;
+                }
+            }
+        }
+    }
+    folders.extend(links.exists().then(|| links.to_owned()));
+    Ok(folders)
+}

@@ -1,0 +1,192 @@
+//! Puts what is [wanted](super::wants) at its paths, and leaves all else of the worker visible.
+//!
+//! Something can be mounted only where its like is already. So a folder that lacks a wanted name is *opened*: it is made anew in
+//! the workspace, with the wanted names and with each entry that it had. A private folder is opened too, and when the worker
+//! relocates, every folder on the way is.
+//!
+//! | in an opened folder | with mounts | relocated |
+//! |---|---|---|
+//! | an entry of the worker | mounted | a symbolic link |
+//! | a folder of a tree | mounted read-only | opened |
+//! | a file of a tree | a hard link; for root, mounted read-only | a hard link; for root, a copy |
+//! | a file of a tree, in an output | a writable copy | the same |
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use allhands_os::view::{Bind, Kind};
+use allhands_store::tree::stamp::{User, may_enter};
+use allhands_store::tree::within;
+use rustix::process::geteuid;
+
+use super::make_folders;
+use super::wants::{Want, Wants};
+
+/// Fills the root of a workspace.
+pub(super) struct Layout<'a> {
+    root: &'a Path,
+    wants: &'a Wants,
+    user: Option<User>,
+    relocates: bool,
+    /// The mounts of the view, from the top down.
+    pub(super) binds: Vec<Bind>,
+    /// The opened folders that stand for folders of the program.
+    pub(super) private: Vec<PathBuf>,
+}
+
+/// The file or folder that shows at a path.
+struct Source {
+    path: PathBuf,
+    stat: Metadata,
+    /// Whether it is the worker's own. Otherwise it is in a tree.
+    is_own: bool,
+}
+
+impl Source {
+    fn at(path: PathBuf, is_own: bool) -> Option<Self> {
+        Some(Self { stat: path.symlink_metadata().ok()?, path, is_own })
+    }
+
+    /// A link of the worker's may lead to the folder that is wanted.
+    fn is_folder(&self) -> bool {
+        self.stat.is_dir() || self.is_own && self.path.is_dir()
+    }
+}
+
+impl<'a> Layout<'a> {
+    pub(super) const fn new(
+        root: &'a Path,
+        wants: &'a Wants,
+        user: Option<User>,
+        relocates: bool,
+    ) -> Self {
+        Self { root, wants, user, relocates, binds: Vec::new(), private: Vec::new() }
+    }
+
+    pub(super) fn lay_out(&mut self) -> io::Result<()> {
+        self.show("/".as_ref(), Source::at("/".into(), true), self.relocates)
+    }
+
+    /// Has the right thing show at `path`. `below` is what the folder above has there, and `is_in_opened` whether that was opened.
+    fn show(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
+        let (want, names) = (self.wants.get(path), self.wants.names_in(path));
+        let is_output = self.wants.is_output(path);
+        let is_shown = !is_in_opened && path.parent().is_some();
+        let (source, is_shown) = match want {
+            Some(Want::Link(target)) if is_in_opened => return self.link(path, target),
+            Some(Want::Link(_)) => return Ok(()),
+            Some(Want::Copy(from)) => (Source::at(from.clone(), false), false),
+            Some(Want::Own) => {
+                (Source::at(path.into(), true), is_shown && below.is_some_and(|it| it.is_own))
+            }
+            _ => (below.filter(|below| !(below.is_own && is_output)), is_shown),
+        };
+        let is_needed = !names.is_empty() || want == Some(&Want::Folder);
+        let source = match source.filter(|source| !is_needed || source.is_folder()) {
+            None if is_needed => return self.open(path, None, is_in_opened),
+            None => return Ok(()),
+            Some(source) => source,
+        };
+        let is_private = self.wants.is_private(path) || is_output && want != Some(&Want::Own);
+        let fits = |name: &&OsStr| self.fits(&source.path.join(name), &path.join(name));
+        let is_passable = || !source.is_own || may_enter(self.user, &source.path);
+        let opens = is_private
+            || self.relocates && (is_needed || !source.is_own)
+            || is_needed && !(source.stat.is_dir() && is_passable() && names.iter().all(fits));
+        if opens && (is_needed || source.stat.is_dir()) {
+            return self.open(path, Some(source), is_in_opened);
+        }
+        if !is_shown {
+            self.put(path, &source, is_in_opened)?;
+        }
+        names.into_iter().try_for_each(|name| {
+            self.show(&path.join(name), Source::at(source.path.join(name), source.is_own), false)
+        })
+    }
+
+    /// Whether what is wanted at `path` can be mounted on `there`, or is there already.
+    fn fits(&self, there: &Path, path: &Path) -> bool {
+        there.symlink_metadata().is_ok_and(|stat| match self.wants.get(path) {
+            Some(Want::Link(target)) => there.read_link().is_ok_and(|its| its == *target),
+            Some(Want::Copy(from)) => !stat.is_symlink() && stat.is_dir() == from.is_dir(),
+            _ => stat.is_dir(),
+        })
+    }
+
+    fn open(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
+        let place = within(self.root, path);
+        make_folders(&place)?;
+        self.give(&place)?;
+        if !is_in_opened {
+            self.binds.push(Bind { kind: Kind::Writable, from: place, to: path.into() });
+        }
+        if self.wants.is_private(path) || source.as_ref().is_none_or(|source| !source.is_own) {
+            self.private.push(path.into());
+        }
+        let source = source.filter(|source| !source.is_own || may_enter(self.user, &source.path));
+        let entries = source.iter().filter_map(|source| fs::read_dir(&source.path).ok());
+        let had = entries.flatten().flatten().map(|entry| entry.file_name());
+        let wanted = self.wants.names_in(path).into_iter().map(OsString::from);
+        had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
+            let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_own));
+            self.show(&path.join(name), below, true)
+        })
+    }
+
+    /// Has `source` show at `path`, as a whole.
+    fn put(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
+        let (Source { path: from, stat, is_own }, place) = (source, within(self.root, path));
+        if is_in_opened {
+            let is_root = self.user.map_or_else(|| geteuid().is_root(), |(user, _)| user == 0);
+            let is_copied = !is_own && stat.is_file();
+            if *is_own && self.relocates {
+                return symlink(from, place);
+            } else if stat.is_symlink() {
+                // One of the worker's may have gone meanwhile.
+                return from.read_link().map_or(Ok(()), |target| self.link(path, &target));
+            } else if is_copied && self.wants.is_output(path) {
+                return self.copy(source, &place, 0o200);
+            } else if is_copied && !is_root && fs::hard_link(from, &place).is_ok() {
+                return Ok(());
+            } else if is_copied && self.relocates {
+                return self.copy(source, &place, 0);
+            } else if stat.is_dir() {
+                make_folders(&place)?;
+            } else {
+                File::create_new(place)?;
+            }
+        }
+        let kind = match is_own {
+            true if is_in_opened => Kind::IfThere,
+            true => Kind::Writable,
+            false => Kind::ReadOnly,
+        };
+        self.binds.push(Bind { kind, from: from.clone(), to: path.into() });
+        Ok(())
+    }
+
+    fn link(&self, path: &Path, target: &Path) -> io::Result<()> {
+        let moves = self.relocates && target.is_absolute();
+        symlink(
+            if moves { within(self.root, target) } else { target.into() },
+            within(self.root, path),
+        )
+    }
+
+    /// Copies a file with its time, and with `more` bits in its mode.
+    fn copy(&self, Source { path, stat, .. }: &Source, place: &Path, more: u32) -> io::Result<()> {
+        let mut copy = File::create_new(place)?;
+        io::copy(&mut File::open(path)?, &mut copy)?;
+        copy.set_modified(stat.modified()?)?;
+        copy.set_permissions(Permissions::from_mode(stat.mode() & 0o777 | more))?;
+        self.give(place)
+    }
+
+    fn give(&self, place: &Path) -> io::Result<()> {
+        self.user.map_or(Ok(()), |(user, group)| lchown(place, Some(user), Some(group)))
+    }
+}

@@ -1,0 +1,176 @@
+//! What a workspace must have at which path.
+//!
+//! A program chooses the paths, and the worker may be root. So each is checked, and no source leads through a link.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::path::{Component, Path, PathBuf};
+
+use allhands_store::tree::{Kind, is_of_system, within};
+
+use crate::trees::Copied;
+
+/// Most symbolic links on the way to a file, as in Linux.
+const LINKS_MAX: u32 = 40;
+
+/// Symbolic links, and their targets.
+type Links = BTreeMap<PathBuf, PathBuf>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Want {
+    /// This file or folder of a tree, in place of whatever the worker has.
+    Copy(PathBuf),
+    /// A symbolic link with this target.
+    Link(PathBuf),
+    /// Any folder.
+    Folder,
+    /// The worker's own folder.
+    Own,
+    /// Nothing of the worker's.
+    Output,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Wants {
+    all: BTreeMap<PathBuf, Want>,
+    /// The folders in which tasks make files for themselves.
+    private: BTreeSet<PathBuf>,
+    outputs: BTreeSet<PathBuf>,
+}
+
+impl Wants {
+    pub(super) fn get(&self, path: &Path) -> Option<&Want> {
+        self.all.get(path)
+    }
+
+    /// The names in `folder` at or below which something is wanted.
+    pub(super) fn names_in(&self, folder: &Path) -> BTreeSet<&OsStr> {
+        let below = self.all.range(folder.to_owned()..);
+        let below = below.map_while(|(path, _)| path.strip_prefix(folder).ok());
+        below.filter_map(|rest| rest.iter().next()).collect()
+    }
+
+    pub(super) fn is_private(&self, path: &Path) -> bool {
+        self.private.contains(path)
+    }
+
+    /// Whether `path` is an output, or lies in one.
+    pub(super) fn is_output(&self, path: &Path) -> bool {
+        path.ancestors().any(|folder| self.outputs.contains(folder))
+    }
+
+    /// Of two wants for one path the first counts, unless any folder would do.
+    pub(super) fn add(&mut self, path: &Path, want: Want) -> io::Result<()> {
+        let mut components = path.components();
+        if components.next() != Some(Component::RootDir)
+            || !components.all(|one| matches!(one, Component::Normal(_)))
+        {
+            return Err(io::Error::other(format!("{} is no plain path", path.display())));
+        }
+        let present = self.all.entry(path.to_owned()).or_insert(Want::Folder);
+        if *present == Want::Folder {
+            *present = want;
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_private(&mut self, folder: &Path) -> io::Result<()> {
+        self.private.insert(folder.to_owned());
+        self.add(folder, Want::Folder)
+    }
+
+    pub(super) fn add_output(&mut self, path: &Path) -> io::Result<()> {
+        self.outputs.insert(path.to_owned());
+        // A task may remove its output, and make it again.
+        self.add_private(path.parent().ok_or(io::ErrorKind::InvalidFilename)?)?;
+        if self.all.contains_key(path) { Ok(()) } else { self.add(path, Want::Output) }
+    }
+
+    /// Wants the roots of a tree, what their links lead to, and its libraries except those of the system.
+    pub(super) fn add_tree(&mut self, Copied { item, listing, .. }: &Copied) -> io::Result<()> {
+        let root = item.root();
+        let links: Links =
+            listing.links.iter().map(|(link, to)| (link.into(), to.into())).collect();
+        let (mut wholes, mut way) = (BTreeSet::new(), BTreeSet::new());
+        let roots = listing.selection.roots.iter();
+        let mut unresolved: Vec<_> = roots.map(|(path, kind)| (Path::new(path), *kind)).collect();
+        while let Some((path, kind)) = unresolved.pop() {
+            let Some(path) = resolve(path, &links, &mut way) else { continue };
+            let copy = within(&root, &path);
+            if kind == Kind::Empty {
+                self.add(&path, Want::Folder)?;
+            } else if copy.canonicalize().is_ok_and(|real| real == copy)
+                && wholes.insert(path.clone())
+            {
+                let inside =
+                    links.range(path.clone()..).take_while(|(it, _)| it.starts_with(&path));
+                let followed = inside.filter(|(link, to)| !listing.stays_in_copy(link, to));
+                unresolved.extend(followed.map(|(link, _)| (link.as_path(), kind)));
+            }
+        }
+        let is_inside = |path: &Path| path.ancestors().skip(1).any(|one| wholes.contains(one));
+        for whole in wholes.iter().filter(|whole| !is_inside(whole)) {
+            self.add(whole, Want::Copy(within(&root, whole)))?;
+        }
+        for link in way.into_iter().filter(|link| !is_inside(link)) {
+            // The worker's own `/bin` may be a folder.
+            if !is_of_system(link) || link.components().count() > 2 || !link.exists() {
+                self.add(link, Want::Link(links[link].clone()))?;
+            }
+        }
+        self.add_rest(&root, "/".as_ref(), &wholes)
+    }
+
+    /// Wants what the tree at `root` has in `folder` beside its `wholes`.
+    fn add_rest(
+        &mut self,
+        root: &Path,
+        folder: &Path,
+        wholes: &BTreeSet<PathBuf>,
+    ) -> io::Result<()> {
+        if wholes.contains(folder) {
+            return Ok(());
+        }
+        let entries = fs::read_dir(within(root, folder))?.collect::<io::Result<Vec<_>>>()?;
+        if entries.is_empty() {
+            self.add(folder, Want::Folder)?;
+        }
+        for entry in entries {
+            let (path, kind) = (folder.join(entry.file_name()), entry.file_type()?);
+            if is_of_system(&path) {
+                continue;
+            } else if kind.is_dir() {
+                self.add_rest(root, &path, wholes)?;
+            } else if kind.is_symlink() {
+                self.add(&path, Want::Link(fs::read_link(entry.path())?))?;
+            } else {
+                self.add(&path, Want::Copy(entry.path()))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Where `path` leads by way of `links`. Adds those that it passes to `way`.
+fn resolve<'a>(path: &Path, links: &'a Links, way: &mut BTreeSet<&'a Path>) -> Option<PathBuf> {
+    let (mut done, mut rest, mut passed) = (PathBuf::from("/"), path.to_owned(), 0);
+    while let Some(first) = rest.components().next() {
+        let mut after = rest.components().skip(1).collect::<PathBuf>();
+        match first {
+            Component::Normal(name) => match links.get_key_value(&done.join(name)) {
+                Some((link, target)) => {
+                    way.insert(link);
+                    (after, passed) = (target.join(after), passed + 1);
+                }
+                None => done.push(name),
+            },
+            Component::ParentDir => _ = done.pop(),
+            Component::RootDir => done = "/".into(),
+            Component::CurDir | Component::Prefix(_) => {}
+        }
+        rest = (passed <= LINKS_MAX).then_some(after)?;
+    }
+    Some(done)
+}
