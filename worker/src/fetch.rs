@@ -230,6 +230,11 @@ impl Plane {
         }
     }
 
+    /// The queue that [`next`](Self::next) reads.
+    pub(crate) fn to_leader(&self) -> mpsc::Sender<FromWorker> {
+        self.fetcher.wants.to_leader.clone()
+    }
+
     /// Starts accepting direct links on the bulk endpoint.
     pub(crate) fn client_links(&self) -> ClientLinks {
         let _entered = self.runtime.enter();

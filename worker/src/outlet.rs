@@ -15,8 +15,6 @@ use allhands_os::printer::{Piece, Printer};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use crate::fetch::Fetcher;
-
 /// How often a program without a link is asked to dial.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
@@ -39,7 +37,7 @@ pub(crate) enum Outlet {
 
 #[derive(Debug)]
 pub(crate) struct Links {
-    fetcher: Fetcher,
+    to_leader: mpsc::Sender<FromWorker>,
     ways: RefCell<BTreeMap<JobClient, Way>>,
     changed: Notify,
 }
@@ -59,8 +57,8 @@ struct Way {
 }
 
 impl Outlet {
-    pub(crate) fn of_worker(fetcher: Fetcher) -> Self {
-        Self::Links(Links { fetcher, ways: RefCell::default(), changed: Notify::new() })
+    pub(crate) fn of_worker(to_leader: mpsc::Sender<FromWorker>) -> Self {
+        Self::Links(Links { to_leader, ways: RefCell::default(), changed: Notify::new() })
     }
 
     /// `None` in an embedded cluster.
@@ -126,7 +124,8 @@ impl Links {
             };
             let changed = self.changed.notified();
             if asks {
-                self.fetcher.send(FromWorker::WantLink { job: to.job }).await;
+                // This fails only if the worker's loop has ended.
+                _ = self.to_leader.send(FromWorker::WantLink { job: to.job }).await;
             }
             if is_given_up {
                 return None;

@@ -150,7 +150,7 @@ pub async fn run(
         Launch::Stored(stored) => (Some(stored.programs.clone()), Some(stored.paths.clone())),
     };
     let outlet = Rc::new(match &plane {
-        Some(plane) => Outlet::of_worker(plane.fetcher()),
+        Some(plane) => Outlet::of_worker(plane.to_leader()),
         None => Outlet::Own(Printer::start().map_err(RunError::Printer)?),
     });
     let programs =

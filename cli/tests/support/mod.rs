@@ -6,12 +6,12 @@ use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc;
+use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 pub(crate) use allhands_test_support::{BOUND, eventually};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, getegid, geteuid, kill_process, pidfd_open};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -82,27 +82,80 @@ pub(crate) fn processes_of(dir: &Path) -> Vec<String> {
     all.filter(|path| path.join("cmdline").exists()).filter_map(|path| mentions(&path)).collect()
 }
 
+/// Whether the system allows the namespaces that [`hide`] needs.
+fn can_hide() -> bool {
+    static CAN: LazyLock<bool> = LazyLock::new(|| {
+        let tried = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).output();
+        tried.is_ok_and(|tried| tried.status.success())
+    });
+    *CAN
+}
+
+/// `command`, for which `folders` are empty. It keeps its user, and is one process.
+fn hide(command: Command, folders: &[PathBuf]) -> Command {
+    if folders.is_empty() || !can_hide() {
+        return command;
+    }
+    let cover = r#"while [ "$1" != -- ]; do mount -t tmpfs none "$1" || exit; shift; done
+        shift; cd /; exec "$@""#;
+    let (mut hiding, user, group) = (Command::new("unshare"), geteuid(), getegid());
+    hiding.args((!user.is_root()).then_some("--map-root-user"));
+    hiding.args(["--mount", "sh", "-c", cover, "sh"]).args(folders).arg("--");
+    if !user.is_root() {
+        hiding.args(["unshare", &format!("--map-user={user}"), &format!("--map-group={group}")]);
+    }
+    hiding.arg(command.get_program()).args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => hiding.env(name, value),
+            None => hiding.env_remove(name),
+        };
+    }
+    hiding
+}
+
 /// A cluster of `allhands dev`.
 #[derive(Debug)]
 pub(crate) struct Dev {
     process: Child,
     dir: PathBuf,
+    /// The folders that its processes do not see.
+    hidden: Vec<PathBuf>,
     temporary: Option<TempDir>,
 }
 
 impl Dev {
     /// A new cluster in a directory of its own, ready. Its workers are as on machines of their own: what is to travel does.
+    /// They see neither this process's directory nor the [laptop](Self::laptop), if the system [can hide](hide) those.
     pub(crate) fn start(arguments: &[&str]) -> Self {
         let temporary = tempfile::tempdir().unwrap();
-        let dir = temporary.path().join("dev");
-        let mut dev = Self::start_in(&dir, &[arguments, &["--apart"]].concat());
+        let (dir, laptop) = (temporary.path().join("dev"), temporary.path().join("laptop"));
+        std::fs::create_dir(&laptop).unwrap();
+        let hidden = vec![laptop, std::env::current_dir().unwrap()];
+        let mut dev = Self::start_hiding(&dir, &[arguments, &["--apart"]].concat(), hidden);
         dev.temporary = Some(temporary);
         dev
     }
 
-    /// A cluster in `dir`, ready.
+    /// As [`start`](Self::start), for a test that needs the folders hidden. `None` if the system cannot hide them.
+    #[allow(dead_code, clippy::allow_attributes, reason = "only the cluster's tests need it")]
+    pub(crate) fn start_hidden(arguments: &[&str]) -> Option<Self> {
+        can_hide().then(|| Self::start(arguments))
+    }
+
+    /// A folder for programs, which the workers do not see.
+    #[allow(dead_code, clippy::allow_attributes, reason = "only the cluster's tests need it")]
+    pub(crate) fn laptop(&self) -> &Path {
+        &self.hidden[0]
+    }
+
+    /// A cluster in `dir`, ready. It sees all files.
     pub(crate) fn start_in(dir: &Path, arguments: &[&str]) -> Self {
-        let mut command = allhands(["dev", "--dir"]);
+        Self::start_hiding(dir, arguments, Vec::new())
+    }
+
+    fn start_hiding(dir: &Path, arguments: &[&str], hidden: Vec<PathBuf>) -> Self {
+        let mut command = hide(allhands(["dev", "--dir"]), &hidden);
         let errors = std::fs::File::create(dir.with_extension("stderr")).unwrap();
         // It ends with this process, however that ends.
         command.args([dir.as_os_str(), "--tether".as_ref()]).arg(std::process::id().to_string());
@@ -110,7 +163,7 @@ impl Dev {
         command.stdout(Stdio::piped()).stderr(errors);
         let mut process = command.spawn().unwrap();
         let out = BufReader::new(process.stdout.take().unwrap());
-        let dev = Self { process, dir: dir.to_owned(), temporary: None };
+        let dev = Self { process, dir: dir.to_owned(), hidden, temporary: None };
         let (sender, line) = mpsc::channel();
         std::thread::spawn(move || sender.send(out.lines().next()));
         let line = line.recv_timeout(BOUND).expect("dev says nothing");
@@ -203,7 +256,7 @@ impl Dev {
         let words: Vec<&str> = words.iter().map(|word| word.as_str().unwrap()).collect();
         let mut command = Command::new(words[0]);
         command.args(&words[1..]);
-        let mut command = change(command);
+        let mut command = hide(change(command), &self.hidden);
         let path = self.dir.join(format!("{name}-again.log"));
         (Again::start(&mut command, &path), path)
     }

@@ -18,11 +18,14 @@ mod cached;
 mod detached;
 mod direct;
 mod faults;
+mod files;
 mod firewall;
 mod full;
 mod graphs;
 mod http;
 mod joining;
+mod laptop;
+mod libraries;
 mod lifetimes;
 mod limits;
 mod load;
@@ -33,6 +36,7 @@ mod operator;
 mod owners;
 mod places;
 mod policy;
+mod printing;
 mod programs;
 mod record;
 mod recover;
@@ -105,6 +109,15 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         load::results_larger_than_memory_wait_for_a_slow_reader,
         load::program_over_the_limit_is_notified_and_admitted_later,
         limits::tasks_use_the_working_directory_of_the_program,
+        files::outputs_are_in_the_folder_of_the_program_before_the_results,
+        files::tasks_spoil_no_file,
+        files::program_is_told_what_to_name_and_the_shell_can_name_it,
+        files::files_have_the_paths_of_the_program_unless_the_worker_relocates,
+        files::named_runs_cached_calls_and_detached_jobs_keep_their_outputs,
+        files::full_disk_of_the_program_is_an_error_and_leaves_no_half_file,
+        files::rendered_frames_survive_a_killed_worker_and_leader,
+        libraries::tasks_use_the_libraries_that_the_program_has_loaded,
+        printing::million_lines_of_four_workers_arrive,
         surroundings::tasks_inherit_locale_time_zone_stack_and_logger,
         surroundings::tasks_have_the_command_line_and_the_initializer,
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,
@@ -194,6 +207,7 @@ fn main() {
         record::AS_PRINTER => return record::be_printer(&words[1]),
         surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
         surroundings::AS_COMPARER => return surroundings::be_comparer(),
+        laptop::AS_PROGRAM => return laptop::be_program(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),

@@ -33,6 +33,12 @@ pub(crate) fn be_reporter(directory: &str) {
     let parallel = Parallel::new().on(&cluster).env("NAMED", "yes");
     let names = ["LC_PAPER", "TZ", "NAMED", "SECRET"].map(String::from);
     println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
+    // SAFETY: no thread of this program reads variables through libc meanwhile.
+    #[expect(unsafe_code, reason = "that is how a program sets one")]
+    unsafe {
+        std::env::set_var("OWN", "set");
+    }
+    println!("own {:?}", parallel.run([delayed(variable)("OWN".into())]).unwrap());
     let names = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"].map(String::from);
     println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
     println!("{:?}", parallel.map([12_000], |n: u64| depth(n, &[0; 1024])).unwrap());
@@ -41,7 +47,7 @@ pub(crate) fn be_reporter(directory: &str) {
     println!("gpu {:?}", cluster.submit(with_gpu).unwrap().result().unwrap());
 }
 
-/// Language, time zone, stack and logger follow the program. Other variables stay behind. A normal end is silent.
+/// Language, time zone, stack, logger and the variables that it sets follow the program. Other variables stay behind. A normal end is silent.
 pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
@@ -61,6 +67,7 @@ pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     };
     let (out, _) = report();
     assert!(out.contains(r#"[Some("de_DE"), Some("Asia/Tokyo"), Some("yes"), None]"#), "{out}");
+    assert!(out.contains(r#"own [Some("set")]"#), "{out}");
     assert!(out.contains("[12000]") && out.contains(r#"gpu Some("5")"#), "{out}");
     assert!(out.contains(r#"[Some("5,6"), Some("PCI_BUS_ID")]"#), "the worker's GPUs: {out}");
     let is_logged = |line: &str| line.contains("WARN") && line.contains(":3: SECRET is read");

@@ -20,7 +20,7 @@ use super::reporter::BlobReporter;
 #[derive(Debug, Clone)]
 pub(super) struct Wants {
     open: Arc<Mutex<BTreeMap<BlobId, OpenQuestion>>>,
-    to_leader: mpsc::Sender<FromWorker>,
+    pub(super) to_leader: mpsc::Sender<FromWorker>,
 }
 
 #[derive(Debug, Default)]

@@ -153,3 +153,35 @@ pub(super) fn needs_of(path: &Path) -> Option<Needs> {
     let bytes = map::map(file.as_fd(), 0, file.metadata().ok()?.len()).ok()?;
     elf::needs(&bytes).ok()?
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As in ld.so(8): `RPATH`, then `LD_LIBRARY_PATH`, then `RUNPATH`, which turns `RPATH` off and is not inherited.
+    #[test]
+    fn library_is_searched_in_the_order_of_the_loader() {
+        let all = tempfile::tempdir().unwrap();
+        let [rpath, variable, runpath] = ["rpath", "variable", "runpath"].map(|name| {
+            let folder = all.path().join(name);
+            fs::create_dir(&folder).unwrap();
+            std::os::unix::fs::symlink("/proc/self/exe", folder.join("libsolve.so")).unwrap();
+            folder
+        });
+        let file = all.path().join("module.so");
+        let found = |library_path: &[OsString], needs: &Needs, above: &Needs| {
+            let rpath = handed_down(&file, needs, &handed_down(&file, above, &[]));
+            let found = Loader::new(library_path).find(&file, needs, &rpath);
+            found.first().map(|library| library.path.parent().unwrap().to_owned())
+        };
+        let plain = || Needs { libraries: vec!["libsolve.so".into()], ..Needs::default() };
+        let old = || Needs { rpath: vec!["$ORIGIN/rpath".into()], ..plain() };
+        let new = Needs { runpath: vec!["$ORIGIN/runpath".into()], ..old() };
+        let set = [variable.clone().into()];
+        assert_eq!(found(&set, &old(), &plain()), Some(rpath.clone()));
+        assert_eq!(found(&set, &plain(), &old()), Some(rpath));
+        assert_eq!(found(&set, &new, &old()), Some(variable));
+        assert_eq!(found(&[], &new, &old()), Some(runpath));
+        assert_eq!(found(&[], &plain(), &new), None);
+    }
+}

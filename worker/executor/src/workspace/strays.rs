@@ -159,8 +159,10 @@ impl Strays {
                     && stat.mtime() == UNTOUCHED.as_secs() as i64
             })
         };
-        let has_files = !site.outputs.is_empty() || std::env::var_os(FILES_TREE).is_some();
-        !has_files && (self.watches(&site.directory) && is_listed() || children::page_faults() > 0)
+        // A command that fills the outputs is no sign of a missing input.
+        let has_started = || site.outputs.is_empty() && children::page_faults() > 0;
+        std::env::var_os(FILES_TREE).is_none()
+            && (self.watches(&site.directory) && is_listed() || has_started())
     }
 
     fn find_left(

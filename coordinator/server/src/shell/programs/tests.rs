@@ -43,7 +43,7 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }
         Piece::Compressed { chunk, base } => {
-            let base = base.map(|_| file_of(&ten_chunks()));
+            let base = base.map(|_| file_of(&noisy_chunks()));
             compress(&file_of(bytes), chunk, base.as_ref()).unwrap()
         }
     }
@@ -372,12 +372,17 @@ fn ten_chunks() -> Vec<u8> {
     (0..10).flat_map(|chunk| vec![chunk; CHUNK]).collect()
 }
 
+/// The last is noise, which only a base makes shorter.
+fn noisy_chunks() -> Vec<u8> {
+    let mut bytes = ten_chunks();
+    blake3::Hasher::new().finalize_xof().fill(&mut bytes[9 * CHUNK..]);
+    bytes
+}
+
 #[tokio::test]
 async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_damaged() {
     for is_damaged in [false, true] {
-        // Only noise needs the base to become shorter.
-        let (mut rig, mut bytes) = (rig(), ten_chunks());
-        blake3::Hasher::new().finalize_xof().fill(&mut bytes[9 * CHUNK..]);
+        let (mut rig, mut bytes) = (rig(), noisy_chunks());
         let base = id_of(&bytes);
         rig.shell.want_program(FIRST, program(&bytes));
         rig.give(&bytes).await;

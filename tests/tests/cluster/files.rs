@@ -1,0 +1,255 @@
+//! Files go to workers that do not see the program's folder, and come back.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use allhands::prelude::*;
+use allhands::{Failure, JobId};
+
+use crate::laptop::{Project, with_both_kinds_of_workers};
+use crate::support::{Dev, eventually, kill_9, output};
+
+pub(crate) const PROGRAMS: &[(&str, fn())] = &[
+    ("writer", writer),
+    ("quarreller", quarreller),
+    ("unchanged", unchanged),
+    ("absolute", absolute),
+    ("keeper", keeper),
+    ("opener", opener),
+    ("collector", collector),
+    ("filler", filler),
+];
+
+fn contents(n: u8, bytes: usize) -> Vec<u8> {
+    (0..bytes).map(|at| n ^ (at % 251) as u8).collect()
+}
+
+fn save(n: u8, bytes: usize) -> std::io::Result<()> {
+    fs::create_dir_all("out/deep")?;
+    fs::write(format!("out/deep/{n}"), contents(n, bytes))
+}
+
+fn is_saved(n: u8, bytes: usize) -> bool {
+    fs::read(format!("out/deep/{n}")).is_ok_and(|file| file == contents(n, bytes))
+}
+
+fn saving() -> Parallel {
+    Parallel::new().outputs(["out"])
+}
+
+/// Reads what its own calls have written.
+fn delegate(n: u8) -> Result<bool, Failure> {
+    Parallel::new().try_run([delayed(save)(n, 10), delayed(save)(n + 1, 1 << 20)])?;
+    Ok(is_saved(n, 10) && is_saved(n + 1, 1 << 20))
+}
+
+/// Fails at its first attempt, which leaves a mark in a folder that all processes see.
+fn stumble(mark: &Path) {
+    let is_first = fs::create_dir(mark).is_ok();
+    fs::write(if is_first { "out/first" } else { "out/second" }, "").unwrap();
+    assert!(!is_first, "the first attempt fails");
+}
+
+fn writer() {
+    let sizes = [0, 1, 5000, 100_000, 3 << 20, 20 << 20];
+    saving().try_run((0..).zip(sizes).map(|(n, bytes)| delayed(save)(n, bytes))).unwrap();
+    assert!((0..).zip(sizes).all(|(n, bytes)| is_saved(n, bytes)));
+    // A later call may replace a file.
+    saving().try_run([delayed(save)(1, 7)]).unwrap();
+    assert!(is_saved(1, 7));
+
+    assert_eq!(saving().try_run([10, 20].map(delayed(delegate))).unwrap(), [true; 2]);
+    assert!(is_saved(10, 10) && is_saved(21, 1 << 20));
+
+    let mark = Path::new(&std::env::var("ALLHANDS_CLUSTER").unwrap()).join("mark");
+    saving().retries(1).map([mark], |mark| stumble(&mark)).unwrap();
+    assert!(!Path::new("out/first").exists() && Path::new("out/second").exists());
+
+    fs::write("log", "old").unwrap();
+    let append = |()| fs::write("log", fs::read_to_string("log").unwrap() + " new").unwrap();
+    Parallel::new().files(["log"]).outputs(["log"]).map([()], append).unwrap();
+    assert_eq!(fs::read_to_string("log").unwrap(), "old new");
+}
+
+/// Also those of a task's own calls, and only those of the attempt that counts.
+pub(crate) fn outputs_are_in_the_folder_of_the_program_before_the_results() {
+    with_both_kinds_of_workers(|dev, _| {
+        let (_, errors) = Project::new(dev).run("writer", &[]);
+        assert!(!errors.contains("a task has"), "no warning: {errors}");
+    });
+}
+
+fn quarreller() {
+    fs::create_dir("out").unwrap();
+    fs::write("out/total", "mine").unwrap();
+    let same = |_: u8| fs::write("out/same", "equal").unwrap();
+    saving().map(0..4, same).unwrap();
+    let write = |n: u8| fs::write("out/total", [n]).unwrap();
+    let error = saving().map(0..4, write).unwrap_err().to_string();
+    assert!(error.contains("different contents") && error.contains("out/total"), "{error}");
+    assert_eq!(fs::read_to_string("out/total").unwrap(), "mine");
+
+    let link = |()| std::os::unix::fs::symlink("../secret", "out/link").unwrap();
+    let error = saving().map([()], link).unwrap_err().to_string();
+    assert!(error.contains("out/link"), "{error}");
+    assert!(fs::symlink_metadata("out/link").is_err());
+
+    fs::write("table", "named").unwrap();
+    let spoil = |()| {
+        let found = fs::read_to_string("table").unwrap();
+        _ = fs::write("table", "spoiled");
+        found
+    };
+    for run in ["first", "second"] {
+        let found = Parallel::new().files(["table"]).env("RUN", run).map([()], spoil).unwrap();
+        assert_eq!(found, ["named"]);
+    }
+}
+
+/// Tasks cannot overwrite each other's files, send links, or change the worker's copy of a named file.
+pub(crate) fn tasks_spoil_no_file() {
+    with_both_kinds_of_workers(|dev, _| _ = Project::new(dev).run("quarreller", &[]));
+}
+
+/// Names nothing itself.
+fn unchanged() {
+    fs::write("input", "text").unwrap();
+    let convert = |n: u8| {
+        save(n, 3).unwrap();
+        (fs::read_to_string("input").ok(), std::env::var("MODE").ok())
+    };
+    println!("{:?} {}", Parallel::new().map(0..6, convert).unwrap()[0], is_saved(5, 3));
+}
+
+pub(crate) fn program_is_told_what_to_name_and_the_shell_can_name_it() {
+    with_both_kinds_of_workers(|dev, _| {
+        let (out, errors) = Project::new(dev).run("unchanged", &[("MODE", "dry")]);
+        assert_eq!(out, "(None, None) false\n");
+        for advice in ["ALLHANDS_OUTPUTS=out", "ALLHANDS_FILES="] {
+            assert_eq!(errors.matches(advice).count(), 1, "{errors}");
+        }
+        let named = [
+            ("ALLHANDS_FILES", "input"),
+            ("ALLHANDS_OUTPUTS", "out"),
+            ("ALLHANDS_ENV", "MODE"),
+            ("MODE", "dry"),
+        ];
+        let (out, errors) = Project::new(dev).run("unchanged", &named);
+        assert_eq!((&*out, &*errors), ("(Some(\"text\"), Some(\"dry\")) true\n", ""));
+    });
+}
+
+fn absolute() {
+    fs::write("input", "text").unwrap();
+    let here = std::env::current_dir().unwrap();
+    let look = |here: std::path::PathBuf| {
+        let is_there = std::env::current_dir().unwrap() == here;
+        (is_there, here.join("input").exists(), Path::new("/etc/passwd").exists())
+    };
+    println!("{:?}", Parallel::new().files(["input"]).map([here], look).unwrap()[0]);
+}
+
+pub(crate) fn files_have_the_paths_of_the_program_unless_the_worker_relocates() {
+    with_both_kinds_of_workers(|dev, relocates| {
+        let (out, _) = Project::new(dev).run("absolute", &[]);
+        assert_eq!(out, format!("({0}, {0}, true)\n", !relocates));
+    });
+}
+
+/// Returns a number that shows whether it has run again.
+fn save_and_stamp(n: u8, bytes: usize) -> u128 {
+    save(n, bytes).unwrap();
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos()
+}
+
+#[allhands::task(cache)]
+fn save_once(n: u8, bytes: usize) -> u128 {
+    save_and_stamp(n, bytes)
+}
+
+fn keeper() {
+    _ = fs::remove_dir_all("out");
+    let sizes = [(1, 10), (2, 2 << 20), (3, 10), (4, 2 << 20)];
+    let calls = sizes[..2].iter().map(|(n, bytes)| delayed(save_and_stamp)(*n, *bytes));
+    let named = saving().resume("frames").run(calls).unwrap();
+    let calls = sizes[2..].iter().map(|(n, bytes)| save_once::delayed(*n, *bytes));
+    println!("{named:?} {:?}", saving().run(calls).unwrap());
+    assert_eq!(sizes.map(|(n, bytes)| is_saved(n, bytes)), [true; 4]);
+}
+
+fn opener() {
+    let job = Cluster::from_env().unwrap().detached("frames", Duration::from_secs(600)).unwrap();
+    job.submit(delayed(save_and_stamp)(5, 10)).unwrap();
+    job.submit(delayed(save_and_stamp)(6, 2 << 20)).unwrap();
+    print!("{}", job.leave().unwrap());
+}
+
+fn collector() {
+    let id: JobId = std::env::var("JOB").unwrap().parse().unwrap();
+    let mut job = Cluster::from_env().unwrap().job(id).unwrap();
+    assert_eq!(job.results::<u128>().map(|ended| ended.result().unwrap()).count(), 2);
+    assert!(is_saved(5, 10) && is_saved(6, 2 << 20));
+}
+
+pub(crate) fn named_runs_cached_calls_and_detached_jobs_keep_their_outputs() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2", "--slots", "1"])
+    else {
+        return;
+    };
+    let project = Project::new(&dev);
+    assert_eq!(project.run("keeper", &[]).0, project.run("keeper", &[]).0);
+    let outputs = ("ALLHANDS_OUTPUTS", "out");
+    let (job, _) = project.run("opener", &[outputs]);
+    project.run("collector", &[outputs, ("JOB", &job)]);
+}
+
+fn filler() {
+    let error = saving().try_run([delayed(save)(1, 2 << 20)]).unwrap_err().to_string();
+    assert!(error.contains("out/deep/1") && error.contains("No space left"), "{error}");
+    assert_eq!(fs::read_dir("out/deep").unwrap().count(), 0);
+}
+
+pub(crate) fn full_disk_of_the_program_is_an_error_and_leaves_no_half_file() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let project = Project::new(&dev);
+    let filler = project.command("filler");
+    let mut command = project.enter(Command::new("unshare"));
+    let small = r#"mkdir out && mount -t tmpfs -o size=1m none out && exec "$@""#;
+    command.args(["--map-root-user", "--mount", "sh", "-c", small, "sh"]);
+    output(command.arg(filler.get_program()).args(filler.get_args()));
+}
+
+fn frames(folder: &Path) -> BTreeMap<OsString, blake3::Hash> {
+    let entries = fs::read_dir(folder.join("frames")).unwrap().map(Result::unwrap);
+    entries.map(|it| (it.file_name(), blake3::hash(&fs::read(it.path()).unwrap()))).collect()
+}
+
+pub(crate) fn rendered_frames_survive_a_killed_worker_and_leader() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "3", "--workers", "2", "--slots", "1"])
+    else {
+        return;
+    };
+    let (alone, project) = (Project::new(&dev), Project::new(&dev));
+    let render = |project: &Project<'_>| {
+        let program = Path::new(crate::COMMAND).with_file_name("examples/render");
+        let mut command = project.enter(Command::new(program));
+        command.args([".", "300"]);
+        command
+    };
+    output(render(&alone).env_remove("ALLHANDS_CLUSTER"));
+    let mut running = render(&project).stdout(Stdio::null()).spawn().unwrap();
+    let has = |count| fs::read_dir(project.folder.join("frames")).ok()?.nth(count);
+    eventually("the first frames", || has(20)).unwrap();
+    kill_9(dev.pid("worker-1"));
+    kill_9(dev.pid(&format!("coordinator-{}", eventually("a leader", || dev.leader()))));
+    assert!(running.wait().unwrap().success());
+    assert_eq!(frames(&project.folder).len(), 300);
+    assert!(frames(&project.folder) == frames(&alone.folder));
+}

@@ -1,0 +1,60 @@
+//! Programs that run in a folder which no worker sees.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::support::{Dev, eventually, run};
+use crate::{files, libraries, printing};
+
+/// First word of this program when it is one of [`PROGRAMS`].
+pub(crate) const AS_PROGRAM: &str = "program";
+
+const PROGRAMS: [&[(&str, fn())]; 3] = [files::PROGRAMS, libraries::PROGRAMS, printing::PROGRAMS];
+
+pub(crate) fn be_program(name: &str) {
+    PROGRAMS.concat().iter().find(|(its, _)| *its == name).unwrap().1();
+}
+
+/// A new folder on the laptop, and the cluster that its programs use.
+pub(crate) struct Project<'a> {
+    dev: &'a Dev,
+    pub(crate) folder: PathBuf,
+}
+
+impl<'a> Project<'a> {
+    pub(crate) fn new(dev: &'a Dev) -> Self {
+        Self { dev, folder: tempfile::tempdir_in(dev.laptop()).unwrap().keep() }
+    }
+
+    /// Gives `command` the folder and the cluster.
+    pub(crate) fn enter(&self, mut command: Command) -> Command {
+        command.current_dir(&self.folder).env("ALLHANDS_CLUSTER", self.dev.dir());
+        command.env("ALLHANDS_CACHE", self.dev.laptop().join("cache"));
+        command
+    }
+
+    pub(crate) fn command(&self, program: &str) -> Command {
+        let mut command = self.enter(Command::new(std::env::current_exe().unwrap()));
+        command.args([AS_PROGRAM, program]);
+        command
+    }
+
+    /// Standard output and standard error of a program that must succeed.
+    pub(crate) fn run(&self, program: &str, variables: &[(&str, &str)]) -> (String, String) {
+        let (code, out, errors) = run(self.command(program).envs(variables.iter().copied()));
+        assert_eq!(code, Some(0), "{program}: {out}{errors}");
+        (out, errors)
+    }
+}
+
+/// Runs `test` with workers that give files the program's paths, and with workers that relocate them. Its second argument says
+/// whether they relocate.
+pub(crate) fn with_both_kinds_of_workers(test: impl Fn(&Dev, bool)) {
+    for (flags, paths) in [(&[][..], "same"), (&["--relocate"], "relocated")] {
+        let size = ["--coordinators", "1", "--workers", "2", "--slots", "1"];
+        let Some(dev) = Dev::start_hidden(&[&size, flags].concat()) else { return };
+        let shown = || dev.status()?["workers"][0].get("paths").cloned();
+        assert_eq!(eventually("the paths of a worker", shown), paths);
+        test(&dev, !flags.is_empty());
+    }
+}

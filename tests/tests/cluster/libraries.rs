@@ -1,0 +1,52 @@
+//! The shared libraries of a Rust program go to the workers.
+
+use std::fs;
+use std::process::Command;
+
+use allhands::prelude::*;
+
+use crate::laptop::{Project, with_both_kinds_of_workers};
+use crate::support::output;
+
+pub(crate) const PROGRAMS: &[(&str, fn())] = &[("linked", linked)];
+
+/// Every Rust program needs the first. Under the second name it stands for a library of the user's.
+const NAMES: [&str; 2] = ["libgcc_s.so.1", "libsolve.so.1"];
+
+fn loaded(name: &str) -> Vec<u8> {
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let line = maps.lines().find(|line| line.ends_with(name)).unwrap();
+    fs::read(&line[line.find('/').unwrap()..]).unwrap()
+}
+
+/// Prints the version of the library in a task of a named run, and when that task has run.
+fn linked() {
+    let version = |()| {
+        let time = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos();
+        format!("{} {time}", loaded(NAMES[1]).last().unwrap())
+    };
+    print!("{}", Parallel::new().resume("linked").map([()], version).unwrap()[0]);
+}
+
+/// They count as a part of the build.
+pub(crate) fn tasks_use_the_libraries_that_the_program_has_loaded() {
+    with_both_kinds_of_workers(|dev, _| {
+        let project = Project::new(dev);
+        let mut bytes = fs::read(std::env::current_exe().unwrap()).unwrap();
+        let at = bytes.windows(NAMES[0].len()).position(|it| it == NAMES[0].as_bytes()).unwrap();
+        bytes[at..][..NAMES[1].len()].copy_from_slice(NAMES[1].as_bytes());
+        fs::write(project.folder.join("bytes"), bytes).unwrap();
+        // Another process writes it: a file that is open here cannot be run while another thread forks.
+        output(project.enter(Command::new("install")).args(["bytes", "linked"]));
+        let run_with = |version: u8| {
+            let library = [loaded(NAMES[0]), vec![version]].concat();
+            fs::write(project.folder.join(NAMES[1]), library).unwrap();
+            let mut command = project.enter(Command::new(project.folder.join("linked")));
+            command.args(project.command("linked").get_args());
+            output(command.env("LD_LIBRARY_PATH", &project.folder))
+        };
+        let (first, again, other) = (run_with(1), run_with(1), run_with(2));
+        assert!(first.starts_with("1 ") && other.starts_with("2 "), "{first}, {other}");
+        assert_eq!(first, again);
+    });
+}

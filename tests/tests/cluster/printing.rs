@@ -1,0 +1,47 @@
+//! All that tasks print is in the output of their program.
+
+use std::io::Read;
+use std::process::Stdio;
+
+use allhands::prelude::*;
+
+use crate::laptop::Project;
+use crate::support::Dev;
+
+pub(crate) const PROGRAMS: &[(&str, fn())] = &[("rows", rows)];
+
+const TASKS: usize = 100;
+const ROWS_OF_A_TASK: usize = 10_000;
+const LONG_LINE_BYTES: usize = 3 << 20;
+
+fn rows() {
+    let print = |task: usize| {
+        (0..ROWS_OF_A_TASK).for_each(|row| println!("{}", task * ROWS_OF_A_TASK + row));
+        if task.is_multiple_of(25) {
+            println!("{}", "x".repeat(LONG_LINE_BYTES));
+        }
+    };
+    Parallel::new().map(0..TASKS, print).unwrap();
+    println!("end");
+}
+
+/// Each is whole, and comes before the result of its task. The same holds without a cluster.
+pub(crate) fn million_lines_of_four_workers_arrive() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "4", "--slots", "1"]);
+    for is_embedded in [false, true] {
+        let mut command = Project::new(&dev).command("rows");
+        if is_embedded {
+            command.env_remove("ALLHANDS_CLUSTER");
+        }
+        let mut program = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut text = String::new();
+        program.stdout.take().unwrap().read_to_string(&mut text).unwrap();
+        assert!(program.wait().unwrap().success());
+        let lines = text.strip_suffix("end\n").unwrap().lines();
+        let (long, rows): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('x'));
+        assert_eq!(long.iter().map(|line| line.len()).collect::<Vec<_>>(), [LONG_LINE_BYTES; 4]);
+        let mut rows: Vec<usize> = rows.iter().map(|row| row.parse().unwrap()).collect();
+        rows.sort_unstable();
+        assert!(rows.into_iter().eq(0..TASKS * ROWS_OF_A_TASK));
+    }
+}
