@@ -234,6 +234,7 @@ class _Runner:
         self._tasks_left -= depth == 0
         if self._tasks_left == 0:
             _native.retire()
+        _lookups.begin()
 
     def _adopt_settings(self) -> None:
         """Copy the program's warning filters and assignments like `config.DEBUG = True`, once.

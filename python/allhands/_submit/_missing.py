@@ -24,8 +24,8 @@ WARNINGS_MAX = 16
 _OF_MACHINE = re.compile(
     r"_|BROWSER|CI|COLUMNS|EDITOR|LINES|LNAME|LOGNAME|MAIL|MPLBACKEND|OLDPWD|PAGER|SHELL|SHLVL|TEMP"
     r"|TMP|USERNAME|VISUAL|.*(COLOR|COLORS|DISPLAY|_CA_BUNDLE|_PROXY|_proxy)|(COLORTERM|CONDA|DBUS_"
-    r"|JPY_|MAMBA_|PIP_|PYCHARM|PYDEVD|PYENV_|PYTEST_|PYTHON|SSH_|SSL_CERT_|TERM|UV_|VIRTUAL_ENV"
-    r"|VSCODE_).*"
+    r"|JPY_|KMP_|MAMBA_|PIP_|PYCHARM|PYDEVD|PYENV_|PYTEST_|PYTHON|SSH_|SSL_CERT_|TERM|UV_"
+    r"|VIRTUAL_ENV|VSCODE_).*"
 )
 
 #: The files that the program has named, and what it was warned about.
@@ -97,7 +97,8 @@ def _missed(kind: Kind, path: str, found: int) -> str | None:
     if kind == "missing":
         # The task has made it afterwards, and this is what it has sent.
         is_its_own = found and (os.path.isdir(path) or _native.was_created(path))
-        return path if os.path.exists(path) and not is_its_own else None
+        # Or it has waited for the file, on a shared file system.
+        return None if is_its_own or os.stat(path).st_ino == found else path
     here = list(islice(matches(kind, path), found + 1))
     if len(here) <= found:
         return None

@@ -33,6 +33,8 @@ LINE_BYTES_MAX = 3800
 _SYSTEM = re.compile(r"/(bin|dev|etc|lib|lib64|proc|run|sbin|sys|usr|var/(cache|lib|run))(/|$)")
 _CODE = re.compile(r"(\.py[ci]?|\.so[.\d]*|/\.git)$|/(__pycache__|(site|dist)-packages|\.git)(/|$)")
 
+_OPEN_BY_DESCRIPTOR = "_rmtree_safe_fd", "_rmtree_safe_fd_step", "_fwalk"
+
 _seen: set[tuple[Kind, str]] = set()
 _new: list[tuple[Kind, str]] = []
 
@@ -69,6 +71,12 @@ def watch() -> None:
         for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
             functions.update([getattr(os, name)] * (plain in functions))
     os.supports_effective_ids.add(os.access)
+
+
+def begin() -> None:
+    """Forget the files that were missed while a task was loaded. `errno` would blame the task."""
+    if _directory:
+        posix.access("/dev/null/none", os.F_OK)
 
 
 def _watch_variables() -> None:
@@ -141,12 +149,13 @@ def _missed(path: Any, *_: Any) -> None:
 
 
 def _opened(path: Any, _: Any, flags: int) -> None:
+    # These open a name in another folder, which the event does not tell.
+    if sys._getframe(1).f_back and sys._getframe(2).f_code.co_name in _OPEN_BY_DESCRIPTOR:
+        return
     # What is appended to a missing file would have gone after the program's contents.
     if (
-        (not flags & (os.O_TRUNC | os.O_EXCL)
-        and flags & os.O_ACCMODE != os.O_WRONLY)
-        or flags & os.O_APPEND
-    ):
+        not flags & (os.O_TRUNC | os.O_EXCL) and flags & os.O_ACCMODE != os.O_WRONLY
+    ) or flags & os.O_APPEND:
         _missed(path)
     if flags & os.O_ACCMODE != os.O_RDONLY and (whole := _of_program(path)):
         place = os.path.realpath(os.path.dirname(os.path.abspath(os.fsdecode(path))))
