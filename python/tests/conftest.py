@@ -1,14 +1,32 @@
-"""Tests run on an embedded cluster and on `allhands dev`, against the installed wheel."""
+"""Tests run on an embedded cluster and on `allhands dev`, against the installed wheel.
 
+The workers of `dev` see neither this Python, the tests, nor a test's `project`. They do see
+`tmp_path`, which serves as a shared disk.
+"""
+
+import fcntl
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import textwrap
+from pathlib import Path
 
 import pytest
-from support import DevCluster
+from support import DevCluster, HiddenCluster, can_hide, remove
 
 import allhands
+
+#: The variable that names the folder of `_fetched_python`.
+FETCHED = "PYTEST_FETCHED_PYTHON"
+
+
+def pytest_configure(config):
+    # The processes of xdist inherit it.
+    if not hasattr(config, "workerinput"):
+        folder = os.environ[FETCHED] = tempfile.mkdtemp(prefix="pytest-python-")
+        config.add_cleanup(lambda: remove(folder))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -19,9 +37,60 @@ def _own_surroundings(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def dev(tmp_path_factory):
-    with DevCluster(tmp_path_factory.mktemp("dev"), 1, "--apart") as cluster:
+def projects(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("projects")
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def project(projects):
+    """The folder in which `program` runs."""
+    return Path(tempfile.mkdtemp(dir=projects))
+
+
+def _fetched_python(projects):
+    """A worker's copy of this Python. It is large, so it travels once for all pytest processes."""
+    folder = Path(os.environ[FETCHED])
+    with open(folder / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "cluster").exists():
+            with HiddenCluster(folder, projects, workers=1) as cluster:
+                command = [sys.executable, "-c", "import allhands; allhands.task(int)()"]
+                env = os.environ | {"ALLHANDS_CLUSTER": str(cluster.folder)}
+                subprocess.run(command, cwd=projects, env=env, check=True)
+    return folder / "cluster/data/worker-1/trees"
+
+
+@pytest.fixture(scope="session")
+def dev(tmp_path_factory, projects):
+    """Workers as on other machines."""
+    folder, trees = tmp_path_factory.mktemp("dev"), can_hide() and _fetched_python(projects)
+    with HiddenCluster(folder, projects, trees=trees) as cluster:
         yield cluster
+    remove(cluster.folder / "data")
+
+
+@pytest.fixture(scope="session")
+def relocating(tmp_path_factory, projects):
+    """Likewise, but they cannot give the program's files their own paths. It is for `Laptop`."""
+    with HiddenCluster(tmp_path_factory.mktemp("relocating"), projects, "--relocate") as cluster:
+        yield cluster
+    remove(cluster.folder / "data")
+
+
+@pytest.fixture(scope="session")
+def sharing(tmp_path_factory):
+    """Workers that see the whole disk, and have this Python as their own."""
+    with DevCluster(tmp_path_factory.mktemp("sharing"), 1, "--apart") as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def _hiding():
+    """For tests that make no sense if workers see everything."""
+    if not can_hide():
+        pytest.skip("this system allows no user namespaces")
 
 
 @pytest.fixture(scope="session", params=["embedded", "remote"])
@@ -36,15 +105,15 @@ def cluster(request):
 
 
 @pytest.fixture
-def program(tmp_path):
+def program(project):
     """Runs a text as a script, which has to succeed."""
 
     def run(text, *args, **env):
-        script = tmp_path / "program.py"
+        script = project / "program.py"
         script.write_text(textwrap.dedent(text))
         command = [sys.executable, script, *args]
         ended = subprocess.run(
-            command, cwd=tmp_path, env=os.environ | env, capture_output=True, text=True
+            command, cwd=project, env=os.environ | env, capture_output=True, text=True
         )
         assert ended.returncode == 0, ended.stderr
         return ended

@@ -114,7 +114,8 @@ def task(function=None, cache=None):
 '''
 
 PRELUDE = """
-import collections, dataclasses, enum, functools, importlib, logging, os, pathlib, random, typing
+import collections, dataclasses, enum, functools, importlib, logging, os, pathlib, random, sys
+import typing
 
 import allhands
 from allhands import Cache, Executor, Memory, Parallel, delayed, task
@@ -123,6 +124,7 @@ import kit, shop
 
 allhands.init(slots=2)
 HERE = pathlib.Path(__file__).resolve().parent
+TALLIES = pathlib.Path(sys.argv[1])
 memory = Memory(HERE / "cache", verbose=0)
 
 rate, bonus, text, table, config = 2, 1, "text", [1, 2], {"scale": 3, "deep": {"items": [1]}}
@@ -178,11 +180,11 @@ def describe(error):
     return type(error).__name__, is_ours, str(error), error.args, sorted(vars(error).items())
 
 def tally(name):
-    with open(HERE / f"{name}.tally", "a") as file:
+    with open(TALLIES / name, "a") as file:
         file.write("x")
 
 def tallied(name):
-    return len((HERE / f"{name}.tally").read_text())
+    return len((TALLIES / name).read_text())
 
 def by_joblib(function, items):
     import joblib
@@ -807,11 +809,13 @@ def run(folder, files):
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(text)
     env = os.environ | {"ALLHANDS_CACHE": str(folder / "results")}
+    env["ALLHANDS_FILES"] = ":".join(path for path in files if path.endswith(".txt"))
     # Not a pipe, which a process that outlives the program would keep open.
-    with open(folder / "printed", "w") as printed:
+    # Workers see the folder of tallies, even if that of the program is hidden from them.
+    with open(folder / "printed", "w") as printed, tempfile.TemporaryDirectory() as tallies:
         try:
             status = subprocess.call(
-                [sys.executable, "-u", "main.py"],
+                [sys.executable, "-u", "main.py", tallies],
                 cwd=folder,
                 env=env,
                 stdout=printed,
@@ -821,6 +825,7 @@ def run(folder, files):
         except subprocess.TimeoutExpired:
             status = "none, as it hangs"
     lines = (folder / "printed").read_text(errors="replace").splitlines()
+    lines = [line for line in lines if not line.startswith("allhands: sending ")]
     return status == 0, [*lines, f"exit status: {status}"]
 
 

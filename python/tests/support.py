@@ -1,24 +1,42 @@
 """What tests and the benchmark share."""
 
+import functools
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
+import textwrap
 import time
 from pathlib import Path
 
 #: The command that has come with the wheel.
 COMMAND = Path(sys.executable).with_name("allhands")
 
+UNSHARE = ["unshare", "--map-root-user", "--mount"]
+
+#: Covers the folders before `--`, and runs the rest without the rights of root.
+HIDE = """
+    while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
+    exec unshare --map-user=1000 --map-group=1000 "$@"
+"""
+
+
+@functools.cache
+def can_hide():
+    """Whether this system allows the user namespaces in which workers miss some folders."""
+    return subprocess.run([*UNSHARE, "true"], check=False).returncode == 0
+
 
 class DevCluster:
-    """`allhands dev` with two workers of one slot."""
+    """`allhands dev` with workers of one slot."""
 
-    def __init__(self, folder, coordinators, *flags, command=(COMMAND,)):
+    def __init__(self, folder, coordinators, *flags, command=(COMMAND,), workers=2):
         self.folder = folder / "cluster"
-        size = [f"--coordinators={coordinators}", "--workers=2", "--slots=1"]
+        size = [f"--coordinators={coordinators}", f"--workers={workers}", "--slots=1"]
         with open(folder / "log", "w") as log:
             command = [*command, "dev", "--dir", self.folder, *size, *flags]
             self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
@@ -39,9 +57,95 @@ class DevCluster:
     def kill(self, member):
         os.kill(self.pid(member), signal.SIGKILL)
 
+    def status(self):
+        command = [COMMAND, "status", "--json", "--cluster", self.folder]
+        return json.loads(subprocess.check_output(command))
+
     def kill_leader(self):
-        status = subprocess.check_output([COMMAND, "status", "--json", "--cluster", self.folder])
-        self.kill(f"coordinator.{json.loads(status)['leader']}")
+        self.kill(f"coordinator.{self.status()['leader']}")
+
+
+class HiddenCluster(DevCluster):
+    """Its workers see neither `projects`, the tests nor this Python, if `can_hide()`.
+
+    Each starts with hard links to `trees`: the copies that an earlier worker has fetched.
+    """
+
+    def __init__(self, folder, projects, *flags, workers=2, trees=None):
+        super().__init__(folder, 1, workers=0)
+        python = os.path.dirname(os.__file__) if sys.base_prefix == "/usr" else sys.base_prefix
+        hidden = projects, sys.prefix, python, Path(__file__).parents[1], Path.cwd()
+        hidden = [one for one in hidden if not folder.is_relative_to(one)]
+        hide = [*UNSHARE, "sh", "-c", HIDE, "sh", *hidden, "--"]
+        self._command = [*hide, shutil.copy(COMMAND, folder)] if can_hide() else [COMMAND]
+        self._workers = []
+        try:
+            for number in range(1, workers + 1):
+                self._start(f"worker-{number}", flags, trees)
+            until(self._have_joined)
+        except BaseException:
+            self.__exit__()
+            raise
+
+    def _start(self, name, flags, trees):
+        data = self.folder / "data" / name
+        data.mkdir(parents=True)
+        if trees:
+            # A worker fetches what is missing.
+            subprocess.run(["cp", "--archive", "--link", trees, data], check=False)
+        add = [COMMAND, "init", self.folder, "--add", f"worker:{name}"]
+        subprocess.run(add, check=True, capture_output=True)
+        command = [*self._command, "worker", "--apart", "--slots=1", "--name", name, *flags]
+        command += ["--coordinators", (self.folder / "cluster").read_text().strip()]
+        command += ["--identity", self.folder / name, "--dir", data]
+        with open(self.folder / f"logs/{name}.log", "w") as log:
+            self._workers.append(subprocess.Popen(command, cwd=data, stdout=log, stderr=log))
+
+    def _have_joined(self):
+        assert all(one.poll() is None for one in self._workers), f"see {self.folder}/logs"
+        return len(self.status()["workers"]) == len(self._workers)
+
+    def __exit__(self, *exception):
+        for worker in self._workers:
+            # It would wait for its tasks otherwise.
+            worker.kill()
+            worker.wait()
+        super().__exit__()
+
+
+def remove(folder):
+    """Removes a folder with workers' read-only copies. Their files may be others' too."""
+    subprocess.run(
+        ["find", folder, "-type", "d", "-exec", "chmod", "u+rwx", "{}", "+"], check=False
+    )
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+class Laptop:
+    """A venv with allhands, and a project that uses it. It is small, so it travels quickly."""
+
+    def __init__(self, folder, cluster):
+        self.project, self.cluster, venv = folder / "project", cluster, folder / "venv"
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
+        self.python, (self.packages,) = venv / "bin/python", venv.glob("lib/*/site-packages")
+        for name in "allhands", "cloudpickle", "joblib":
+            (self.packages / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
+
+    def write(self, path, text):
+        path = self.project / path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+    def run(self, text, **env):
+        """Runs a text as a script, which has to succeed. Its warnings are then in `stderr`."""
+        self.write("program.py", textwrap.dedent(text))
+        env = os.environ | {"ALLHANDS_CLUSTER": str(self.cluster)} | env
+        command = [self.python, "program.py"]
+        ended = subprocess.run(command, cwd=self.project, env=env, capture_output=True, text=True)
+        assert ended.returncode == 0, ended.stderr
+        # Only a slow transfer is announced.
+        self.stderr = re.sub("allhands: sending .*\n", "", ended.stderr)
+        return ended.stdout
 
 
 def until(condition):

@@ -3,6 +3,7 @@
 import array
 import os
 import pickle
+import traceback
 from itertools import islice
 from pathlib import Path
 
@@ -153,8 +154,11 @@ def test_tasks_can_write_to_a_memmap_locally_but_not_on_a_cluster(tmp_path, clus
         Parallel()(calls)
         assert list(output) == [0, 1, 2, 3]
     else:
-        with pytest.raises(ValueError, match="read-only"):
+        with pytest.raises(ValueError, match="read-only") as raised:
             Parallel()(calls)
+        shown = "".join(traceback.format_exception(raised.value))
+        assert "Return the new values, or have each task write a file" in shown
+        assert "outputs=" in shown
 
 
 def test_task_can_pass_arrays_to_nested_calls(matrix):

@@ -8,8 +8,8 @@ FIRST_SEED = {"embedded": 0, "remote": PROGRAMS}
 
 
 @pytest.mark.parametrize("number", range(PROGRAMS))
-def test_random_program_prints_the_same_output_with_and_without_allhands(cluster, number, tmp_path):
-    if report := differential.difference(FIRST_SEED[cluster] + number, tmp_path):
+def test_random_program_prints_the_same_output_with_and_without_allhands(cluster, number, project):
+    if report := differential.difference(FIRST_SEED[cluster] + number, project):
         pytest.fail(report, pytrace=False)
 
 

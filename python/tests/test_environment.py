@@ -1,25 +1,14 @@
 """The program's environment and files travel to workers that see none of them."""
 
-import os
 import shutil
-import subprocess
 import sys
-import textwrap
 import zipfile
 from pathlib import Path
 
-import cloudpickle
 import pytest
-from support import COMMAND, DevCluster
+from support import Laptop
 
-import allhands
 from allhands._shipping._environment import _editable, _packages_in
-
-#: Covers the folders before `--`, and runs the rest without the rights of root.
-HIDE = """
-    while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
-    exec unshare --map-user=1000 --map-group=1000 "$@"
-"""
 
 SHOW_ERROR = """
             try:
@@ -29,50 +18,9 @@ SHOW_ERROR = """
 """
 
 
-@pytest.fixture(scope="module")
-def hidden(tmp_path_factory):
-    """A folder, and a cluster whose workers see neither that nor this Python."""
-    unshare = ["unshare", "--map-root-user", "--mount"]
-    if subprocess.run([*unshare, "true"], check=False).returncode:
-        pytest.skip("this system allows no user namespaces")
-    laptop, folder = tmp_path_factory.mktemp("laptop"), tmp_path_factory.mktemp("workers")
-    python = os.path.dirname(os.__file__) if sys.base_prefix == "/usr" else sys.base_prefix
-    hide = [*unshare, "sh", "-c", HIDE, "sh", laptop, sys.prefix, python, "--"]
-    command = [*hide, shutil.copy(COMMAND, folder)]
-    with DevCluster(folder, 1, "--apart", command=command) as cluster:
-        yield laptop, cluster.folder
-    subprocess.run(["chmod", "-R", "u+w", folder], check=True)
-    shutil.rmtree(folder)
-    shutil.rmtree(laptop)
-
-
-class Laptop:
-    """A venv with allhands, and a project that uses it."""
-
-    def __init__(self, folder, cluster):
-        self.project, self.cluster, venv = folder / "project", cluster, folder / "venv"
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
-        self.python, (self.packages,) = venv / "bin/python", venv.glob("lib/*/site-packages")
-        for package in allhands, cloudpickle:
-            (self.packages / package.__name__).symlink_to(Path(package.__file__).parent)
-
-    def write(self, path, text):
-        path = self.project / path
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-
-    def run(self, text, **env):
-        self.write("program.py", textwrap.dedent(text))
-        env = os.environ | {"ALLHANDS_CLUSTER": str(self.cluster)} | env
-        command = [self.python, "program.py"]
-        ended = subprocess.run(command, cwd=self.project, env=env, capture_output=True, text=True)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
-
-
 @pytest.fixture
-def laptop(hidden, request):
-    return Laptop(hidden[0] / request.node.name, hidden[1])
+def laptop(project, dev, _hiding):
+    return Laptop(project, dev.folder)
 
 
 def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
@@ -141,14 +89,14 @@ def test_tasks_see_the_current_contents_of_files_passed_to_init(laptop):
             print(pool.submit(table.read_text).result())
             print(*pool.submit(open, "other.txt").exception().__notes__)
             print(pool.submit(os.path.getmtime, table).result() == table.stat().st_mtime)
-            print(pool.submit(glob.glob, os.path.abspath("data/*.txt")).exception())
+            print(*pool.submit(glob.glob, os.path.abspath("data/*.txt")).result())
             print(pool.submit(__import__, "local_" + "settings").exception().__notes__[0])
             print(pool.submit(lambda: __import__("credentials").__name__).result())
     """).splitlines()
     assert printed[:2] == ["first", "again"]
     assert "allhands.init(files=['other.txt'])" in printed[2]
     assert printed[3] == "True"
-    assert printed[4].startswith(f"cannot search {laptop.project}/data: ")
+    assert printed[4] == f"{laptop.project}/data/table.txt"
     assert printed[5].startswith(
         f"{laptop.project}/local_settings.py was not sent, because its name"
     )
@@ -177,8 +125,8 @@ def test_file_modified_while_being_sent_fails_one_call_but_not_the_next(laptop):
         import pathlib, allhands
         allhands.init(files=["table.txt"])
         table, name_files = pathlib.Path("table.txt"), allhands._native.name_files
-        def name_and_change(files):
-            name = name_files(files)
+        def name_and_change(files, outputs):
+            name = name_files(files, outputs)
             table.write_text("second")
             return name
         allhands._native.name_files = name_and_change
@@ -301,11 +249,11 @@ def test_sending_the_environment_can_be_disabled(laptop):
     assert "install" in printed
 
 
-def test_files_are_not_sent_to_a_worker_that_has_them(program, dev, tmp_path):
+def test_files_are_not_sent_to_a_worker_that_has_them(program, sharing, project):
     text = """
         import os, sys, allhands
         allhands.init(files=["program.py"])
         print(*allhands.task(lambda: (sys.prefix, os.getcwd()))())
     """
-    assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == f"{sys.prefix} {tmp_path}\n"
-    assert not list(dev.folder.glob("**/trees/*"))
+    assert program(text, ALLHANDS_CLUSTER=str(sharing.folder)).stdout == f"{sys.prefix} {project}\n"
+    assert not list(sharing.folder.glob("**/trees/*"))

@@ -26,6 +26,15 @@ def run(name, *args):
     return subprocess.check_output([sys.executable, EXAMPLES / name, *args], text=True)
 
 
+def run_tasks_of_the_dag(project, **env):
+    command = [sys.executable, EXAMPLES / "airflow_tasks.py"]
+    ended = subprocess.run(
+        command, cwd=project, env=os.environ | env, capture_output=True, text=True
+    )
+    assert ended.returncode == 0, ended.stderr
+    return ended
+
+
 @pytest.fixture
 def server(monkeypatch):
     class Handler(BaseHTTPRequestHandler):
@@ -69,20 +78,31 @@ def test_two_functions_example_prints_the_expected_output():
     assert run("two_functions.py") == "1229 primes, and the squares add up to 333283335000\n"
 
 
-def test_tasks_can_be_submitted_from_daemonic_processes():
-    assert run("airflow_tasks.py").splitlines() == OF_THE_DAG
+def test_tasks_can_be_submitted_from_daemonic_processes(project):
+    ended = run_tasks_of_the_dag(project, ALLHANDS_FILES="inbox")
+    assert ended.stdout.splitlines() == OF_THE_DAG
+    assert "Warning" not in ended.stderr
+
+
+@pytest.mark.usefixtures("_hiding")
+def test_airflow_example_warns_of_the_files_that_workers_lack(cluster, project):
+    if cluster == "embedded":
+        pytest.skip("the files are there")
+    warned = run_tasks_of_the_dag(project).stderr
+    assert re.search("looked for inbox/[a-d], .* ALLHANDS_FILES=inbox\n", warned)
 
 
 @pytest.mark.heavy
-def test_example_dag_runs_in_airflow(tmp_path):
+def test_example_dag_runs_in_airflow(tmp_path, project):
     programs = ROOT / "target/python/airflow/bin"
     (tmp_path / "dags").mkdir()
     for path in EXAMPLES.glob("airflow_*.py"):
         shutil.copy(path, tmp_path / "dags")
     env = os.environ | {"AIRFLOW_HOME": str(tmp_path), "AIRFLOW__CORE__LOAD_EXAMPLES": "False"}
+    env["ALLHANDS_FILES"] = "inbox"
     subprocess.check_call([programs / "airflow", "db", "migrate"], env=env)
     printed = subprocess.check_output(
-        [programs / "python", tmp_path / "dags/airflow_dag.py"], env=env, text=True
+        [programs / "python", tmp_path / "dags/airflow_dag.py"], cwd=project, env=env, text=True
     )
     assert [line for line in OF_THE_DAG if line in printed] == OF_THE_DAG, printed
 
@@ -92,4 +112,6 @@ def test_manual_examples_print_their_stated_output(program):
     blocks = re.findall(r"^```python\n(.*?)^```", pages, re.DOTALL | re.MULTILINE)
     assert blocks
     for block in blocks:
-        assert program(block).stdout.splitlines() == re.findall(r"print\(.*  # (.*)", block)
+        ended = program(block)
+        assert ended.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", block)
+        assert "Warning" not in ended.stderr

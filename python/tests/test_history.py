@@ -20,14 +20,14 @@ def command(dev):
 
 
 @pytest.fixture
-def start(dev, tmp_path, request):
+def start(dev, project, request):
     """Starts a script whose job has the name of the test."""
 
     def run(text):
         head = f"import sys, time, allhands\nallhands.init(name={request.node.name!r})\n"
-        (tmp_path / "job.py").write_text(head + "from allhands import Parallel, delayed\n" + text)
+        (project / "job.py").write_text(head + "from allhands import Parallel, delayed\n" + text)
         env = os.environ | {"ALLHANDS_CLUSTER": str(dev.folder)}
-        line = [sys.executable, tmp_path / "job.py"]
+        line = [sys.executable, project / "job.py"]
         program = subprocess.Popen(
             line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c
         )

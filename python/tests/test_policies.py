@@ -301,20 +301,20 @@ def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
             allhands.detached("nightly")
         return
     text = """
-        import os, time, allhands
+        import os, sys, time, allhands
 
-        def square(n):
-            while not os.path.exists("go"):
+        def square(n, go):
+            while not os.path.exists(go):
                 time.sleep(0.01)
             return n * n
 
         allhands.init(name="launcher")
         with allhands.detached("nightly", keep=600) as job:
             for n in range(5):
-                job.submit(square, n)
+                job.submit(square, n, sys.argv[1])
         print(job.id)
     """
-    job = allhands.job(int(program(text).stdout))
+    job = allhands.job(int(program(text, tmp_path / "go").stdout))
     assert (job.name, job.progress()) == ("nightly", (0, 0, 5))
     (tmp_path / "go").touch()
     assert sorted(one.result() for one in job.results()) == [0, 1, 4, 9, 16]

@@ -199,12 +199,13 @@ def test_sending_a_lock_to_a_cluster_raises(cluster):
 
 
 def test_task_processes_exit_cleanly_when_their_job_ends(program, tmp_path, cluster):
-    ended = program("""
-        import atexit, functools, os, pathlib, tempfile, allhands
+    text = """
+        import atexit, functools, os, pathlib, sys, tempfile, allhands
+        shared = pathlib.Path(sys.argv[1])
         @functools.cache
         def journal():
-            atexit.register(pathlib.Path("closed").touch)
-            return open("rows", "w")
+            atexit.register((shared / "closed").touch)
+            return open(shared / "rows", "w")
         def record():
             print("row", file=journal())
             return tempfile.mkstemp()[1]
@@ -214,7 +215,8 @@ def test_task_processes_exit_cleanly_when_their_job_ends(program, tmp_path, clus
         allhands.Executor().submit(crash).exception()
         assert os.path.exists(path)
         print(path)
-    """)
+    """
+    ended = program(text, tmp_path)
     until((tmp_path / "closed").exists)
     until(lambda: (tmp_path / "rows").read_text() == "row\n")
     temporary = Path(ended.stdout.strip())
@@ -224,8 +226,8 @@ def test_task_processes_exit_cleanly_when_their_job_ends(program, tmp_path, clus
     until(lambda: not temporary.exists())
 
 
-def test_program_survives_deletion_of_its_temporary_files(embedded, program, tmp_path):
-    (tmp_path / "long.py").write_text("def f(): return 1\n" + "#" * 5000)
+def test_program_survives_deletion_of_its_temporary_files(embedded, program, project):
+    (project / "long.py").write_text("def f(): return 1\n" + "#" * 5000)
     text = """
         import os, pathlib, shutil, allhands, long
         allhands.task(long.f)()
@@ -237,20 +239,20 @@ def test_program_survives_deletion_of_its_temporary_files(embedded, program, tmp
         assert program(text, TMPDIR=folder).stdout == "1\n"
 
 
-def test_waiting_for_results_does_not_block_other_gevent_greenlets(program):
-    ended = program("""
+def test_waiting_for_results_does_not_block_other_gevent_greenlets(program, tmp_path):
+    text = """
         from gevent import monkey; monkey.patch_all()
-        import gevent, os, pathlib, time, allhands
+        import gevent, os, pathlib, sys, time, allhands
         def wait():
-            while not os.path.exists("go"):
+            while not os.path.exists(sys.argv[1]):
                 __import__("time").sleep(0.01)
             return 1
-        gevent.spawn_later(0.05, pathlib.Path("go").touch)
+        gevent.spawn_later(0.05, pathlib.Path(sys.argv[1]).touch)
         print(allhands.Parallel()([allhands.delayed(wait)()]))
         with allhands.Executor() as executor:
             print(list(executor.map(abs, [-1, -2])))
-    """)
-    assert ended.stdout == "[1]\n[1, 2]\n"
+    """
+    assert program(text, tmp_path / "go").stdout == "[1]\n[1, 2]\n"
 
 
 def test_numeric_libraries_in_tasks_default_to_one_thread():

@@ -17,7 +17,7 @@ import allhands
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
-def test_tasks_import_modules_next_to_the_script(program, tmp_path):
+def test_tasks_import_modules_next_to_the_script(program, project):
     files = {
         "near.py": "def f(): return 1",
         "pack/__init__.py": "",
@@ -26,8 +26,8 @@ def test_tasks_import_modules_next_to_the_script(program, tmp_path):
         "space/part.py": "def f(): return 3",
     }
     for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
+        (project / name).parent.mkdir(exist_ok=True)
+        (project / name).write_text(text)
     ended = program("""
         import importlib, pathlib, near
         from allhands import Parallel, delayed
@@ -43,8 +43,8 @@ def test_tasks_import_modules_next_to_the_script(program, tmp_path):
     assert ended.stdout == "[1, 2, 1]\n['edited', 3]\n"
 
 
-def test_module_loaded_by_path_reaches_tasks(program, tmp_path):
-    (tmp_path / "dag.py").write_text("def f(): return 1")
+def test_module_loaded_by_path_reaches_tasks(program, project):
+    (project / "dag.py").write_text("def f(): return 1")
     ended = program("""
         import importlib.util, sys, allhands
         spec = importlib.util.spec_from_file_location("unusual", "dag.py")
@@ -196,12 +196,12 @@ def test_forked_child_gets_its_own_cluster_connection(program):
     assert ended.stdout == "2000000\nTrue\n0 2000000\n"
 
 
-def test_calls_work_in_a_notebook(tmp_path, monkeypatch):
+def test_calls_work_in_a_notebook(tmp_path, project, monkeypatch):
     # A kernel that sees this variable does not show what is written to its descriptors.
     monkeypatch.delenv("PYTEST_CURRENT_TEST")
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
     kernel = KernelManager(transport="ipc", ip=str(tmp_path / "k"))
-    kernel.start_kernel(cwd=tmp_path)
+    kernel.start_kernel(cwd=project)
     client = kernel.client()
 
     def shows(cell, wanted):

@@ -17,11 +17,12 @@ import os, sys, time
 from allhands import Parallel, delayed, init
 
 init(slots=2)
+shared = sys.argv[2]
 
 def step(n):
-    with open("ran", "a") as file:
+    with open(f"{shared}/ran", "a") as file:
         print(n, file=file)
-    while n >= 10 and not os.path.exists("gate"):
+    while n >= 10 and not os.path.exists(f"{shared}/gate"):
         time.sleep(0.01)
     return n * n
 
@@ -39,25 +40,25 @@ def imported(): return LOCK and random() < 1 and deep()
 """
 
 
-def test_killed_run_is_resumed(cluster, program, tmp_path):
+def test_killed_run_is_resumed(cluster, program, project, tmp_path):
     name, ran = uuid.uuid4().hex, tmp_path / "ran"
-    (tmp_path / "program.py").write_text(KILLED)
-    with subprocess.Popen([sys.executable, "program.py", name], cwd=tmp_path) as first:
+    (project / "program.py").write_text(KILLED)
+    with subprocess.Popen([sys.executable, "program.py", name, tmp_path], cwd=project) as first:
         until(lambda: ran.exists() and sum(int(n) >= 10 for n in ran.read_text().split()) == 2)
         first.send_signal(signal.SIGKILL)
     (tmp_path / "gate").touch()
     if cluster == "remote":
         until(lambda: len(ran.read_text().split()) == 20)
-    assert program(KILLED, name).stdout == f"{[n * n for n in range(20)]}\n"
+    assert program(KILLED, name, tmp_path).stdout == f"{[n * n for n in range(20)]}\n"
     assert len(ran.read_text().split()) == (20 if cluster == "remote" else 22)
 
 
 @pytest.mark.parametrize("is_cleared", [False, True])
 def test_resumed_run_skips_finished_calls_unless_the_cache_was_cleared(
-    monkeypatch, program, tmp_path, is_cleared
+    monkeypatch, program, project, is_cleared
 ):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
-    monkeypatch.setenv("ALLHANDS_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setenv("ALLHANDS_CACHE", str(project / "cache"))
     script = textwrap.dedent("""
         import os, signal
         from allhands import Parallel, delayed
@@ -72,20 +73,20 @@ def test_resumed_run_skips_finished_calls_unless_the_cache_was_cleared(
 
         print(Parallel(2, name="quick")(delayed(step)(n) for n in range(1000)) == [*range(1000)])
     """)
-    (tmp_path / "program.py").write_text(script)
-    first = subprocess.run([sys.executable, "program.py"], cwd=tmp_path, check=False)
+    (project / "program.py").write_text(script)
+    first = subprocess.run([sys.executable, "program.py"], cwd=project, check=False)
     assert first.returncode == -signal.SIGKILL
-    before = (tmp_path / "ran").rename(tmp_path / "before")
+    before = (project / "ran").rename(project / "before")
     if is_cleared:
         subprocess.run([COMMAND, "cache", "clear", "--namespace", "run:quick"], check=True)
     assert program(script).stdout == "True\n"
-    again = set((tmp_path / "ran").read_text().split())
+    again = set((project / "ran").read_text().split())
     twice = again.intersection(before.read_text().split())
     assert len(again) == 1000 if is_cleared else 1 <= len(twice) <= 2
-    assert not list((tmp_path / "cache/spools").iterdir())
+    assert not list((project / "cache/spools").iterdir())
 
 
-def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):
+def test_changed_call_is_rerun_on_resume(monkeypatch, program, project):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     script = """
         import dataclasses, random
@@ -112,9 +113,9 @@ def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):
     """
 
     def results(text, helper, lazy):
-        (tmp_path / "helper.py").write_text(HELPER.format(helper))
-        (tmp_path / "lazy.py").write_text(f"VALUE = {lazy}")
-        env = {"PYTHONDONTWRITEBYTECODE": "1", "ALLHANDS_CACHE": str(tmp_path / "cache")}
+        (project / "helper.py").write_text(HELPER.format(helper))
+        (project / "lazy.py").write_text(f"VALUE = {lazy}")
+        env = {"PYTHONDONTWRITEBYTECODE": "1", "ALLHANDS_CACHE": str(project / "cache")}
         return [line.split() for line in program(text, **env).stdout.splitlines()]
 
     first = results(script, 3, 5)
@@ -127,7 +128,7 @@ def test_changed_call_is_rerun_on_resume(monkeypatch, program, tmp_path):
 
 
 def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
-    monkeypatch, program, tmp_path
+    monkeypatch, program, project
 ):
     monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     files = {
@@ -168,7 +169,7 @@ def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
 
     def results(value):
         for name, text in files.items():
-            path = tmp_path / name.replace("@", value)
+            path = project / name.replace("@", value)
             path.parent.mkdir(exist_ok=True)
             path.write_text(text.replace("@", value))
         env = {"PYTHONDONTWRITEBYTECODE": "1", "INHERITED": value}

@@ -116,8 +116,8 @@ def test_function_with_a_constant_slice_is_picklable(script):
 
 
 @pytest.mark.parametrize("imports", ["allhands, shop", "shop, allhands"])
-def test_module_edit_takes_effect_after_reload(program, tmp_path, imports):
-    (tmp_path / "shop.py").write_text("RATE = 1\ndef price(): return RATE")
+def test_module_edit_takes_effect_after_reload(program, project, imports):
+    (project / "shop.py").write_text("RATE = 1\ndef price(): return RATE")
     program(f"""
         import importlib, pathlib, {imports}
         pathlib.Path("shop.py").write_text("RATE = 222\\ndef price(): return RATE")
@@ -128,8 +128,8 @@ def test_module_edit_takes_effect_after_reload(program, tmp_path, imports):
     """)
 
 
-def test_tasks_run_the_imported_version_of_a_module_whose_file_was_edited_since(program, tmp_path):
-    (tmp_path / "shop.py").write_text("def price(): return 1")
+def test_tasks_run_the_imported_version_of_a_module_whose_file_was_edited_since(program, project):
+    (project / "shop.py").write_text("def price(): return 1")
     program("""
         import pathlib, shop
         pathlib.Path("shop.py").write_text("def price(): return 222")
@@ -138,8 +138,8 @@ def test_tasks_run_the_imported_version_of_a_module_whose_file_was_edited_since(
     """)
 
 
-def test_tasks_run_the_new_code_after_ipython_autoreload(program, tmp_path):
-    (tmp_path / "shop.py").write_text("RATE = 1\ndef price():\n    return RATE\n")
+def test_tasks_run_the_new_code_after_ipython_autoreload(program, project):
+    (project / "shop.py").write_text("RATE = 1\ndef price():\n    return RATE\n")
     text = """
         import os, pathlib
         from IPython.core.interactiveshell import InteractiveShell
@@ -156,11 +156,11 @@ def test_tasks_run_the_new_code_after_ipython_autoreload(program, tmp_path):
             os.utime(file, (later, later))
             assert prices() == (20 + number, 20 + number)
     """
-    program(text, IPYTHONDIR=str(tmp_path))
+    program(text, IPYTHONDIR=str(project))
 
 
-def test_module_may_make_calls_during_import(program, tmp_path):
-    (tmp_path / "tables.py").write_text(
+def test_module_may_make_calls_during_import(program, project):
+    (project / "tables.py").write_text(
         "import allhands\n"
         "def square(n): return n * n\n"
         "cube = allhands.task(lambda n: n**3)\n"
@@ -174,7 +174,7 @@ def test_module_may_make_calls_during_import(program, tmp_path):
 
 
 def test_worker_without_the_project_folder_can_import_and_list_its_modules(
-    program, tmp_path, cluster
+    program, project, cluster
 ):
     if cluster == "embedded":
         pytest.skip("the folder is there")
@@ -185,8 +185,8 @@ def test_worker_without_the_project_folder_can_import_and_list_its_modules(
         "json/decoder.py": "raise ImportError('no package, so it hides nothing')",
     }
     for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
+        (project / name).parent.mkdir(exist_ok=True)
+        (project / name).write_text(text)
     program("""
         import multiprocessing, pkgutil, shutil, allhands, plugins
         def work():
@@ -422,6 +422,7 @@ def test_task_reloads_a_module_when_the_program_imports_a_newer_version(script):
 def test_log_record_from_a_task_reaches_each_handler_exactly_once(program):
     program("""
         import logging, pathlib, allhands
+        allhands.init(outputs=["app.log", "task.log"])
         pathlib.Path("app.py").write_text(
             "import logging, os\\n"
             "log = logging.getLogger('app')\\n"
@@ -468,11 +469,11 @@ def test_change_to_a_global_by_the_initializer_is_visible_through_its_aliases(pr
     """)
 
 
-def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it(program):
-    program("""
-        import pathlib
+def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it(program, tmp_path):
+    text = """
+        import pathlib, sys
         from allhands import Parallel, delayed
-        file, memo = pathlib.Path("weight"), {}
+        file, memo = pathlib.Path(sys.argv[1], "weight"), {}
         def look():
             global model
             model = model or file.read_text()
@@ -488,7 +489,8 @@ def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it
             for function, initializer in [(look, None), (outer, None), (look, int)]:
                 got = Parallel(2, initializer=initializer)([delayed(function)()])
                 assert got == [(weight, weight)], got
-    """)
+    """
+    program(text, tmp_path)
 
 
 def test_global_rng_from_an_initializer_is_not_overwritten_by_that_of_the_program(program):
@@ -545,7 +547,7 @@ def test_cached_coroutine_supports_call_and_shelve_with_or_without_an_event_loop
     """)
 
 
-def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(program, tmp_path):
+def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(program, project):
     files = {
         "config": "STEPS, RATES, KINDS, lock = 10, {'a': 1}, [], None\nclass Limits:\n    size = 1",
         "early": "from config import RATES, STEPS, KINDS\nKINDS.append('early')",
@@ -553,7 +555,7 @@ def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(
         "lazy": "import allhands, types\nargs = types.SimpleNamespace(fast=False)",
     }
     for name, text in files.items():
-        (tmp_path / f"{name}.py").write_text(text)
+        (project / f"{name}.py").write_text(text)
     program("""
         import multiprocessing, threading, config, lazy, allhands, early
         def look():
@@ -573,8 +575,8 @@ def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(
     """)
 
 
-def test_warning_names_the_module_global_that_cannot_be_pickled(program, tmp_path):
-    (tmp_path / "config.py").write_text("guard = 1")
+def test_warning_names_the_module_global_that_cannot_be_pickled(program, project):
+    (project / "config.py").write_text("guard = 1")
     ended = program("""
         import multiprocessing, threading, allhands, config
         config.guard = threading.Lock()
@@ -583,9 +585,9 @@ def test_warning_names_the_module_global_that_cannot_be_pickled(program, tmp_pat
     assert "value of config.guard" in ended.stderr
 
 
-def test_name_imported_from_a_module_keeps_its_old_value_in_tasks_after_a_reload(program, tmp_path):
-    (tmp_path / "units.py").write_text("BASE = 1\ndef scale(): return 1")
-    (tmp_path / "model.py").write_text("from units import *\ndef f(): return BASE, scale()")
+def test_name_imported_from_a_module_keeps_its_old_value_in_tasks_after_a_reload(program, project):
+    (project / "units.py").write_text("BASE = 1\ndef scale(): return 1")
+    (project / "model.py").write_text("from units import *\ndef f(): return BASE, scale()")
     program("""
         import importlib, multiprocessing, pathlib, allhands, model, units
         executor = allhands.Executor(1, multiprocessing.get_context("fork"))
@@ -615,8 +617,8 @@ def test_executor_task_inherits_a_filter_that_turns_warnings_into_errors(program
     """)
 
 
-def test_ipython_autoreload_updates_a_task_function_that_was_imported_by_name(program, tmp_path):
-    (tmp_path / "shop.py").write_text(
+def test_ipython_autoreload_updates_a_task_function_that_was_imported_by_name(program, project):
+    (project / "shop.py").write_text(
         "import allhands\n@allhands.task\ndef price():\n    return 1\n"
     )
     text = """
@@ -632,4 +634,4 @@ def test_ipython_autoreload_updates_a_task_function_that_was_imported_by_name(pr
             os.utime(file, (later, later))
             assert shell.run_cell("price()", silent=False).result == price
     """
-    program(text, IPYTHONDIR=str(tmp_path))
+    program(text, IPYTHONDIR=str(project))

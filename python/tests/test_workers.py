@@ -27,6 +27,12 @@ def remote(program, dev):
 
 
 @pytest.fixture
+def installed(program, sharing):
+    """Like `remote`, on workers that have Python and uv."""
+    return lambda text: program(text, ALLHANDS_CLUSTER=str(sharing.folder)).stdout
+
+
+@pytest.fixture
 def uv(tmp_path):
     """Variables with which a worker's uv finds a package `greeting`, and asks no index."""
     with zipfile.ZipFile(tmp_path / "greeting-1-py3-none-any.whl", "w") as wheel:
@@ -60,7 +66,7 @@ def test_each_executor_uses_its_own_initializer_and_max_tasks_per_child(remote):
     assert remote(text) == "1 False\n2 True\n3 False\n"
 
 
-def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
+def test_declared_dependencies_are_installed_once(installed, uv, tmp_path):
     text = f"""
         # /// script
         # dependencies = ["greeting"]
@@ -72,9 +78,9 @@ def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
             return greeting.WORD
         print(set(allhands.Parallel()([allhands.delayed(greet)()] * 4)))
     """
-    assert remote(text) == "{'hello'}\n"
+    assert installed(text) == "{'hello'}\n"
     (tmp_path / "greeting-1-py3-none-any.whl").unlink()
-    assert remote(text) == "{'hello'}\n"
+    assert installed(text) == "{'hello'}\n"
 
 
 def test_pep_723_dependencies_are_found_after_a_byte_order_mark(remote):
@@ -82,8 +88,8 @@ def test_pep_723_dependencies_are_found_after_a_byte_order_mark(remote):
         remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
 
 
-def test_call_fails_if_a_required_package_cannot_be_installed(remote, uv):
-    printed = remote(f"""
+def test_call_fails_if_a_required_package_cannot_be_installed(installed, uv):
+    printed = installed(f"""
         # /// script
         # dependencies = ["greeting>1"]
         # ///
@@ -94,8 +100,8 @@ def test_call_fails_if_a_required_package_cannot_be_installed(remote, uv):
 
 
 @pytest.mark.parametrize(("name", "what"), [("PYTHON", "Python"), ("VERSION", "allhands")])
-def test_call_fails_if_the_worker_has_another_python_or_allhands_version(remote, name, what):
-    printed = remote(f"""
+def test_call_fails_if_the_worker_has_another_python_or_allhands_version(installed, name, what):
+    printed = installed(f"""
         import allhands
         allhands._shipping._launcher.{name} = "3.1"{TRY}""")
     assert f"the program has {what} 3.1, and {sys.executable} on this worker has {what}" in printed
@@ -103,10 +109,10 @@ def test_call_fails_if_the_worker_has_another_python_or_allhands_version(remote,
 
 
 def test_task_runs_even_if_the_interpreter_and_a_module_file_of_its_program_are_gone(
-    remote, tmp_path
+    installed, project
 ):
-    (tmp_path / "near.py").write_text("def f(): return 1")
-    printed = remote("""
+    (project / "near.py").write_text("def f(): return 1")
+    printed = installed("""
         import os, sys, allhands, near
         sys.executable = "/nowhere/python"
         allhands.init()
@@ -116,7 +122,7 @@ def test_task_runs_even_if_the_interpreter_and_a_module_file_of_its_program_are_
     assert printed == "1\n"
 
 
-def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, tmp_path):
+def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, project, tmp_path):
     text = """
         import pathlib, time, allhands
         from sklearn import datasets, model_selection, svm
@@ -136,10 +142,10 @@ def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, tmp_path)
     """
     with ThreadPoolExecutor() as thread, DevCluster(tmp_path, 3) as dev:
         ended = thread.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
-        until(lambda: (tmp_path / "halfway").exists() or ended.done())
+        until(lambda: (project / "halfway").exists() or ended.done())
         dev.kill_leader()
         dev.kill("worker-1")
-        (tmp_path / "killed").touch()
+        (project / "killed").touch()
         assert ended.result().stdout == "True\n"
 
 
@@ -160,7 +166,7 @@ def test_lost_nondeterministic_result_is_recomputed(program, tmp_path):
         assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
 
 
-def test_reduce_recomputes_a_lost_nondeterministic_result(program, tmp_path):
+def test_reduce_recomputes_a_lost_nondeterministic_result(program, project, tmp_path):
     text = """
         import os, signal, time, allhands
         def draw(n):
@@ -185,7 +191,7 @@ def test_reduce_recomputes_a_lost_nondeterministic_result(program, tmp_path):
         run = threads.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
         # Calls 0 to 16, and the task that combines the first sixteen.
         until(lambda: run.done() or ended() == 18)
-        (tmp_path / "committed").touch()
+        (project / "committed").touch()
         assert run.result().stdout == "3\n"
 
 

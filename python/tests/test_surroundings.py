@@ -1,0 +1,365 @@
+"""On workers without the program's folder, tasks lose no file, variable or line silently."""
+
+import hashlib
+import shutil
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+import pytest
+from support import Laptop
+
+pytestmark = pytest.mark.usefixtures("_hiding")
+
+needs_compiler = pytest.mark.skipif(not shutil.which("cc"), reason="there is no C compiler")
+
+
+@pytest.fixture
+def laptop(project, dev):
+    return Laptop(project, dev.folder)
+
+
+@pytest.fixture(params=["dev", "relocating"])
+def either(project, request):
+    """A laptop whose files have the same paths on workers, and one whose files have others."""
+    return Laptop(project, request.getfixturevalue(request.param).folder)
+
+
+def warnings(laptop):
+    """The texts of those that the last program has given."""
+    lines = laptop.stderr.splitlines()
+    return [line.partition("Warning: ")[2] for line in lines if "Warning: " in line]
+
+
+def test_outputs_are_there_before_the_results(either):
+    printed = either.run("""
+        import os, allhands
+        from pathlib import Path
+        allhands.init(outputs=["out", "single.txt"])
+        def save(name):
+            Path(name).parent.mkdir(parents=True, exist_ok=True)
+            Path(name).write_text(name)
+            return name
+        def check(name):
+            assert Path(name).read_text() == name
+        calls = (allhands.delayed(save)(f"out/{n % 2}/{n}") for n in range(20))
+        for name in allhands.Parallel(return_as="generator")(calls):
+            check(name)
+        with allhands.Executor() as pool:
+            check(pool.submit(save, "out/submitted").result())
+        check(allhands.task(save)("single.txt"))
+        check(allhands.task(lambda: allhands.task(save)("out/nested"))())
+        print(sum(len(names) for _, _, names in os.walk("out")))
+    """)
+    assert (printed, either.stderr) == ("22\n", "")
+
+
+def test_large_output_arrives_whole(either):
+    printed = either.run("""
+        import hashlib, os, pathlib, allhands
+        allhands.init(outputs=["large"])
+        def save():
+            pathlib.Path("large").write_bytes(data := os.urandom(20 << 20))
+            return hashlib.sha256(data).hexdigest()
+        print(allhands.task(save)())
+    """)
+    assert printed.strip() == hashlib.sha256((either.project / "large").read_bytes()).hexdigest()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "allhands.task(save, cache=allhands.Cache(namespace=os.environ['RUN']))()",
+        "allhands.Parallel(name=os.environ['RUN'])([allhands.delayed(save)()])[0]",
+    ],
+    ids=["cached", "named"],
+)
+def test_kept_result_brings_its_outputs_again(laptop, call):
+    text = f"""
+        import os, allhands
+        allhands.init(outputs=["drawn"])
+        def save():
+            with open("drawn", "w") as file:
+                file.write(drawn := os.urandom(8).hex())
+            return drawn
+        print({call}, end="")
+    """
+    run, file = uuid.uuid4().hex, laptop.project / "drawn"
+    first = laptop.run(text, RUN=run)
+    assert file.read_text() == first
+    file.unlink()
+    assert laptop.run(text, RUN=run) == first
+    assert file.read_text() == first
+
+
+def test_different_contents_for_one_output_are_an_error_and_the_programs_file_stays(either):
+    either.write("out/total", "before")
+    printed = either.run("""
+        import pathlib, allhands
+        allhands.init(outputs=["out"])
+        save = allhands.delayed(pathlib.Path("out/total").write_text)
+        try:
+            allhands.Parallel()([save("one"), save("another")])
+        except allhands.TaskError as error:
+            print(error)
+    """)
+    assert "out/total" in printed
+    assert (either.project / "out/total").read_text() == "before"
+
+
+def test_file_left_outside_the_outputs_gives_one_warning(either):
+    either.run("""
+        import pathlib, allhands
+        def save(n):
+            pathlib.Path("frames").mkdir(exist_ok=True)
+            pathlib.Path(f"frames/{n}").touch()
+        allhands.Parallel()(map(allhands.delayed(save), range(20)))
+    """)
+    [warning] = warnings(either)
+    assert "outputs=['frames']" in warning.replace('"', "'")
+    assert not (either.project / "frames").exists()
+
+
+def test_file_or_folder_that_only_the_program_has_gives_a_warning_even_if_handled(either):
+    names = ["opened", "asked", "listed", "globbed", "searched", "walked"]
+    for name in names:
+        either.write(f"{name}/file.txt", "")
+    either.run("""
+        import contextlib, glob, os, pathlib, allhands
+        def look():
+            for name in "opened/file.txt", "nowhere":
+                with contextlib.suppress(OSError):
+                    open(name)
+            with contextlib.suppress(OSError):
+                os.listdir("listed")
+            os.path.exists("asked/file.txt"), glob.glob("globbed/*.txt"), list(os.walk("walked"))
+            list(pathlib.Path("searched").rglob("*.txt"))
+        allhands.Parallel()([allhands.delayed(look)()] * 4)
+    """)
+    advised = [warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(either)]
+    assert sorted(advised) == sorted(names)
+
+
+def test_no_warning_for_a_file_that_a_task_waits_for_or_a_folder_that_it_removes(laptop, tmp_path):
+    laptop.write("data/file.txt", "")
+    laptop.run(f"""
+        import os, pathlib, shutil, tempfile, time, allhands
+        shared = pathlib.Path({str(tmp_path)!r})
+        def work():
+            while not (shared / "go").exists():
+                os.makedirs(shared / "begun", exist_ok=True)
+                time.sleep(0.01)
+            with tempfile.TemporaryDirectory() as own:
+                os.mkdir(f"{{own}}/data")
+        working = allhands.task(work).submit()
+        while not (shared / "begun").exists():
+            time.sleep(0.01)
+        (shared / "go").touch()
+        working.result()
+    """)
+    assert laptop.stderr == ""
+
+
+def test_withheld_variable_gives_a_warning_and_those_that_the_program_sets_travel(laptop):
+    text = """
+        import os, allhands
+        os.environ["SET"], os.environ["SET_AGAIN"] = "set", "same"
+        names = "DRY_RUN", "SET", "SET_AGAIN", "NOWHERE"
+        def look():
+            # joblib does this at its import, so the children of a program that uses it have it.
+            os.environ.setdefault("KMP_INIT_AT_FORK", "FALSE")
+            os.environ.get("HOME")
+            return tuple(map(os.environ.get, names))
+        print(*set(allhands.Parallel()([allhands.delayed(look)()] * 4)))
+    """
+    shell = {"DRY_RUN": "hunter2", "SET_AGAIN": "same", "KMP_INIT_AT_FORK": "FALSE"}
+    printed = laptop.run(text, HOME=str(laptop.project), **shell)
+    assert printed == "(None, 'set', 'same', None)\n"
+    [warning] = warnings(laptop)
+    assert "ALLHANDS_ENV=DRY_RUN" in warning
+    assert "hunter2" not in warning
+
+
+def test_variables_name_files_outputs_and_variables_for_an_unchanged_script(either):
+    either.write("data/word", "read")
+    text = """
+        import os, allhands
+        from pathlib import Path
+        def copy():
+            Path("copied").write_text(Path("data/word").read_text() + os.environ["ENDING"])
+        allhands.task(copy)()
+    """
+    named = {"ALLHANDS_FILES": "data", "ALLHANDS_OUTPUTS": "copied", "ALLHANDS_ENV": "ENDING"}
+    either.run(text, ENDING="!", **named)
+    assert ((either.project / "copied").read_text(), either.stderr) == ("read!", "")
+
+
+def test_task_finds_a_named_file_beside_its_module(either):
+    either.write("tools/word.txt", "beside")
+    either.write(
+        "tools/reader.py",
+        "from pathlib import Path\n"
+        "def read(): return (Path(__file__).parent / 'word.txt').read_text()",
+    )
+    printed = either.run("""
+        import allhands
+        from tools import reader
+        allhands.init(files=["tools/word.txt"])
+        print(allhands.task(reader.read)())
+    """)
+    assert (printed, either.stderr) == ("beside\n", "")
+
+
+def test_tasks_have_the_programs_paths(laptop):
+    laptop.write("word.txt", "beside")
+    printed = laptop.run("""
+        import os, pathlib, sys, allhands
+        allhands.init(files=["word.txt"])
+        here = pathlib.Path(__file__).parent
+        look = lambda: (sys.executable, sys.prefix, os.getcwd(), (here / "word.txt").read_text())
+        print(allhands.task(look)() == look())
+    """)
+    assert (printed, laptop.stderr) == ("True\n", "")
+
+
+def test_errors_name_the_cause_if_the_worker_relocates(project, relocating):
+    laptop = Laptop(project, relocating.folder)
+    laptop.write("data/word.txt", "")
+    searched, opened = laptop.run("""
+        import glob, os, allhands
+        allhands.init(files=["data"])
+        with allhands.Executor() as pool:
+            print(pool.submit(glob.glob, os.path.abspath("data/*.txt")).exception())
+            print(pool.submit(open, os.path.abspath("data/word.txt")).exception().__notes__)
+    """).splitlines()
+    assert searched.startswith(f"cannot search {laptop.project}/data: ")
+    assert "--relocate" in searched
+    assert "--relocate" in opened
+
+
+def test_commands_of_the_environment_run_with_its_python(either):
+    either.write(either.packages / "greeting.py", "print('hello')")
+    command = either.python.with_name("greet")
+    either.write(command, f"#!{either.python}\nimport greeting\n")
+    command.chmod(0o755)
+    printed = either.run("""
+        import subprocess, sys, allhands
+        def run(how):
+            commands = {"script": ["greet"], "name": ["python", "-m", "greeting"]}
+            command = commands.get(how, [sys.executable, "-m", "greeting"])
+            return subprocess.check_output(command, text=True).strip()
+        print(*allhands.Parallel()(map(allhands.delayed(run), ["script", "name", "path"])))
+    """)
+    assert (printed, either.stderr) == ("hello hello hello\n", "")
+
+
+def test_every_printed_line_arrives_whole(laptop):
+    printed = laptop.run("""
+        import allhands
+        def report(n):
+            for row in range(500):
+                print(n, row)
+            print(str(n) * (1 << 20))
+        allhands.Parallel()(map(allhands.delayed(report), range(8)))
+    """)
+    rows = [f"{n} {row}" for n in range(8) for row in range(500)]
+    is_whole = sorted(printed.splitlines()) == sorted(rows + [str(n) * (1 << 20) for n in range(8)])
+    assert is_whole, (printed.count("\n"), len(printed))
+
+
+def library(path, source, *flags):
+    """Builds a shared library."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    command = ["cc", "-shared", "-fPIC", "-o", path, "-xc", "-", "-xnone", *flags]
+    subprocess.run(command, input=source, text=True, check=True)
+
+
+def numbers(folder, number):
+    """Builds `libnumber.so` in `folder`. Returns the flags that link to it."""
+    library(folder / "libnumber.so", f"int number() {{ return {number}; }}")
+    return f"-L{folder}", "-lnumber"
+
+
+OUTER = "int number(); int outer() { return number(); }"
+
+CALL_OUTER = """
+    import ctypes, importlib.resources, allhands
+    def outer():
+        return ctypes.CDLL(importlib.resources.files("native") / "outer.so").outer()
+    print(outer(), allhands.task(outer)())
+"""
+
+
+@needs_compiler
+@pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
+def test_library_path_of_the_program_overrides_a_runpath(project, request, workers):
+    laptop = Laptop(project, request.getfixturevalue(workers).folder)
+    numbers(project / "module", 2)
+    runpath = f"-Wl,--enable-new-dtags,-rpath,{project}/old"
+    library(laptop.packages / "native/outer.so", OUTER, *numbers(project / "old", 1), runpath)
+    laptop.write(laptop.packages / "native/__init__.py", "")
+    assert laptop.run(CALL_OUTER, LD_LIBRARY_PATH=f"{project}/module") == "2 2\n"
+
+
+@needs_compiler
+@pytest.mark.parametrize("way", ["rpath", "inherited rpath", "absolute name"])
+def test_library_that_is_found_by_an_absolute_path_travels(laptop, project, way):
+    folder = project / "libraries"
+    linked, rpath = numbers(folder, 5), f"-Wl,--disable-new-dtags,-rpath,{folder}"
+    library(folder / "libmiddle.so", "int number(); int middle() { return number(); }", *linked)
+    source, *flags = {
+        "rpath": (OUTER, *linked, rpath),
+        "inherited rpath": (OUTER.replace("number", "middle"), linked[0], "-lmiddle", rpath),
+        "absolute name": (OUTER, folder / "libnumber.so"),
+    }[way]
+    library(laptop.packages / "native/outer.so", source, *flags)
+    laptop.write(laptop.packages / "native/__init__.py", "")
+    assert laptop.run(CALL_OUTER) == "5 5\n"
+
+
+@needs_compiler
+@pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
+def test_python_that_starts_only_with_a_library_path_runs_tasks(project, request, workers):
+    """As one from `module load`. This stands in for it, and becomes the real one."""
+    laptop = Laptop(project, request.getfixturevalue(workers).folder)
+    real = laptop.python.with_name("real")
+    real.symlink_to(Path(sys.executable).resolve())
+    laptop.python.unlink()
+    source = """
+        #include <libgen.h>
+        #include <stdio.h>
+        #include <string.h>
+        #include <unistd.h>
+        int number();
+        int main(int count, char **words) {
+            char real[4096];
+            snprintf(real, sizeof real, "%s/real", dirname(strdup(words[0])));
+            return number() + execv(real, words);
+        }
+    """
+    command = ["cc", "-o", laptop.python, "-xc", "-"]
+    subprocess.run([*command, *numbers(project / "module", 1)], input=source, text=True, check=True)
+    text = "import allhands; print(allhands.task(abs)(-1))"
+    assert laptop.run(text, LD_LIBRARY_PATH=f"{project}/module") == "1\n"
+
+
+def test_editable_install_that_rebuilds_at_import_is_refused_by_its_name(either):
+    hook = """
+import sys
+class MesonpyMetaFinder:
+    _top_level_modules = {"fast"}
+    def find_spec(self, name, path=None, target=None):
+        if name in self._top_level_modules:
+            self._rebuild()
+    def _rebuild(self):
+        open("build/meson-python-build-log.txt", "w")
+sys.meta_path.insert(0, MesonpyMetaFinder())
+"""
+    either.write(either.packages / "_fast_editable_loader.py", hook)
+    either.write(either.packages / "fast-editable.pth", "import _fast_editable_loader")
+    printed = either.run("""
+        import allhands
+        print(allhands.Executor().submit(__import__, "fast").exception())
+    """)
+    assert printed.startswith("cannot send the package fast to workers: meson-python")
