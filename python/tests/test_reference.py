@@ -58,5 +58,6 @@ def test_docstring_examples_pass(tmp_path):
     run_examples(names, tmp_path, ALLHANDS_CACHE=str(tmp_path / "results"))
 
 
-def test_docstring_examples_of_detached_jobs_pass_on_a_remote_cluster(project, dev):
-    run_examples(DETACHED, project, ALLHANDS_CLUSTER=str(dev.folder))
+def test_docstring_examples_of_detached_jobs_pass_on_a_remote_cluster(project, sharing):
+    # For other workers, each of the ten jobs would pack this large environment anew.
+    run_examples(DETACHED, project, ALLHANDS_CLUSTER=str(sharing.folder))
