@@ -141,6 +141,24 @@ def test_file_or_folder_that_only_the_program_has_gives_a_warning_even_if_handle
     assert sorted(advised) == sorted(names)
 
 
+def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
+    either.write("log.txt", "old")
+    either.write("frames/0", "done")
+    either.run("""
+        import os, allhands
+        allhands.init(outputs=["log.txt", "frames"])
+        @allhands.task
+        def work():
+            for name in ["log.txt"] + ["frames/0"] * (not os.path.exists("frames/0")):
+                with open(name, "a" if name == "log.txt" else "w") as file:
+                    file.write("new")
+        work()
+    """)
+    told = " ".join(warnings(either))
+    assert "files=['log.txt']" in told
+    assert "files=['frames']" in told
+
+
 def test_no_warning_for_a_file_that_a_task_waits_for_or_a_folder_that_it_removes(laptop, tmp_path):
     laptop.write("data/file.txt", "")
     laptop.run(f"""

@@ -2,7 +2,7 @@
 //! on their way to the caller, so a file is there before its result is.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
@@ -16,6 +16,8 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
+
+use crate::notice::notice;
 
 /// What arrives for callers, each with the arrays that it refers to.
 #[derive(Debug)]
@@ -51,12 +53,27 @@ pub(super) fn start(done: impl Fn(Arrival) + Send + 'static) -> io::Result<Sende
                 Order::Allow(outputs) => receiver.allow(outputs),
                 Order::Open(batch) => receiver.open(batch),
                 Order::Close(batch) => receiver.close(batch),
-                Order::Write(arrival) => done(write(&mut receiver, arrival)),
+                Order::Write(arrival) => {
+                    let was_told = receiver.replaced_unseen().is_some();
+                    let arrival = write(&mut receiver, arrival);
+                    if let Some(path) = receiver.replaced_unseen().filter(|_| !was_told) {
+                        tell_of_replaced(path);
+                    }
+                    done(arrival);
+                }
             }
         }
     };
     std::thread::Builder::new().name("allhands-outputs".into()).spawn(serve)?;
     Ok(orders)
+}
+
+fn tell_of_replaced(path: &Path) {
+    notice(format!(
+        "a task has replaced {}, whose contents its worker did not have. If tasks append to a file, \
+         name it in `Parallel::files` too, or in ALLHANDS_FILES",
+        path.display()
+    ));
 }
 
 fn write(receiver: &mut Receiver, mut arrival: Arrival) -> Arrival {

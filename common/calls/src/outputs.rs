@@ -57,6 +57,7 @@ pub struct Receiver {
     written: BTreeMap<[u8; 16], Written>,
     /// What the program had at some of those paths.
     originals: BTreeMap<[u8; 16], File>,
+    replaced_unseen: Option<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -75,6 +76,11 @@ impl Receiver {
     /// Lets tasks write to these absolute paths, and below them.
     pub fn allow(&mut self, outputs: impl IntoIterator<Item = PathBuf>) {
         self.named.extend(outputs);
+    }
+
+    /// The first file that got other contents from a task which [may have meant to append](Entry::may_be_appended).
+    pub fn replaced_unseen(&self) -> Option<&Path> {
+        self.replaced_unseen.as_deref()
     }
 
     /// Notes that the calls of `batch` are made now.
@@ -135,7 +141,7 @@ impl Receiver {
         self.clock += 1;
         for entry in &entries {
             let path = path_of(entry);
-            self.write(task, &path, entry.file, archive).map_err(|error| {
+            self.write(task, &path, entry, archive).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display()))
             })?;
         }
@@ -181,16 +187,23 @@ impl Receiver {
         &mut self,
         by: TaskId,
         path: &Path,
-        contents: Option<Contents>,
+        entry: &Entry,
         archive: &mut dyn Read,
     ) -> io::Result<()> {
         let place = Place::open(&self.root, self.output_of(path)?, path)?;
-        let Some(contents) = contents else { return place.make_folder() };
+        let Some(contents) = entry.file else { return place.make_folder() };
         let (key, original) = (key(path), place.file());
         if original.is_none() {
             CREATED.lock().unwrap_or_else(PoisonError::into_inner).insert(key);
         }
         place.write(&mut archive.take(contents.bytes), Some(contents))?;
+        let differs = |file| archive::measure(file).is_ok_and(|(_, it)| it != contents.digest);
+        if entry.may_be_appended
+            && self.replaced_unseen.is_none()
+            && original.as_ref().is_some_and(differs)
+        {
+            self.replaced_unseen = Some(path.to_owned());
+        }
         let written = Written { digest: contents.digest, at: self.clock, by };
         let called = self.open.get(&by.batch).copied().unwrap_or(self.newest);
         let is_first = self.written.insert(key, written).is_none_or(|earlier| earlier.at <= called);

@@ -13,10 +13,12 @@
 //!   and [`file_system`] tells whether other machines may use it.
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this process has.
 //! * [`variables`] tells which ones the program has set itself. [`view`] gives files other paths, and [`printer`] prints for tasks.
+//!   [`c_output`] keeps what C code prints from waiting in a buffer.
 //!
-//! Only `cell`, `children`, `futexes`, `last_words`, `loaded`, `room`, `stack`, `variables` and `view` use `unsafe`.
+//! Only `c_output`, `cell`, `children`, `futexes`, `last_words`, `loaded`, `room`, `stack`, `variables` and `view` use `unsafe`.
 
 pub mod asleep;
+pub mod c_output;
 pub mod cell;
 pub mod children;
 pub mod command_line;

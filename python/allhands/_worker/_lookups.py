@@ -251,15 +251,20 @@ def matches(kind: Kind, path: str) -> Iterator[str]:
 
 
 def _found(kind: Kind, what: str) -> int:
-    """What the task has had by its end: the count of matches, or the inode of a file, or 0."""
+    """What the task has had by its end: a count of matches, or a file's inode, or else 0."""
     if kind in ("listed", "pattern"):
         root = _workspace.files_root
         return sum(
             1 for _ in matches(kind, (glob.escape(root) if kind == "pattern" else root) + what)
         )
     with suppress(OSError):
-        if kind in ("missing", "written"):
-            return posix.stat(what if kind == "written" else _workspace.files_root + what).st_ino
+        if kind == "written":
+            return posix.stat(what).st_ino
+        if kind == "missing":
+            place = _workspace.files_root + what
+            inode = posix.stat(place).st_ino
+            # A private file is soon removed, and one of the program may get its inode.
+            return -1 if _is_private(os.path.realpath(os.path.dirname(place))) else inode
     return 0
 
 

@@ -58,7 +58,7 @@ fn writer() {
     let sizes = [0, 1, 5000, 100_000, 3 << 20, 20 << 20];
     saving().try_run((0..).zip(sizes).map(|(n, bytes)| delayed(save)(n, bytes))).unwrap();
     assert!((0..).zip(sizes).all(|(n, bytes)| is_saved(n, bytes)));
-    // A later call may replace a file.
+    // A later call may replace a file. It may have meant to append, so the program is told.
     saving().try_run([delayed(save)(1, 7)]).unwrap();
     assert!(is_saved(1, 7));
 
@@ -79,7 +79,8 @@ fn writer() {
 pub(crate) fn outputs_are_in_the_folder_of_the_program_before_the_results() {
     with_both_kinds_of_workers(|dev, _| {
         let (_, errors) = Project::new(dev).run("writer", &[]);
-        assert!(!errors.contains("a task has"), "no warning: {errors}");
+        let warnings: Vec<_> = errors.lines().filter(|line| line.contains("a task has")).collect();
+        assert!(matches!(warnings[..], [one] if one.contains("out/deep/1, whose")), "{errors}");
     });
 }
 

@@ -14,6 +14,15 @@ const TASKS: usize = 100;
 const ROWS_OF_A_TASK: usize = 10_000;
 const LONG_LINE_BYTES: usize = 3 << 20;
 
+#[expect(unsafe_code, reason = "a library in C prints this way")]
+fn print_in_c() {
+    unsafe extern "C" {
+        fn puts(line: *const std::ffi::c_char) -> i32;
+    }
+    // SAFETY: the string ends with a zero byte.
+    unsafe { puts(c"from C".as_ptr()) };
+}
+
 fn rows() {
     let print = |task: usize| {
         (0..ROWS_OF_A_TASK).for_each(|row| println!("{}", task * ROWS_OF_A_TASK + row));
@@ -22,6 +31,7 @@ fn rows() {
         }
     };
     Parallel::new().map(0..TASKS, print).unwrap();
+    Parallel::new().map([()], |()| print_in_c()).unwrap();
     println!("end");
 }
 
@@ -37,7 +47,7 @@ pub(crate) fn million_lines_of_four_workers_arrive() {
         let mut text = String::new();
         program.stdout.take().unwrap().read_to_string(&mut text).unwrap();
         assert!(program.wait().unwrap().success());
-        let lines = text.strip_suffix("end\n").unwrap().lines();
+        let lines = text.strip_suffix("from C\nend\n").unwrap().lines();
         let (long, rows): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('x'));
         assert_eq!(long.iter().map(|line| line.len()).collect::<Vec<_>>(), [LONG_LINE_BYTES; 4]);
         let mut rows: Vec<usize> = rows.iter().map(|row| row.parse().unwrap()).collect();

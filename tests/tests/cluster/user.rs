@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use allhands::prelude::*;
+use allhands_common::options::surroundings::{WORKSPACE, WORKSPACE_ROOT};
+use allhands_common::options::variables::{FILES_TREE, copy_variable};
+use allhands_store::tree::within;
 
 use crate::batch::{connect, connect_to};
 use crate::support::{Again, Dev, allhands, eventually, output};
@@ -78,13 +81,15 @@ pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
 }
 
 /// The places that have something of this task's.
-fn places(_: Shared<[u8]>) -> Vec<PathBuf> {
+fn places((_, table): (Shared<[u8]>, PathBuf)) -> Vec<PathBuf> {
     let temporary = std::env::home_dir().unwrap().join("secret");
     assert!(temporary.starts_with(std::env::temp_dir()));
     std::fs::write(&temporary, "secret").unwrap();
     let variables = format!("/proc/{}/environ", std::process::id());
-    let sent = std::fs::read_dir(".").unwrap().next().unwrap().unwrap().path().join("table");
-    let own = vec![temporary, variables.into(), sent.canonicalize().unwrap()];
+    let below = |variable: &str| PathBuf::from(std::env::var_os(variable).unwrap());
+    let roots = [below(&copy_variable(FILES_TREE)), below(WORKSPACE).join(WORKSPACE_ROOT)];
+    let [copy, private] = roots.map(|root| within(&root, &table));
+    let own = vec![temporary, variables.into(), copy, private];
     assert!(own.iter().all(|path| File::open(path).is_ok()));
     let store = std::env::var_os(allhands_common::wire::executor::STORE_VARIABLE).unwrap();
     own.into_iter().chain([store.into()]).collect()
@@ -102,8 +107,9 @@ pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
         std::fs::write(&table, "secret").unwrap();
         let (ann, bob) = (connect(dev), connect_to(crate::owners::join(dev, "bob")));
         let array = ann.put(&[7u8; 1 << 16][..]).unwrap();
-        let parallel = Parallel::new().on(&ann).files([table]).env("SECRET", "secret");
-        let places = parallel.map([array], places).unwrap().concat();
-        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 4]);
+        let parallel = Parallel::new().on(&ann).files([&table]).env("SECRET", "secret");
+        let places =
+            parallel.map([(array, table.canonicalize().unwrap())], places).unwrap().concat();
+        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 5]);
     });
 }

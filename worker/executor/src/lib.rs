@@ -93,6 +93,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     raise_oom_score();
     open_files::take_back();
     surroundings::install();
+    allhands_os::c_output::buffer_lines();
     if let Err(error) = workspace::open() {
         exit_with(REFUSES, &error.to_string());
     }

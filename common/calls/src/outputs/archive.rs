@@ -28,19 +28,19 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Reads the files and folders that have these `paths` below `root`.
+    /// Reads the files and folders that have these `paths` below `root`. Each comes with [`Entry::may_be_appended`].
     ///
     /// # Errors
     /// One of them cannot be read, or is neither.
-    pub fn of<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
+    pub fn of<'a>(root: &Path, paths: impl Iterator<Item = (&'a Path, bool)>) -> io::Result<Self> {
         let (mut entries, mut files) = (Vec::new(), Vec::new());
-        for path in paths {
+        for (path, may_be_appended) in paths {
             let place = within(root, path);
             let file = contents(&place).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot send {}: {error}", path.display()))
             })?;
             files.extend(file.map(|contents| (place, contents.bytes)));
-            entries.push(Entry { path: path.as_os_str().as_bytes().into(), file });
+            entries.push(Entry { path: path.as_os_str().as_bytes().into(), file, may_be_appended });
         }
         let mut list = Vec::new();
         codec::encode(&entries, &mut list).map_err(io::Error::other)?;
@@ -76,10 +76,15 @@ fn contents(place: &Path) -> io::Result<Option<Contents>> {
              a copy",
         ));
     }
+    let (bytes, digest) = measure(&File::open(place)?)?;
+    Ok(Some(Contents { bytes, digest, is_executable: stat.mode() & 0o100 != 0 }))
+}
+
+/// The length and the digest of a file.
+pub(super) fn measure(file: &File) -> io::Result<(u64, [u8; 16])> {
     let mut hasher = blake3::Hasher::new();
-    hasher.update_reader(File::open(place)?)?;
-    let (digest, is_executable) = (short(hasher.finalize()), stat.mode() & 0o100 != 0);
-    Ok(Some(Contents { bytes: hasher.count(), digest, is_executable }))
+    hasher.update_reader(file)?;
+    Ok((hasher.count(), short(hasher.finalize())))
 }
 
 pub(super) fn short(hash: blake3::Hash) -> [u8; 16] {

@@ -37,7 +37,8 @@ impl Program {
         let entry = |(name, text): &(&str, &str)| {
             let (bytes, digest) = (text.len() as u64 + more, key(text.as_ref()));
             let file = Some(Contents { bytes, digest, is_executable: false });
-            Entry { path: self.path(name).into_os_string().into_encoded_bytes(), file }
+            let path = self.path(name).into_os_string().into_encoded_bytes();
+            Entry { path, file, may_be_appended: false }
         };
         let (mut list, mut names) = (Vec::new(), Vec::new());
         codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();

@@ -403,8 +403,10 @@ impl Load {
             let notes = some.iter().map(|line| (task, TaskMessage::Line(line.clone())));
             executor.outcomes.say(FromExecutor::Notes(notes.collect()));
         }
-        if is_last && is_native {
-            crate::stdout::flush();
+        if is_last {
+            allhands_os::c_output::flush();
+            // An interpreter flushes its own streams.
+            is_native.then(crate::stdout::flush);
         }
         workspace.forget_misses();
     }

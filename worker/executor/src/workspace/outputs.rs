@@ -143,7 +143,8 @@ impl Outputs {
                 ),
             );
         }
-        let paths = new.iter().map(|(path, _)| path.as_path());
+        let may_be_appended = |path: &Path| end.is_native && !self.known.contains_key(path);
+        let paths = new.iter().map(|(path, _)| (path.as_path(), may_be_appended(path)));
         let counts = end.has_value && !new.is_empty();
         let collected = counts.then(|| pack(&Planned::of(root, paths)?, end)).transpose();
         let kept = self.clear(root, &new, counts && collected.is_ok());
