@@ -208,7 +208,7 @@ impl Settings {
 /// A file cannot be read.
 pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String, String)>> {
     let mut options = BatchOptions::default();
-    crate::parallel::name_files(files, outputs, &mut options)?;
+    crate::named::name_files(files, outputs, &mut options)?;
     Ok(options.into())
 }
 

@@ -1,9 +1,17 @@
-//! The files, outputs and variables that the shell names for a program that stays unchanged.
+//! The files, outputs and variables that are named for tasks. The shell can name them for a program that stays unchanged.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{self, PathBuf};
 use std::sync::LazyLock;
+
+use allhands_common::options::BatchOptions;
+use allhands_common::policy::Policy;
+use allhands_os::hex;
+use allhands_session::data_plane::trees;
+
+use crate::cluster::Cluster;
+use crate::function::call::{Given, ParallelOptions};
 
 /// What every call of the program gets.
 #[derive(Debug, Default)]
@@ -36,6 +44,25 @@ impl Named {
     pub(crate) fn existing_files(&self) -> Vec<PathBuf> {
         self.files.iter().filter(|path| path.exists()).cloned().collect()
     }
+
+    /// The options that give all this to a single call on `cluster`. `is_cached`: it has a key.
+    pub(crate) fn for_single_call(
+        &self,
+        cluster: &Cluster,
+        is_cached: bool,
+    ) -> crate::Result<ParallelOptions> {
+        let (files, mut options) = (self.existing_files(), BatchOptions::from(self.env.clone()));
+        if let Some(plane) = cluster.data().data_plane() {
+            name_files(&files, &self.outputs, &mut options)?;
+            plane.complete_trees(&mut options.trees)?;
+        }
+        let given = match is_cached || Given::is_needed_by_tasks() {
+            true => Given::of(&self.env, &files, &self.outputs, None)?,
+            false => None,
+        };
+        options.env.extend(given.as_ref().map(Given::variable));
+        Ok(ParallelOptions { given, ..ParallelOptions::new(&Policy::default(), options, None) })
+    }
 }
 
 /// The items of a variable, between colons or commas.
@@ -56,4 +83,19 @@ pub(crate) fn by_variables() -> &'static Named {
         }
     });
     &NAMED
+}
+
+/// Names the files that tasks read, and the outputs that they write, in the options of a batch for a cluster.
+pub(crate) fn name_files(
+    files: &[PathBuf],
+    outputs: &[PathBuf],
+    options: &mut BatchOptions,
+) -> crate::Result<()> {
+    if !outputs.is_empty() {
+        options.outputs = Some(hex::encode_paths(&trees::resolved(outputs)?));
+    }
+    if !files.is_empty() || !outputs.is_empty() {
+        options.trees.files.stamp = Some(trees::files(files, outputs)?);
+    }
+    Ok(())
 }

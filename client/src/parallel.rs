@@ -48,7 +48,6 @@ pub use feed::Feed;
 pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
 pub(crate) use options::Options;
-pub(crate) use options::name_files;
 pub use with::With;
 
 use allhands_common::failure::Cause;

@@ -14,7 +14,6 @@ use crate::error::{Reason, Result, unknown};
 use crate::function::call::{Call, inherited_given};
 use crate::function::delayed::Delayed;
 use crate::named;
-use crate::parallel::Options;
 use crate::payload::Codec;
 
 impl<R: DeserializeOwned> Delayed<R> {
@@ -110,10 +109,11 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
     }
     let own = call.take_cluster();
     let on = on.or(own.as_ref());
-    if !named::by_variables().is_empty() && call.patch().is_none_or(|patch| patch.base.is_none()) {
+    let named = named::by_variables();
+    if !named.is_empty() && call.patch().is_none_or(|patch| patch.base.is_none()) {
         let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-        let base = Options::of_single(&cluster, call.arguments.key().is_some())?;
-        call.patch_mut().base = base.map(Arc::new);
+        let base = named.for_single_call(&cluster, call.arguments.key().is_some())?;
+        call.patch_mut().base = Some(Arc::new(base));
     }
     if call.arguments.key().is_some() && call.codec() == Codec::Described {
         let base = call.patch().and_then(|patch| patch.base.as_deref());

@@ -11,14 +11,12 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
-use allhands_os::hex;
-use allhands_session::data_plane::trees;
 
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
-use crate::function::call::{Given, ParallelOptions, check_group, check_resources, millis};
+use crate::function::call::{Given, check_group, check_resources, millis};
 use crate::named;
 use crate::progress::{Callback, Display, Progress};
 
@@ -98,21 +96,6 @@ impl Options {
         Self { env, files: named.existing_files(), outputs, ..Self::of(policy) }
     }
 
-    /// What a single call on `cluster` gets because the shell has named it, if anything. `is_cached`: it has a key.
-    pub(crate) fn of_single(
-        cluster: &Cluster,
-        is_cached: bool,
-    ) -> crate::Result<Option<ParallelOptions>> {
-        if named::by_variables().is_empty() {
-            return Ok(None);
-        }
-        let named = Self::named(Policy::default());
-        let mut options = named.of_batches(Some(cluster), &mut Vec::new())?;
-        let given = if is_cached || Given::is_needed_by_tasks() { named.given()? } else { None };
-        options.env.extend(given.as_ref().map(Given::variable));
-        Ok(Some(ParallelOptions { given, ..ParallelOptions::new(&named.policy, options, None) }))
-    }
-
     /// What goes into the keys of cached calls. Reads the files.
     pub(super) fn given(&self) -> crate::Result<Option<Given>> {
         Given::of(&self.env, &self.files, &self.outputs, self.initializer_digest())
@@ -127,7 +110,7 @@ impl Options {
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane()) {
-            name_files(&self.files, &self.outputs, &mut options)?;
+            named::name_files(&self.files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
@@ -285,21 +268,6 @@ impl Options {
             None => Ok(()),
         }
     }
-}
-
-/// Names the files that tasks read, and the outputs that they write, in the options of a batch for a cluster.
-pub(crate) fn name_files(
-    files: &[PathBuf],
-    outputs: &[PathBuf],
-    options: &mut BatchOptions,
-) -> crate::Result<()> {
-    if !outputs.is_empty() {
-        options.outputs = Some(hex::encode_paths(&trees::resolved(outputs)?));
-    }
-    if !files.is_empty() || !outputs.is_empty() {
-        options.trees.files.stamp = Some(trees::files(files, outputs)?);
-    }
-    Ok(())
 }
 
 /// Refuses to speculate with calls that must not run twice.

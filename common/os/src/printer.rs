@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Once;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::{self, JoinHandle};
 
@@ -101,9 +102,15 @@ fn print(is_error: bool, mut bytes: &[u8]) {
         let is_end = |byte: &u8| *byte == b'\n';
         let end = bytes[..bytes.len().min(ATOMIC_BYTES)].iter().rposition(is_end);
         let end = end.or_else(|| bytes.iter().position(is_end)).map_or(bytes.len(), |at| at + 1);
-        // A closed stream is no reason to stop.
-        if write(file, &bytes[..end]).is_err() {
-            return;
+        match write(file, &bytes[..end]) {
+            Ok(()) => {}
+            // A reader that has left wants no more.
+            Err(Errno::PIPE) => return,
+            Err(cause) => {
+                static TOLD: Once = Once::new();
+                let text = format!("allhands: lines that tasks have printed are lost: {cause}\n");
+                return TOLD.call_once(|| _ = write(error.as_fd(), text.as_bytes()));
+            }
         }
         bytes = &bytes[end..];
     }

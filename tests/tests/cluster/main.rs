@@ -118,6 +118,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         files::rendered_frames_survive_a_killed_worker_and_leader,
         libraries::tasks_use_the_libraries_that_the_program_has_loaded,
         printing::million_lines_of_four_workers_arrive,
+        printing::program_says_once_that_its_output_takes_no_more,
         surroundings::tasks_inherit_locale_time_zone_stack_and_logger,
         surroundings::tasks_have_the_command_line_and_the_initializer,
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,

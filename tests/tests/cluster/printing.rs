@@ -1,14 +1,15 @@
 //! All that tasks print is in the output of their program.
 
+use std::fs::File;
 use std::io::Read;
 use std::process::Stdio;
 
 use allhands::prelude::*;
 
 use crate::laptop::Project;
-use crate::support::Dev;
+use crate::support::{Dev, run};
 
-pub(crate) const PROGRAMS: &[(&str, fn())] = &[("rows", rows)];
+pub(crate) const PROGRAMS: &[(&str, fn())] = &[("rows", rows), ("few", few)];
 
 const TASKS: usize = 100;
 const ROWS_OF_A_TASK: usize = 10_000;
@@ -54,4 +55,15 @@ pub(crate) fn million_lines_of_four_workers_arrive() {
         rows.sort_unstable();
         assert!(rows.into_iter().eq(0..TASKS * ROWS_OF_A_TASK));
     }
+}
+
+fn few() {
+    Parallel::new().map(0..10, |row: u8| println!("{row}")).unwrap();
+}
+
+pub(crate) fn program_says_once_that_its_output_takes_no_more() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let full = File::create("/dev/full").unwrap();
+    let (_, _, errors) = run(Project::new(&dev).command("few").stdout(full));
+    assert_eq!(errors.matches("printed are lost: No space left").count(), 1, "{errors}");
 }
