@@ -8,8 +8,10 @@ use std::path::PathBuf;
 #[expect(unsafe_code, reason = "only the loader knows which name has led to a file")]
 pub fn libraries() -> Vec<PathBuf> {
     unsafe extern "C" fn add(info: *mut libc::dl_phdr_info, _: usize, all: *mut c_void) -> c_int {
-        // SAFETY: the loader passes a valid record, and `all` is the vector below, which nobody else uses meanwhile.
-        let (name, all) = unsafe { ((*info).dlpi_name, &mut *all.cast::<Vec<PathBuf>>()) };
+        // SAFETY: the loader passes a valid record.
+        let name = unsafe { (*info).dlpi_name };
+        // SAFETY: this is the vector below, which nobody else uses meanwhile.
+        let all = unsafe { &mut *all.cast::<Vec<PathBuf>>() };
         if !name.is_null() {
             // SAFETY: a name ends with a zero byte, and stays during this call.
             let name = unsafe { CStr::from_ptr(name) }.to_bytes();

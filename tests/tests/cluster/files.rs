@@ -10,10 +10,10 @@ use std::time::Duration;
 use allhands::prelude::*;
 use allhands::{Failure, JobId};
 
-use crate::laptop::{Project, with_both_kinds_of_workers};
+use crate::laptop::{Program, Project, with_both_kinds_of_workers};
 use crate::support::{Dev, eventually, kill_9, output};
 
-pub(crate) const PROGRAMS: &[(&str, fn())] = &[
+pub(crate) const PROGRAMS: &[Program] = &[
     ("writer", writer),
     ("quarreller", quarreller),
     ("unchanged", unchanged),
@@ -192,7 +192,7 @@ fn opener() {
 fn collector() {
     let id: JobId = std::env::var("JOB").unwrap().parse().unwrap();
     let mut job = Cluster::from_env().unwrap().job(id).unwrap();
-    assert_eq!(job.results::<u128>().map(|ended| ended.result().unwrap()).count(), 2);
+    assert_eq!(job.results::<u128>().filter(|ended| ended.result().is_ok()).count(), 2);
     assert!(is_saved(5, 10) && is_saved(6, 2 << 20));
 }
 

@@ -9,7 +9,10 @@ use crate::{files, libraries, printing};
 /// First word of this program when it is one of [`PROGRAMS`].
 pub(crate) const AS_PROGRAM: &str = "program";
 
-const PROGRAMS: [&[(&str, fn())]; 3] = [files::PROGRAMS, libraries::PROGRAMS, printing::PROGRAMS];
+/// A name, and what the program does.
+pub(crate) type Program = (&'static str, fn());
+
+const PROGRAMS: [&[Program]; 3] = [files::PROGRAMS, libraries::PROGRAMS, printing::PROGRAMS];
 
 pub(crate) fn be_program(name: &str) {
     PROGRAMS.concat().iter().find(|(its, _)| *its == name).unwrap().1();

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use allhands::prelude::*;
 
-use crate::laptop::{Project, with_both_kinds_of_workers};
+use crate::laptop::{Program, Project, with_both_kinds_of_workers};
 use crate::support::output;
 
-pub(crate) const PROGRAMS: &[(&str, fn())] = &[("linked", linked)];
+pub(crate) const PROGRAMS: &[Program] = &[("linked", linked)];
 
 /// Every Rust program needs the first. Under the second name it stands for a library of the user's.
 const NAMES: [&str; 2] = ["libgcc_s.so.1", "libsolve.so.1"];

@@ -6,10 +6,10 @@ use std::process::Stdio;
 
 use allhands::prelude::*;
 
-use crate::laptop::Project;
+use crate::laptop::{Program, Project};
 use crate::support::{Dev, run};
 
-pub(crate) const PROGRAMS: &[(&str, fn())] = &[("rows", rows), ("few", few)];
+pub(crate) const PROGRAMS: &[Program] = &[("rows", rows), ("few", few)];
 
 const TASKS: usize = 100;
 const ROWS_OF_A_TASK: usize = 10_000;

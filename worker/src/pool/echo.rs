@@ -172,7 +172,7 @@ impl Echo {
         is_flush: bool,
     ) -> Vec<Note> {
         let Route { outlet, owner, is_detached } = &self.route;
-        let is_open = bytes.last().map_or(self.is_behind.get(), |byte| *byte != b'\n');
+        let is_open = bytes.last().map_or_else(|| self.is_behind.get(), |byte| *byte != b'\n');
         let is_news = !bytes.is_empty() || is_last && is_open;
         let task = self.handle.current_task();
         self.is_behind.set(true);

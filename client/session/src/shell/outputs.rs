@@ -78,7 +78,9 @@ impl Shell {
                 }
             }
         }
-        _ = self.writing.orders.as_ref().map(|orders| orders.send(order));
+        if let Some(orders) = &self.writing.orders {
+            _ = orders.send(order);
+        }
     }
 
     /// Hands `arrival` to its caller, once its files and those of earlier outcomes are in place.
