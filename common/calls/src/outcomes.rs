@@ -219,17 +219,23 @@ pub fn without(
     segment: &Segment,
     why: impl Fn(u32, u16, &[u8]) -> Option<String>,
 ) -> Result<Segment, SegmentError> {
-    with_errors(segment, |row, tag, string| {
-        let message =
-            format!("{}. To get a new result, call the task again", why(row, tag, string)?);
-        Some(Cause::ResultLost { message })
-    })
+    rewritten(
+        segment,
+        |names| names,
+        |row, tag, string| {
+            let message =
+                format!("{}. To get a new result, call the task again", why(row, tag, string)?);
+            Some(Cause::ResultLost { message })
+        },
+    )
 }
 
-/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause.
+/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. Of the names of other rows,
+/// only what `keep` returns stays.
 #[cold]
-pub fn with_errors(
+pub(crate) fn rewritten(
     segment: &Segment,
+    keep: impl Fn(&[u8]) -> &[u8],
     why: impl Fn(u32, u16, &[u8]) -> Option<Cause>,
 ) -> Result<Segment, SegmentError> {
     let mut builder = SegmentBuilder::new(segment.codec());
@@ -246,7 +252,10 @@ pub fn with_errors(
                 }
                 builder.push(ERROR, std::iter::once(string.as_slice()));
             }
-            None => builder.push(tag, strings[..arity].iter().copied()),
+            None => {
+                strings[1] = segment.names(row).map_or(strings[1], &keep);
+                builder.push(tag, strings[..arity].iter().copied());
+            }
         }
     }
     Segment::parse(builder.finish())

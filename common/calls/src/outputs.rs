@@ -20,11 +20,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::names::Names;
 use allhands_common::outputs::{Contents, Entry, Outputs};
 use allhands_common::segment::{Segment, SegmentError};
 
 use crate::arrays::mapping::Mapping;
-use crate::outcomes::with_errors;
+use crate::outcomes::rewritten;
 use place::Place;
 
 /// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
@@ -99,8 +100,8 @@ impl Receiver {
         }
     }
 
-    /// Writes the outputs of `outcomes`, whose first row is that of the task `first`. A task whose outputs cannot be written gets
-    /// an error as its outcome. `find` maps a long archive. Blocks.
+    /// Writes the outputs of `outcomes`, whose first row is that of the task `first`. Returns the outcomes without them, since a
+    /// caller may keep those for long. A task whose outputs cannot be written gets an error. `find` maps a long archive. Blocks.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -121,12 +122,12 @@ impl Receiver {
             };
             failed.extend(written.err().map(|error| (row, error.to_string())));
         }
-        match failed.is_empty() {
-            true => Ok(outcomes),
-            false => with_errors(&outcomes, |row, _, _| {
-                Some(Cause::BadResult { message: failed.get(&row)?.clone() })
-            }),
+        if Outputs::all(&outcomes).next().is_none() {
+            return Ok(outcomes);
         }
+        rewritten(&outcomes, without_outputs, |row, _, _| {
+            Some(Cause::BadResult { message: failed.get(&row)?.clone() })
+        })
     }
 
     fn unpack(&mut self, task: TaskId, archive: &mut dyn Read) -> io::Result<()> {
@@ -214,6 +215,10 @@ impl Receiver {
         }
         Ok(())
     }
+}
+
+fn without_outputs(names: &[u8]) -> &[u8] {
+    Names::split(names).map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
 }
 
 fn rewound(mut file: File) -> io::Result<File> {

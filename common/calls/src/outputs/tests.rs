@@ -3,7 +3,6 @@ use std::os::unix::fs::symlink;
 
 use allhands_common::codec;
 use allhands_common::failure::Failed;
-use allhands_common::names::Names;
 use allhands_common::segment::{DONE, SegmentBuilder};
 use tempfile::TempDir;
 
@@ -52,7 +51,9 @@ impl Program {
         self.tasks += 1;
         let task = TaskId { batch: BatchId([batch; 16]), index: self.tasks };
         let outcomes = Segment::parse(builder.finish()).unwrap();
-        match self.receiver.receive(task, outcomes, |_| unreachable!()).unwrap().value(0).unwrap() {
+        let outcomes = self.receiver.receive(task, outcomes, |_| unreachable!()).unwrap();
+        assert_eq!(Outputs::all(&outcomes).count(), 0, "the files do not stay in memory");
+        match outcomes.value(0).unwrap() {
             (DONE, _) => Ok(()),
             (_, failed) => Err(codec::decode::<Failed>(failed).unwrap().cause.to_string()),
         }
