@@ -85,6 +85,16 @@ fn three_bad_workers_and_a_change_of_leader_fail_no_call() {
 }
 
 #[test]
+fn retry_waits_for_a_proof_under_a_leader_that_finds_all_workers_idle() {
+    for ms in [10, 50, 400] {
+        let mut fleet = with_bad(3, Try::Fails(0), retries(1));
+        fleet.run_until(ms);
+        fleet.drop_calls();
+        assert_eq!(fleet.change_leader().run().failed(), 0, "at {ms} ms");
+    }
+}
+
+#[test]
 fn bad_worker_is_found_among_bad_inputs() {
     let is_bad = |index: u32| mixed(index.into()) < 10;
     let behaviour =

@@ -151,9 +151,14 @@ impl Placer<'_> {
         let function = self.function(candidate);
         let fit = move |worker| Fit::of(tried, function, worker);
         let until = tried.patient_until.unwrap_or(self.began + PROOF_PATIENCE);
+        // Calls that have not run yet go to idle workers, and so tell the sound from the bad.
+        let has_fresh = self.backlog.get(&candidate.batch).is_some_and(|active| {
+            let last = active.pending.iter().next_back();
+            last.is_some_and(|run| active.tries.get(run.end - 1).is_none())
+        });
         let promises_proof = |(id, worker): (WorkerId, &Worker)| match fit(id) {
             Fit::Proven => true,
-            Fit::Sound => self.runs_function(candidate, worker),
+            Fit::Sound => has_fresh || self.runs_function(candidate, worker),
             Fit::Doubtful | Fit::Tried | Fit::TriedLast | Fit::Excluded => false,
         };
         let is_patient = self.now < until && self.able(candidate).any(promises_proof);

@@ -109,6 +109,12 @@ impl Fleet {
         self.machines.values().map(|machine| machine.running.len()).sum()
     }
 
+    /// The workers forget their calls, so that the next leader finds them idle, as it does after calls that are shorter than an
+    /// election.
+    pub(crate) fn drop_calls(&mut self) {
+        self.machines.values_mut().for_each(|machine| *machine = Machine::default());
+    }
+
     /// Another leader takes over.
     pub(crate) fn change_leader(mut self) -> Self {
         self.leader = self.leader.succeed();
