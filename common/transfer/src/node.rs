@@ -167,7 +167,19 @@ pub fn runtime() -> io::Result<Runtime> {
             allhands_os::priority::lower();
         }
     };
-    runtime_builder().thread_name_fn(name).on_thread_start(start).build()
+    let (tell, parked) = std::sync::mpsc::channel();
+    let park = move || _ = tell.send(thread::current().id());
+    let mut builder = runtime_builder();
+    let runtime =
+        builder.thread_name_fn(name).on_thread_start(start).on_thread_park(park).build()?;
+    // Until they have begun, a thread for the disk could take the job of one of them from tokio's queue.
+    let mut begun = Vec::new();
+    while begun.len() < network
+        && let Ok(thread) = parked.recv()
+    {
+        begun.extend((!begun.contains(&thread)).then_some(thread));
+    }
+    Ok(runtime)
 }
 
 impl Transfer {
