@@ -1,8 +1,8 @@
 //! The files of tasks on another machine than their program's. The worker has made them a private folder, the *workspace*,
 //! unless it sees the program's directory.
 //!
-//! * [`outputs`] takes what a task has written into the named outputs, for its outcome.
-//! * [`strays`] finds what tasks have left elsewhere, or have looked for in vain. That becomes a warning in the program.
+//! * `outputs` takes what a task has written into the named outputs, for its outcome.
+//! * `strays` finds what tasks have left elsewhere, or have looked for in vain. That becomes a warning in the program.
 //!
 //! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
 //! also at the path itself.
