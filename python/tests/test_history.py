@@ -11,22 +11,22 @@ from support import COMMAND, until
 
 
 @pytest.fixture
-def command(dev):
+def command(sharing):
     def run(*arguments):
-        line = [COMMAND, *map(str, arguments), "--cluster", dev.folder]
+        line = [COMMAND, *map(str, arguments), "--cluster", sharing.folder]
         return subprocess.check_output(line, text=True)
 
     return run
 
 
 @pytest.fixture
-def start(dev, project, request):
+def start(sharing, project, request):
     """Starts a script whose job has the name of the test."""
 
     def run(text):
         head = f"import sys, time, allhands\nallhands.init(name={request.node.name!r})\n"
         (project / "job.py").write_text(head + "from allhands import Parallel, delayed\n" + text)
-        env = os.environ | {"ALLHANDS_CLUSTER": str(dev.folder)}
+        env = os.environ | {"ALLHANDS_CLUSTER": str(sharing.folder)}
         line = [sys.executable, project / "job.py"]
         program = subprocess.Popen(
             line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c

@@ -129,7 +129,10 @@ pub(crate) fn operator_sees_task_logs_and_progress() {
     // The program hears the same.
     assert_eq!(heard, Ok(task));
     assert_eq!(over["progress"].as_array().unwrap().len(), 0, "{over}");
-    assert_eq!(left["lines"][0], logs["lines"][0]);
+    // The task has looked for a file, which gives a notice at its end.
+    let kept = left["lines"].as_array().unwrap().iter();
+    let kept = kept.filter(|line| line["fields"]["allhands.about"] != "directory");
+    assert!(kept.eq(logs["lines"].as_array().unwrap()), "{left}");
 }
 
 /// Waits for what it has called.

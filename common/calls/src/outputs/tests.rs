@@ -1,3 +1,5 @@
+//! What a program writes, and refuses to write, when outputs arrive.
+
 use std::fs;
 use std::os::unix::fs::symlink;
 
