@@ -1,7 +1,7 @@
 //! The most frequent words of text files. `words_rayon.rs` uses rayon, and `words.rs` is its port.
 //!
 //! ```text
-//! cargo run --release --example words -- docs/*.md
+//! cargo run --release --example words -- docs/*/*.md
 //! diff examples/words_rayon.rs examples/words.rs
 //! ```
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Machines on AWS, and back: what docs/CLOUDS.md promises, and what is refused. AWS is moto's server here, which has no machines to log in to:
+# Machines on AWS, and back: what docs/guides/cloud.md promises, and what is refused. AWS is moto's server here, which has no machines to log in to:
 # the playbook looks for them on this one (ansible_connection=local). What it needs is in tests/requirements.txt, and on the PATH
 # (`.ci/lint` installs it in target/ansible/bin).
 #

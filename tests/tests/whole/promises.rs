@@ -1,4 +1,4 @@
-//! `docs/PROMISES.md` is only as good as the tests that it names: they exist, and each promise has one.
+//! `docs/reference/promises.md` is only as good as the tests that it names: they exist, and each promise has one.
 
 use std::fs;
 use std::path::Path;
@@ -11,9 +11,9 @@ const FAULTS: &str = "tests/src/bin/chaos/plan.rs";
 
 #[test]
 fn each_documented_promise_names_a_test_that_exists() {
-    let page = read("docs/PROMISES.md");
+    let page = read("docs/reference/promises.md");
     let (promises, mistakes) = check(&page);
-    assert!(mistakes.is_empty(), "docs/PROMISES.md:\n{}", mistakes.join("\n"));
+    assert!(mistakes.is_empty(), "docs/reference/promises.md:\n{}", mistakes.join("\n"));
     // A column with another name would have nothing checked.
     assert!(promises >= 90, "{promises}");
 }
