@@ -14,6 +14,10 @@ fix:
     cargo clippy --workspace --features services --all-targets --fix --allow-dirty
     cargo fmt --all
 
+# Writes docs/reference/commands.md anew, after a flag has changed.
+commands:
+    UPDATE_MANUAL=1 cargo test --workspace --lib manual_has_every_command
+
 # A thousand seeds of the simulator; `just sim 0..100000` for a night.
 sim seeds="0..1000":
     cargo run --release -p allhands-simulator -- --seeds {{seeds}}

@@ -20,6 +20,8 @@ use crate::{exit, output};
 mod file;
 mod launch;
 mod member;
+#[cfg(test)]
+mod reference;
 mod resource;
 mod scale;
 mod target;

@@ -1,0 +1,90 @@
+//! Generates the manual's page on commands from the definition of the command line.
+
+use std::fs;
+
+use clap::{Arg, Command, CommandFactory as _};
+
+use super::Arguments;
+use crate::exit;
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
+
+#[test]
+fn manual_has_every_command_and_flag() {
+    let page = page();
+    if std::env::var_os("UPDATE_MANUAL").is_some() {
+        fs::write(PAGE, &page).unwrap();
+    }
+    assert!(fs::read_to_string(PAGE).unwrap() == page, "{PAGE} is outdated: run `just commands`");
+}
+
+fn page() -> String {
+    let mut root = Arguments::command().disable_help_subcommand(true);
+    root.build();
+    let index = visible(&root).map(|command| {
+        let (name, about) = (command.get_name(), command.get_about().unwrap());
+        format!("| [`{name}`](#allhands-{name}) | {about} |")
+    });
+    // Most commands have these, so they are described once.
+    let common: Vec<_> = arguments(root.find_subcommand("status").unwrap()).map(row).collect();
+    let mut blocks = vec![
+        "# Commands".to_owned(),
+        "<!-- Generated from cli/src/args.rs by `just commands`. -->".to_owned(),
+        "`allhands COMMAND --help` prints the same descriptions.".to_owned(),
+        table("Command", &index.collect::<Vec<_>>()),
+        format!("```text\n{}\n```", exit::TABLE),
+        "## Common flags".to_owned(),
+        table("Argument", &common),
+    ];
+    for command in visible(&root) {
+        describe(command, "##", &common, &mut blocks);
+    }
+    blocks.join("\n\n") + "\n"
+}
+
+fn describe(command: &Command, heading: &str, common: &[String], blocks: &mut Vec<String>) {
+    blocks.push(format!("{heading} `{}`", command.get_bin_name().unwrap()));
+    blocks.extend(command.get_long_about().or(command.get_about()).map(ToString::to_string));
+    if command.has_subcommands() {
+        visible(command).for_each(|inner| describe(inner, "###", common, blocks));
+        return;
+    }
+    blocks.push(format!("```text\n{}\n```", command.clone().render_usage()));
+    let (shared, own): (Vec<_>, Vec<_>) =
+        arguments(command).partition(|argument| common.contains(&row(argument)));
+    if !own.is_empty() {
+        blocks.push(table("Argument", &own.into_iter().map(row).collect::<Vec<_>>()));
+    }
+    let shared: Vec<_> = shared.into_iter().filter_map(Arg::get_long).collect();
+    blocks.push(format!("[Common flags](#common-flags): `--{}`.", shared.join("`, `--")));
+}
+
+fn visible(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|inner| !inner.is_hide_set())
+}
+
+fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+    let is_listed = |argument: &&Arg| !argument.is_hide_set() && argument.get_id() != "help";
+    command.get_arguments().filter(is_listed)
+}
+
+fn row(argument: &Arg) -> String {
+    let help = argument.get_long_help().or(argument.get_help());
+    let mut words = Vec::from_iter(help.map(ToString::to_string));
+    if argument.get_action().takes_values() {
+        let values = argument.get_possible_values();
+        let names: Vec<_> = values.iter().map(clap::builder::PossibleValue::get_name).collect();
+        words.extend((!names.is_empty()).then(|| format!("[values: {}]", names.join(", "))));
+        let default = argument.get_default_values().first();
+        words.extend(default.map(|value| format!("[default: {}]", value.display())));
+    }
+    words.extend(argument.get_env().map(|name| format!("[variable: `{}`]", name.display())));
+    let aliases = argument.get_visible_aliases().unwrap_or_default();
+    words.extend(aliases.iter().map(|alias| format!("[alias: `--{alias}`]")));
+    let cell = |text: String| text.replace('|', "\\|").replace('\n', " ");
+    format!("| `{}` | {} |", cell(argument.to_string()), cell(words.join(" ")))
+}
+
+fn table(subject: &str, rows: &[String]) -> String {
+    format!("| {subject} | Meaning |\n|---|---|\n{}", rows.join("\n"))
+}
