@@ -1,5 +1,5 @@
 //! allhands runs ordinary functions in parallel, with joblib's [`Parallel`] and [`delayed()`]. A
-//! program uses all cores of your machine, and the same program, unchanged, uses a whole cluster.
+//! program uses all cores of your machine, or the cluster that `ALLHANDS_CLUSTER` names.
 //!
 //! Put [`#[allhands::main]`](macro@crate::main) on `main`: workers run tasks by starting your
 //! executable again. Arguments and results need serde's traits, and closures must not capture.
@@ -107,25 +107,37 @@ pub mod prelude {
     };
 }
 
-/// The programs in the manual are compiled.
+/// The programs in the manual run as doctests. `docs/build` checks that no page is missing.
 #[cfg(doctest)]
 mod manual {
     #[doc = include_str!("../../README.md")]
     struct Readme;
-    #[doc = include_str!("../../docs/CALLS.md")]
-    struct Calls;
-    #[doc = include_str!("../../docs/EXECUTIONS.md")]
-    struct Executions;
-    #[doc = include_str!("../../docs/ARRAYS.md")]
+    #[doc = include_str!("../../docs/first-steps/rust.md")]
+    struct Tutorial;
+    #[doc = include_str!("../../docs/guides/rust/arrays.md")]
     struct Arrays;
-    #[doc = include_str!("../../docs/CACHE.md")]
+    #[doc = include_str!("../../docs/guides/rust/cache.md")]
     struct Cache;
-    #[doc = include_str!("../../docs/COMING_FROM.md")]
-    struct ComingFrom;
-    #[doc = include_str!("../../docs/SURROUNDINGS.md")]
-    struct Surroundings;
-    #[doc = include_str!("../../docs/ERRORS.md")]
-    struct Errors;
+    #[doc = include_str!("../../docs/guides/rust/detached.md")]
+    struct Detached;
+    #[doc = include_str!("../../docs/guides/rust/failures.md")]
+    struct Failures;
+    #[doc = include_str!("../../docs/guides/rust/files.md")]
+    struct Files;
+    #[doc = include_str!("../../docs/guides/rust/model.md")]
+    struct Model;
+    #[doc = include_str!("../../docs/guides/rust/pipelines.md")]
+    struct Pipelines;
+    #[doc = include_str!("../../docs/guides/rust/rayon.md")]
+    struct Rayon;
+    #[doc = include_str!("../../docs/guides/rust/resume.md")]
+    struct Resume;
+    #[doc = include_str!("../../docs/guides/rust/streams.md")]
+    struct Streams;
+    #[doc = include_str!("../../docs/guides/rust/tokio.md")]
+    struct Tokio;
+    #[doc = include_str!("../../docs/reference/rust/processes.md")]
+    struct Processes;
 }
 
 /// The executor entry for this crate's own tests. Not part of the API.

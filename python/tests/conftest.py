@@ -79,6 +79,15 @@ def relocating(tmp_path_factory, projects):
     remove(cluster.folder / "data")
 
 
+@pytest.fixture
+def with_gpu(tmp_path, projects):
+    """A worker as on another machine, which offers a GPU without having one."""
+    trees = can_hide() and _fetched_python(projects)
+    with HiddenCluster(tmp_path, projects, "--resource=gpu=1", workers=1, trees=trees) as cluster:
+        yield cluster
+    remove(cluster.folder / "data")
+
+
 @pytest.fixture(scope="session")
 def sharing(tmp_path_factory):
     """Workers that see the whole disk, and have this Python as their own."""

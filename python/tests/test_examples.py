@@ -15,6 +15,8 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples"
+#: Pages of the manual, and the fixtures of their clusters.
+NEED_A_CLUSTER = {"detached": "sharing", "gpus": "with_gpu"}
 OF_THE_DAG = [
     "the squares add up to 328350, 0 were made here",
     "['FILE A', 'FILE B', 'FILE C', 'FILE D', 'e is missing']",
@@ -107,11 +109,20 @@ def test_example_dag_runs_in_airflow(tmp_path, project):
     assert [line for line in OF_THE_DAG if line in printed] == OF_THE_DAG, printed
 
 
-def test_manual_examples_print_their_stated_output(program):
-    pages = "".join(page.read_text() for page in [ROOT / "README.md", *ROOT.glob("docs/*.md")])
-    blocks = re.findall(r"^```python\n(.*?)^```", pages, re.DOTALL | re.MULTILINE)
-    assert blocks
-    for block in blocks:
-        ended = program(block)
-        assert ended.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", block)
-        assert "Warning" not in ended.stderr
+def programs_of_the_manual():
+    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]:
+        blocks = re.findall(r"^```python\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+        for number, block in enumerate(blocks, 1):
+            yield pytest.param(page.stem, block, id=f"{page.relative_to(ROOT)}-{number}")
+
+
+@pytest.mark.parametrize(("page", "block"), list(programs_of_the_manual()))
+def test_manual_examples_print_their_stated_output(request, cluster, program, page, block):
+    env = {}
+    if page in NEED_A_CLUSTER:
+        if cluster == "embedded":
+            pytest.skip("the page says that it needs a cluster")
+        env["ALLHANDS_CLUSTER"] = str(request.getfixturevalue(NEED_A_CLUSTER[page]).folder)
+    ended = program(block, **env)
+    assert ended.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", block)
+    assert "Warning" not in ended.stderr
