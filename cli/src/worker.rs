@@ -184,6 +184,7 @@ fn config(
         alone_max: command.leave_after,
         idle_timeout: command.idle_timeout,
         looks,
+        slots: None,
     })
 }
 

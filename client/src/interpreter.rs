@@ -246,6 +246,15 @@ pub fn batch() -> Option<[u8; 16]> {
     context::batch().map(|batch| batch.0)
 }
 
+/// Gives an embedded `cluster` so many slots, and waits until it has at least those. It gives up slots only when it is idle.
+pub fn resize(cluster: &Cluster, slots: u32) {
+    let (session, begun) = (cluster.session(), std::time::Instant::now());
+    session.resize(slots);
+    while session.slots() < slots && begun.elapsed() < Duration::from_secs(1) {
+        std::thread::sleep(Duration::from_micros(100));
+    }
+}
+
 /// The time that a message takes to the leader of `cluster` and back.
 pub fn round_trip(cluster: &Cluster) -> Duration {
     cluster.session().round_trip()

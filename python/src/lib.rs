@@ -54,7 +54,7 @@ mod _native {
     #[pymodule_export]
     use crate::run::{Part, Run};
     #[pymodule_export]
-    use crate::session::{Lines, directory, round_trip, shutdown, slots, start, wait_all};
+    use crate::session::{Lines, directory, resize, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
     use crate::surroundings::{
         add_module, assigned, assignments, enter_view, is_of_machine, is_private,

@@ -57,6 +57,13 @@ pub(crate) fn slots() -> PyResult<u32> {
 }
 
 #[pyfunction]
+pub(crate) fn resize(py: Python<'_>, slots: u32) -> PyResult<()> {
+    let cluster = Cluster::from_env().map_err(of_cluster)?;
+    py.detach(|| interpreter::resize(&cluster, slots));
+    Ok(())
+}
+
+#[pyfunction]
 pub(crate) fn round_trip() -> PyResult<f64> {
     Ok(interpreter::round_trip(&Cluster::from_env().map_err(of_cluster)?).as_secs_f64())
 }

@@ -6,9 +6,11 @@
 
 use std::fmt;
 use std::io;
+use std::io::Write as _;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Once;
 use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
@@ -21,7 +23,7 @@ use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_os::open_files;
 use allhands_os::printer::Printer;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::blobs::Blobs;
 use crate::direct::ClientLinks;
@@ -69,6 +71,8 @@ pub struct Config {
     pub idle_timeout: Option<Duration>,
     /// Requests for the worker's status, which the loop answers.
     pub looks: mpsc::Receiver<oneshot::Sender<Standing>>,
+    /// Changes the number of slots of an embedded cluster.
+    pub slots: Option<watch::Receiver<u32>>,
 }
 
 /// Why a worker cannot run.
@@ -119,18 +123,20 @@ pub async fn run(
     coordinators: Coordinators,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
-    let Config { agent, launch, scratch, output, blobs, plane, alone_max, idle_timeout, looks } =
-        config;
+    let Config {
+        agent,
+        launch,
+        scratch,
+        output,
+        blobs,
+        plane,
+        alone_max,
+        idle_timeout,
+        looks,
+        slots,
+    } = config;
     pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| RunError::System(error.into()))?;
-    let slots = u64::from(agent.resources.cpus);
-    let files = FILES_OF_EXECUTOR * slots + FILES_OF_REST;
-    let files_max = open_files::allow(files);
-    if files_max < files {
-        tracing::warn!(
-            "{slots} slots need about {files} open files, but the limit is {files_max}: {}",
-            open_files::RAISE
-        );
-    }
+    allow_files_for(agent.resources.cpus);
     let trees = match (&launch, &plane) {
         (Launch::Stored(stored), Some(plane)) => {
             let folder = stored.programs.with_file_name("trees");
@@ -182,6 +188,7 @@ pub async fn run(
         idle: idle_timeout
             .map(|timeout| Idle::new(timeout, alone_max, tokio::time::Instant::now())),
         looks,
+        slots,
         began: tokio::time::Instant::now(),
         keep_until: None,
         leave_by: None,
@@ -193,6 +200,23 @@ pub async fn run(
         refusals: Vec::new(),
     };
     shell.run(shutdown).await
+}
+
+fn allow_files_for(slots: u32) {
+    let files = FILES_OF_EXECUTOR * u64::from(slots) + FILES_OF_REST;
+    let files_max = open_files::allow(files);
+    if files_max < files {
+        tracing::warn!(
+            "{slots} slots need about {files} open files, but the limit is {files_max}: {}",
+            open_files::RAISE
+        );
+    }
+}
+
+async fn next_slots(slots: Option<&mut watch::Receiver<u32>>) -> Option<u32> {
+    let slots = slots?;
+    slots.changed().await.ok()?;
+    Some(*slots.borrow_and_update())
 }
 
 struct Shell {
@@ -219,6 +243,7 @@ struct Shell {
     /// `None` without an idle timeout, and once the worker drains.
     idle: Option<Idle>,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
+    slots: Option<watch::Receiver<u32>>,
     began: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
     keep_until: Option<tokio::time::Instant>,
@@ -264,6 +289,10 @@ impl Shell {
                 }
                 Some(event) = next_client_event(&mut self.client_links, &self.outlet) => Some(event),
                 Some(fault) = async { self.disk.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
+                Some(slots) = next_slots(self.slots.as_mut()) => {
+                    allow_files_for(slots);
+                    Some(AgentEvent::Slots(slots))
+                }
                 Some(answer) = self.looks.recv() => {
                     // The requester may be gone.
                     _ = answer.send(self.standing());
@@ -435,7 +464,14 @@ impl Shell {
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
             AgentAction::LetGo { attempt, range } => self.blobs.settled(attempt, range),
             AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
-            AgentAction::Warn(text) => tracing::warn!("{text}"),
+            AgentAction::Warn(text) => {
+                tracing::warn!("{text}");
+                // A program that has asked for more slots learns that memory does not allow them.
+                if self.slots.as_ref().is_some_and(|slots| *slots.borrow() > 0) {
+                    static TOLD: Once = Once::new();
+                    TOLD.call_once(|| _ = writeln!(io::stderr(), "allhands: {text}"));
+                }
+            }
             AgentAction::Exit => {}
         }
         None

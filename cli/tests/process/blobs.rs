@@ -132,6 +132,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
         alone_max: std::time::Duration::ZERO,
         idle_timeout: None,
         looks: mpsc::channel(1).1,
+        slots: None,
     }
 }
 

@@ -27,7 +27,7 @@ use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StorePlace};
 use allhands_worker::pool::{Environment, ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::EmbeddedConfig;
@@ -103,7 +103,10 @@ impl LocalWorker for Blobs {
 ///
 /// # Errors
 /// The temporary directory cannot be written.
-pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, Why), Error> {
+pub(super) fn start(
+    config: EmbeddedConfig,
+    slots: watch::Receiver<u32>,
+) -> Result<(Embedded, ClientChannel, Why), Error> {
     let failed = |error: io::Error| Error::embedded(chain(&error));
     let unmade = |error| {
         let folder = std::env::temp_dir();
@@ -159,6 +162,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
         alone_max: Duration::ZERO,
         idle_timeout: None,
         looks: mpsc::channel(1).1,
+        slots: Some(slots),
     };
     let (client, clients_end) = Channel::pair();
     let (workers_channel, workers_end) = Channel::pair();

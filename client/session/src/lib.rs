@@ -55,7 +55,7 @@ use allhands_common::wire::client::{Keep, Offer};
 use allhands_common::wire::report::Exit;
 #[cfg(feature = "embedded")]
 use allhands_server::cache::{Found, Lookup};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
 use allhands_common::end::End;
@@ -103,6 +103,8 @@ pub struct Session {
     attached: Condvar,
     /// Slots of the cluster, as last heard.
     slots: AtomicU32,
+    /// Tells the worker of an embedded cluster how many slots to have.
+    wanted_slots: watch::Sender<u32>,
     /// How long the leader took to answer the last `Attach`, in microseconds.
     round_trip_us: AtomicU32,
     /// Whether any task has ended.
@@ -380,6 +382,11 @@ impl Session {
     /// Slots of the cluster, as last heard.
     pub fn slots(&self) -> u32 {
         self.slots.load(Ordering::Relaxed)
+    }
+
+    /// Asks an embedded cluster to have so many slots. Any other cluster keeps its own.
+    pub fn resize(&self, slots: u32) {
+        self.wanted_slots.send_replace(slots.max(1));
     }
 
     /// Waits until a leader first accepts the session.

@@ -268,8 +268,9 @@ async fn embedded(
     absence: Absence,
     begun: &mpsc::SyncSender<Result<Data, Error>>,
 ) {
+    let slots = session.wanted_slots.subscribe();
     let prepared = config(embedded.cluster, JobSpec::ATTACHED, absence, Executable::named())
-        .and_then(|prepared| Ok((prepared, super::embedded::start(embedded)?)));
+        .and_then(|prepared| Ok((prepared, super::embedded::start(embedded, slots)?)));
     let ((config, executable), (cluster, client, why)) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {

@@ -30,6 +30,8 @@ pub enum Measurement {
     Disk(DiskFault),
     /// Which paths the files of programs have here. Sent once to each leader.
     Paths(Paths),
+    /// The worker has so many slots from now on. Only that of an embedded cluster changes them.
+    Slots(u32),
 }
 
 /// Which paths a worker gives the files of a program.

@@ -52,6 +52,7 @@ fn with_worker(
         alone_max: std::time::Duration::ZERO,
         idle_timeout: None,
         looks: tokio::sync::mpsc::channel(1).1,
+        slots: None,
     };
     let (near, far) = Channel::pair();
     let both = async {

@@ -113,6 +113,8 @@ pub enum AgentEvent {
     Disk(Option<DiskFault>),
     /// What the executors use now; see [`Agent::wants_samples`].
     Sampled(Sample),
+    /// The worker is to have so many slots. It gains them at once, and gives them up when it is idle.
+    Slots(u32),
 }
 
 /// An event from an executor.
@@ -293,6 +295,8 @@ pub struct Agent {
     registered: bool,
     /// Whether that leader's release knows [`FromWorker::Measured`].
     may_send_measurements: bool,
+    /// The last [`AgentEvent::Slots`], until it has taken effect.
+    wanted_slots: Option<u32>,
     /// Since when the worker has had no leader.
     alone_since: Option<Instant>,
     /// Number of the last processed message from the leader.
@@ -364,6 +368,7 @@ impl Agent {
             term: Term(0),
             registered: false,
             may_send_measurements: false,
+            wanted_slots: None,
             alone_since: Some(now),
             processed: 0,
             heartbeats: 0,
@@ -408,6 +413,7 @@ impl Agent {
         self.advance_starts(now, out);
         self.fire_timers(now, out);
         self.flush_links(now, out);
+        self.resize(out);
         self.schedule(now, out);
         self.drain_blocked(now, out);
         self.flush_calls(out);
@@ -444,6 +450,7 @@ impl Agent {
             AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
             AgentEvent::Disk(fault) => self.disk_fault = fault,
             AgentEvent::Sampled(sample) => self.sampled(now, &sample, out),
+            AgentEvent::Slots(slots) => self.wanted_slots = Some(slots),
         }
     }
 
@@ -520,6 +527,18 @@ impl Agent {
         self.stop_idle(now, out);
         if self.next_balance.is_some_and(|at| at <= now) {
             self.next_balance = None;
+        }
+    }
+
+    /// Changes the number of slots, if that is wanted and no task may count on those that go.
+    fn resize(&mut self, out: &mut Vec<AgentAction>) {
+        let Some(slots) = self.wanted_slots.filter(|_| self.registered) else { return };
+        let taken = self.config.resources.cpus - self.free.cpus;
+        if slots >= self.config.resources.cpus || taken == 0 && self.is_idle() {
+            self.wanted_slots = None;
+            (self.config.resources.cpus, self.free.cpus) = (slots, slots - taken);
+            let news = core::iter::once(Measurement::Slots(slots)).collect();
+            out.push(AgentAction::Send(FromWorker::Measured(news)));
         }
     }
 

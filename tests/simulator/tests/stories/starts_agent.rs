@@ -212,6 +212,15 @@ fn report_of_slow_process_startup_is_sent_only_to_leaders_that_support_it() {
 }
 
 #[test]
+fn worker_gains_slots_at_once_and_gives_them_up_only_when_idle() {
+    let mut machine = Machine::new(2);
+    assert_eq!(measured(&machine.step(AgentEvent::Slots(1))), [Measurement::Slots(1)]);
+    machine.run(0, 2, 1);
+    assert_eq!(measured(&machine.step(AgentEvent::Slots(3))), [Measurement::Slots(3)]);
+    assert_eq!(measured(&machine.step(AgentEvent::Slots(1))), []);
+}
+
+#[test]
 fn slot_of_a_process_in_startup_is_lent_to_another_user_only_after_a_delay() {
     let mut machine = Machine::new(1);
     let of_ann = machine.run(0, 1, 1).spawned[0];

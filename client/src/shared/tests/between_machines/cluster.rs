@@ -312,6 +312,7 @@ fn config(
         alone_max: Duration::ZERO,
         idle_timeout: None,
         looks: tokio::sync::mpsc::channel(1).1,
+        slots: None,
     }
 }
 

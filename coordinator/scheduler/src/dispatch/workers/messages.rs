@@ -79,6 +79,10 @@ impl Dispatcher {
                         Measurement::Paths(paths) => {
                             self.workers.change(id, |worker| worker.paths = Some(paths));
                         }
+                        Measurement::Slots(slots) => {
+                            self.workers.change_ability(id, |it| it.total.cpus = slots.max(1));
+                            self.clients.announce_slots(self.workers.slots(), out);
+                        }
                         Measurement::Needs(needs) => self.note_needs(now, id, &needs),
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
