@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use allhands_common::caching::{
     CacheAnswer, CacheKey, CacheQuestion, CachedFunction, Caching, RUN_PREFIX,
@@ -15,6 +16,7 @@ use allhands_session::notice::notice;
 use allhands_session::program;
 use allhands_session::thread::PATIENCE;
 
+use super::lookup::LOOKUP_CALLS_MAX;
 use super::{Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
@@ -54,6 +56,8 @@ pub(super) struct Earlier {
     reused: u64,
     /// Calls that have no result.
     missing: u64,
+    /// The keys of calls that were sent without a lookup, and when the run's first such call was.
+    uncounted: Option<(Vec<CacheKey>, Instant)>,
 }
 
 /// A function of another build.
@@ -111,6 +115,7 @@ impl Earlier {
             others: Vec::new(),
             reused: 0,
             missing: 0,
+            uncounted: None,
         }
     }
 
@@ -223,6 +228,29 @@ impl Earlier {
         Ok(())
     }
 
+    /// Notes a call that is sent without [`find`](Self::find), so that one lookup can count many.
+    #[cold]
+    pub(super) fn count_later(&mut self, call: &Call, on: &Cluster) {
+        if self.exist(on) && call.recalled().is_some() {
+            let (keys, _) = self.uncounted.get_or_insert_with(|| (Vec::new(), Instant::now()));
+            keys.extend(call.arguments.key());
+            if keys.len() >= LOOKUP_CALLS_MAX {
+                self.count(on);
+            }
+        }
+    }
+
+    /// Counts the noted calls that have reused a result. Others may have one by now, but it is younger than the run.
+    pub(super) fn count(&mut self, on: &Cluster) {
+        let Some((keys, begun)) = &mut self.uncounted else { return };
+        let found = find(std::mem::take(keys), Some(on)).unwrap_or_default();
+        let run_ms = begun.elapsed().as_millis() as u64;
+        // Both times are rounded to milliseconds.
+        let earlier = run_ms + 2..=run_ms.saturating_add(self.keep_ms);
+        self.reused +=
+            found.iter().flatten().filter(|it| earlier.contains(&it.age_ms)).count() as u64;
+    }
+
     /// The first call that has to run is the moment to mention the other builds.
     fn note_missing(&mut self, choice: Option<bool>) {
         // A program may use one name for many `Parallel` calls.
@@ -266,6 +294,11 @@ impl Earlier {
         if reused > 0 {
             notice(format_args!(
                 "run `{}`: reusing {reused} of {calls} results{origins}",
+                self.run
+            ));
+            notice(format_args!(
+                "to start afresh, use another name, or run `allhands cache clear --namespace \
+                 '{RUN_PREFIX}{}'`",
                 self.run
             ));
         }

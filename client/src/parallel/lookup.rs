@@ -16,7 +16,7 @@ use crate::error::Reason;
 use crate::function::call::{Call, validate};
 
 /// The most calls that one such thread takes. Their keys are 128 KiB.
-const LOOKUP_CALLS_MAX: usize = 4096;
+pub(super) const LOOKUP_CALLS_MAX: usize = 4096;
 
 /// It takes no further call once their arguments have this size: they stay in memory meanwhile.
 const LOOKUP_BYTES_MAX: usize = 1 << 20;
@@ -27,6 +27,16 @@ impl Run {
     pub(super) fn looks_up(&mut self, call: &Call) -> bool {
         let keys = self.keys.as_mut().zip(self.backend.cluster());
         call.judged().is_some() || keys.is_some_and(|(keys, cluster)| keys.earlier.exist(cluster))
+    }
+
+    /// Sends `call` without waiting for the cache. If the run is named, an earlier result is counted later.
+    #[inline]
+    pub(super) fn give_counted(&mut self, call: &mut Call) -> Result<Added, Reason> {
+        self.complete_key(call, self.given)?;
+        if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
+            keys.earlier.count_later(call, cluster);
+        }
+        self.give_keyed(call, false)
     }
 
     /// Sends `first`, and calls from `more` until they are `room` or the inbox has what is `wanted`. Returns how many were

@@ -16,6 +16,7 @@ use allhands_session::program;
 
 use super::Options;
 use super::earlier::{Earlier, plain_name};
+use crate::cluster::Cluster;
 use crate::error::Reason;
 use crate::function::call::Call;
 use crate::function::entry::Entry;
@@ -98,7 +99,8 @@ impl Keys {
     }
 
     /// Tells the user how many results were reused.
-    pub(super) fn report(&mut self) {
+    pub(super) fn report(&mut self, cluster: Option<&Cluster>) {
+        cluster.into_iter().for_each(|cluster| self.earlier.count(cluster));
         self.earlier.report(self.turns.len());
     }
 

@@ -211,7 +211,7 @@ impl Run {
     fn expect_no_more(&mut self) {
         self.expect(Some(self.given as u64));
         self.planned = None;
-        self.keys.iter_mut().for_each(|keys| keys.report());
+        self.keys.iter_mut().for_each(|keys| keys.report(self.backend.cluster()));
     }
 
     /// The deadline that the user gave, in milliseconds.

@@ -152,7 +152,7 @@ impl UntypedRun {
     #[inline]
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
         self.outcomes.run.set_defaults(&call.part.defaults);
-        if self.is_sealed || self.give(&mut call.call, false).map_err(fail)? == Added::Stopped {
+        if self.is_sealed || self.give_counted(&mut call.call).map_err(fail)? == Added::Stopped {
             self.refused.end += 1;
         }
         Ok(())
@@ -180,6 +180,11 @@ impl UntypedRun {
     #[inline]
     pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
         self.outcomes.run.give(call, last).inspect(|added| self.note(*added))
+    }
+
+    #[inline]
+    fn give_counted(&mut self, call: &mut Call) -> Result<Added, Reason> {
+        self.outcomes.run.give_counted(call).inspect(|added| self.note(*added))
     }
 
     /// As [`Run::give_looked_up`], until the window is full or an outcome has arrived.
