@@ -43,15 +43,32 @@ def _finish() -> None:
 class Executor(futures.Executor):
     """A replacement for `concurrent.futures.ProcessPoolExecutor` that runs on the cluster.
 
+    Its processes are no forks of the program. As with joblib, these things stay behind:
+
+    * what the top of the script has done, such as `np.seterr` or setting the decimal context;
+    * the hash seed, and with it the order of sets of strings;
+    * locks and open files in globals.
+
+    Set up what tasks need in an `initializer`:
+
+    >>> import allhands, decimal
+    >>> def prepare():
+    ...     decimal.getcontext().prec = 3
+    >>> with allhands.Executor(initializer=prepare) as executor:
+    ...     executor.submit(lambda: decimal.Decimal(1) / 3).result()
+    Decimal('0.333')
+
+    Each process imports the program's own modules, and keeps its globals from call to call.
     If a process dies, only its own future fails, and the executor stays usable.
 
     Parameters
     ----------
     max_workers : int, optional
         The maximum number of calls that run at once. The default is all slots of the cluster.
+        Without a cluster it may exceed the cores, unless `init` has set `slots`.
     mp_context : multiprocessing context, optional
         Does not start the processes: workers do. If its start method is "fork", tasks get the
-        program's warning filters and the values that it has assigned in its own modules.
+        program's warning filters and what it has changed in its own modules.
     initializer : callable, optional
         Runs once in each process, before its first call. If it raises an exception, the futures
         fail with `BrokenProcessPool`.
@@ -137,7 +154,7 @@ class Executor(futures.Executor):
     @property
     def _max_workers(self) -> int:
         """The maximum number of calls that run at once. Libraries like dask read this attribute."""
-        return self._limit or max(_session.slots(), 1)
+        return self._limit or max(_session.usual_slots(), 1)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
         """Schedule `fn(*args, **kwargs)` without waiting for it.
@@ -311,6 +328,7 @@ class Executor(futures.Executor):
 
     def _end(self) -> None:
         self._pool.wait()
+        self._pool.caller.release()
         if self._dismissal:
             self._dismissal.dismiss()
 

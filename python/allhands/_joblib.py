@@ -1,18 +1,27 @@
-"""joblib's backend "allhands". Each of joblib's batches is one task."""
+"""joblib's backend "allhands". Each of joblib's batches is one task.
 
-from collections.abc import Callable, Iterator
+In turn, joblib runs the calls of our `Parallel` that need another backend.
+"""
+
+import multiprocessing
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from joblib import ParallelBackendBase, register_parallel_backend
-from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBackend
+from joblib import Parallel, ParallelBackendBase, register_parallel_backend
+from joblib.parallel import (
+    AutoBatchingMixin,
+    FallbackToBackend,
+    SequentialBackend,
+    ThreadingBackend,
+)
 
-from allhands import _policy
+from allhands import _backends, _policy
 from allhands._errors import TaskTimeoutError
 from allhands._serialize._arrays import Folder
 from allhands._serialize._globals import Lifetime
-from allhands._submit import _session
-from allhands._submit._calls import Caller, name_of
+from allhands._submit import _coroutines, _session
+from allhands._submit._calls import Call, Caller, checked, name_of
 from allhands._submit._chunking import run_all
 from allhands._submit._pool import Future, Pool, cap
 
@@ -35,31 +44,31 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         effective = self.effective_n_jobs(n_jobs)
         if effective == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
-        threads = self.inner_max_num_threads
         if not self._is_own and parallel is not None:
             # All calls within a `with` share a backend, and each must abort only its own batches.
             own = type(self)(
                 nesting_level=self.nesting_level,
-                inner_max_num_threads=threads,
+                inner_max_num_threads=self.inner_max_num_threads,
                 **self.backend_kwargs,
             )
             own._is_own = True
             raise FallbackToBackend(own)
-        options = self.backend_kwargs | options
+        options = _backends.options_of(self, options)
         supported = ("max_nbytes", "mmap_mode", "initializer", "initargs")
         self._settings = {name: options[name] for name in supported if name in options}
         self._settings["folder"] = Folder.of_joblib(options.get("temp_folder"))
-        given = {name: options[name] for name in _policy.Policy.__annotations__ if name in options}
-        self._policy = _policy.read("allhands.joblib", given)
-        env = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
-        self._policy["env"] = env | dict(self._policy.get("env", {}))
+        self._policy = _policy.among("allhands.joblib", options)
+        needs_processes = self._policy or options.get("initializer")
+        if options.get("prefer") == "threads" and _backends.may_use_threads(needs_processes):
+            raise FallbackToBackend(ThreadingBackend(nesting_level=self.nesting_level))
+        self._settings["workers"] = max(n_jobs, 0)
         self._running_max = None if n_jobs == -1 else effective
         self.parallel = parallel
         return effective
 
     def start_call(self) -> None:
         settings = self._settings | self._policy | cap(self._running_max)
-        caller = Caller(as_memmap=True, lifetime=Lifetime.ROUND, **settings)
+        caller = Caller(as_memmap=True, lifetime=Lifetime.CALL, **settings)
         self._pool = Pool(caller, settings.get("n_jobs"))
         # joblib reads its calls as batches end.
         self._pool.expect_more(True)
@@ -86,6 +95,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         if pool is not None:
             pool.cancel(running=True)
             pool.release()
+            pool.caller.release()
             pool.caller.arrays.forget()
 
     def submit(
@@ -122,6 +132,28 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
     def get_nested_backend(self) -> tuple["AllhandsBackend", None]:
         return _nested((self.nesting_level or 0) + 1), None
+
+
+class Delegate(Parallel):  # type: ignore[misc]
+    """Runs the calls of one of our `Parallel` objects, and tells that of their progress."""
+
+    def run(self, owner: Any, calls: Iterable[Call]) -> Any:
+        self._owner = owner
+        if getattr(self._backend, "uses_threads", False):
+            calls = ((_awaited, checked(call), {}) for call in calls)
+        try:
+            return self(calls)
+        except multiprocessing.TimeoutError as error:
+            raise (error if self.timeout is None or error.args else owner._overdue()) from None
+
+    def print_progress(self) -> None:
+        super().print_progress()
+        self._owner.n_dispatched_tasks = self.n_dispatched_tasks
+        self._owner._count(self.n_completed_tasks - self._owner.n_completed_tasks)
+
+
+def _awaited(function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    return _coroutines.result(function(*args, **kwargs))
 
 
 def _run(batch: Any) -> Any:

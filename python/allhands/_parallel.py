@@ -9,19 +9,19 @@ import os
 import threading
 import time
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
-from allhands import _native, _policy
+from allhands import _backends, _native, _policy
 from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import Folder
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _missing, _reduce, _session
-from allhands._submit._calls import Call, Caller, name_of, named, read_piece
+from allhands._submit._calls import Call, Caller, checked, name_of, named, read_piece
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
 from allhands._submit._rows import Rows
@@ -39,7 +39,7 @@ ALL = 1 << 40
 
 NAME_BYTES_MAX = 128
 
-_NO_INITIAL: Any = object()
+_UNSET: Any = ...
 
 
 class Parallel:
@@ -48,15 +48,17 @@ class Parallel:
     Call the object with an iterable of `delayed(function)(arguments)`. Each call runs as a task in
     another process: on the cluster that `ALLHANDS_CLUSTER` names, or else on this machine.
     A slot is room for one running task, usually a core. Times are seconds or a `timedelta`.
+    Options that are left out come from `joblib.parallel_config`, if that has set them.
 
     Parameters
     ----------
     n_jobs : int, optional
         The maximum number of calls that run at once. The default, -1, uses all slots, and -2 all
         but one. 1 runs the calls in this thread, for debugging, unless a policy is set.
-    backend : str, optional
-        "threading" runs the calls on joblib's threads in this process. "sequential" means
-        `n_jobs=1`. "allhands", "loky" and "multiprocessing" all use the cluster.
+        Without a cluster it may exceed the cores, unless `init` has set `slots`.
+    backend : str or joblib backend, optional
+        "allhands" and "loky" use the cluster, and "sequential" means `n_jobs=1`. Any other, such
+        as "threading", is left to joblib. So is "multiprocessing" if there is no cluster.
     return_as : {"list", "generator", "generator_unordered"}
         Return a list, a generator in the order of the calls, or a generator in the order of
         completion. A generator submits more calls as you take its results.
@@ -73,12 +75,13 @@ class Parallel:
     temp_folder : str or path, optional
         The folder for large arrays. The default is `JOBLIB_TEMP_FOLDER`, or else `TMPDIR`.
     max_nbytes : int, str or None
-        Arrays above this size, such as "1M", are stored once and memory-mapped by the tasks.
+        Arrays above this size, by default "1M", are stored once and memory-mapped by the tasks.
     mmap_mode : {"r", "r+", "w+", "c", None}
-        How tasks map those arrays: "r" is read-only. The others are copy-on-write.
+        How tasks map those arrays: "r", the default, is read-only. The others are copy-on-write.
     prefer : {"processes", "threads"}, optional
-        With "threads", `n_jobs` may exceed the number of slots. The calls then share one process
-        on each worker. Use it for calls that mostly wait.
+        With "threads", calls run on threads of this process. On a cluster, or if another option
+        needs processes, they change copies of its objects instead, and a warning says so. An
+        `n_jobs` above the slots then means threads in one process on each worker.
     require : {"sharedmem"}, optional
         Run the calls on joblib's threads in this process, so that they share its objects.
     initializer : callable, optional
@@ -86,7 +89,7 @@ class Parallel:
     initargs : tuple
         The arguments of `initializer`.
     idle_worker_timeout : float, optional
-        Ignored. Workers decide when idle processes exit.
+        Ignored, with a warning. Workers decide when idle processes exit.
     on_error : {"raise", "collect"}
         "raise" raises the first exception and cancels the other calls. "collect" returns each
         exception in place of its result, and the other calls continue.
@@ -147,15 +150,15 @@ class Parallel:
     def __init__(
         self,
         n_jobs: int | None = None,
-        backend: str | None = None,
+        backend: Any = None,
         return_as: Literal["list", "generator", "generator_unordered"] = "list",
-        verbose: int = 0,
+        verbose: int = _UNSET,
         timeout: float | timedelta | None = None,
         pre_dispatch: int | str = "2 * n_jobs",
         batch_size: int | Literal["auto"] = "auto",
         temp_folder: str | os.PathLike[str] | None = None,
-        max_nbytes: int | str | None = "1M",
-        mmap_mode: Literal["r", "r+", "w+", "c"] | None = "r",
+        max_nbytes: int | str | None = _UNSET,
+        mmap_mode: Literal["r", "r+", "w+", "c"] | None = _UNSET,
         prefer: Literal["processes", "threads"] | None = None,
         require: Literal["sharedmem"] | None = None,
         *,
@@ -168,16 +171,17 @@ class Parallel:
         keep: float | timedelta | None = None,
         **policy: Unpack[_policy.SharedPolicy],
     ) -> None:
-        _check(
-            "backend",
-            backend,
-            None,
-            "allhands",
-            "loky",
-            "multiprocessing",
-            "threading",
-            "sequential",
-        )
+        config = _backends.configured()
+        insists = backend == "threading" or require == "sharedmem"
+        n_jobs = config.get("n_jobs") if n_jobs is None else n_jobs
+        verbose = config.get("verbose", 0) if verbose is _UNSET else verbose
+        max_nbytes = config.get("max_nbytes", "1M") if max_nbytes is _UNSET else max_nbytes
+        mmap_mode = config.get("mmap_mode", "r") if mmap_mode is _UNSET else mmap_mode
+        prefer, require = prefer or config.get("prefer"), require or config.get("require")
+        backend = backend or config.get("backend")
+        if require and _backends.kind_of(backend) != "sequential":
+            backend = backend if getattr(backend, "supports_sharedmem", False) else "threading"
+        self._backend, self._kind = backend, _backends.kind_of(backend)
         _check("return_as", return_as, "list", "generator", "generator_unordered")
         _check("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
         _check("prefer", prefer, None, "processes", "threads")
@@ -191,12 +195,11 @@ class Parallel:
             )
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
-        self.n_jobs = 1 if backend == "sequential" else -1 if n_jobs is None else int(n_jobs)
+        self.n_jobs = 1 if self._kind == "sequential" else -1 if n_jobs is None else int(n_jobs)
         self.return_as, self.verbose, self.timeout = return_as, verbose, timeout
         self.pre_dispatch, self.batch_size = pre_dispatch, batch_size
-        self._temp_folder = temp_folder
+        self._temp_folder = temp_folder or config.get("temp_folder")
         self._prefers_threads = prefer == "threads"
-        self._shares_memory = backend == "threading" or require == "sharedmem"
         if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
         if keep is not None and name is None:
@@ -204,10 +207,15 @@ class Parallel:
         self._name, self._keep = name, None if keep is None else seconds("keep", keep)
         #: After so many failed calls the first exception is raised.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
-        self._policy = _policy.read("Parallel", policy, _policy.SharedPolicy)
+        _policy.read("Parallel", policy, _policy.SharedPolicy)
+        given = _backends.options_of(
+            backend, {**policy, "idle_worker_timeout": idle_worker_timeout}
+        )
+        self._policy = _policy.among("Parallel", given)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
-        if self._shares_memory and (self._policy or self._fail_after != 1 or name):
+        self._needs_tasks = bool(self._policy or self._fail_after != 1 or name)
+        if insists and self._needs_tasks:
             raise ValueError(
                 "cannot use name, on_error, fail_after or policy options such as retries with "
                 'backend="threading" or require="sharedmem"'
@@ -215,9 +223,13 @@ class Parallel:
         self._settings: dict[str, Any] = {
             "max_nbytes": size_in_bytes(max_nbytes),
             "mmap_mode": mmap_mode,
-            "initializer": initializer,
-            "initargs": initargs,
         }
+        if initializer is None and "initializer" in given:
+            initializer, initargs = given["initializer"], given.get("initargs", ())
+        self._initializer = initializer, initargs
+        if initializer is not None:
+            self._settings |= {"initializer": initializer, "initargs": initargs}
+        self.n_dispatched_tasks = self.n_completed_tasks = 0
 
     def __enter__(self) -> Self:
         return self
@@ -260,11 +272,11 @@ class Parallel:
         >>> next(results), list(results)
         (1, [2, 4, 8])
         """
-        if self._shares_memory:
-            import joblib
-
-            options = self.return_as, self.verbose, self.timeout, self.pre_dispatch, self.batch_size
-            return joblib.Parallel(self.n_jobs, "threading", *options)(iterable)
+        self.n_tasks = len(iterable) if isinstance(iterable, Sized) else None
+        self.n_dispatched_tasks = self.n_completed_tasks = 0
+        backend, iterable = self._backend_of_joblib(iterable)
+        if backend:
+            return self._by_joblib(backend, iterable, self.return_as)
         chunks = self._chunks(iterable)
         if self.return_as == "list":
             with closing(chunks):
@@ -274,7 +286,7 @@ class Parallel:
         return results
 
     def reduce(
-        self, calls: Iterable[Call], function: Callable[[Any, Any], Any], initial: Any = _NO_INITIAL
+        self, calls: Iterable[Call], function: Callable[[Any, Any], Any], initial: Any = _UNSET
     ) -> Any:
         """Run the calls and combine their results on the workers, like `functools.reduce`.
 
@@ -308,12 +320,79 @@ class Parallel:
         >>> Parallel().reduce((delayed(pow)(n, 2) for n in range(4)), add)
         14
         """
-        if self._shares_memory or self._is_inline():
-            values: Iterable[Any] = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
+        if self._name or self._fail_after != 1:
+            _missing.tell("reduce ignores name, on_error and fail_after: call the Parallel instead")
+        backend, calls = self._backend_of_joblib(calls)
+        if backend:
+            values = self._by_joblib(
+                backend, calls, "generator" if backend == "threading" else "list"
+            )
+        elif self._is_inline():
+            self._prepare_inline()
+            values = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
         else:
             caller, timeout = self._caller(is_single=True), self._time_left(time.monotonic())
             values = _reduce.reduce(caller, calls, function, timeout, self._overdue)
-        return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
+        return functools.reduce(function, values, *([] if initial is _UNSET else [initial]))
+
+    def print_progress(self) -> None:
+        """Do nothing. A subclass may override this, which is called whenever a call has finished.
+
+        As in joblib, it can read `n_completed_tasks`, `n_dispatched_tasks` and `n_tasks`.
+
+        Examples
+        --------
+        >>> from allhands import Parallel, delayed
+        >>> class Counting(Parallel):
+        ...     def print_progress(self):
+        ...         print(self.n_completed_tasks, "of", self.n_tasks)
+        >>> results = Counting()([delayed(abs)(-1), delayed(abs)(-2)])
+        1 of 2
+        2 of 2
+        """
+
+    def _backend_of_joblib(self, calls: Iterable[Call]) -> tuple[Any, Iterable[Call]]:
+        """Return the backend with which joblib is to run the calls, if any, and the calls."""
+        if self._kind in ("allhands", "loky", "sequential"):
+            needs = self._needs_tasks or "initializer" in self._settings or self._kind == "loky"
+            is_wanted = self._prefers_threads and (self.n_jobs != 1 or not self._is_inline())
+            return is_wanted and _backends.may_use_threads(needs) and "threading", calls
+        lack = self._needs_tasks and "name, on_error, fail_after or options such as retries"
+        if self._kind == "multiprocessing":
+            # joblib would refuse these, which released programs may use.
+            first = [*map(checked, islice(calls := iter(calls), 1))]
+            calls, is_local = chain(first, calls), first and "<" in name_of(first[0][0])
+            if is_local or self.return_as != "list" or _session.entered or not _session.is_plain():
+                lack = "a cluster, in a task, or with init(env=...), local functions or generators"
+        if lack:
+            _missing.tell(
+                f"the backend {self._kind!r}, from backend= or parallel_config, does not work with "
+                f"{lack}. So these calls run in processes of allhands, which import modules anew "
+                "and change copies of the program's objects"
+            )
+        return not lack and self._backend, calls
+
+    def _by_joblib(self, backend: Any, calls: Iterable[Call], return_as: str) -> Any:
+        from allhands._joblib import Delegate
+
+        if _backends.kind_of(backend) == "threading" and "initializer" in self._settings:
+            _missing.tell("initializer is ignored, because threads start no process: call it first")
+        options = self.verbose, self.timeout, self.pre_dispatch, self.batch_size, self._temp_folder
+        return Delegate(self.n_jobs, backend, return_as, *options, **self._settings).run(
+            self, calls
+        )
+
+    def _count(self, calls: int) -> None:
+        if getattr(self.print_progress, "__func__", None) is _SILENT:
+            self.n_completed_tasks += calls
+            return
+        for _ in range(calls):
+            self.n_completed_tasks += 1
+            self.print_progress()
+
+    def _count_chunk(self, chunk: Any) -> Any:
+        self.n_dispatched_tasks += len(chunk[0])
+        return chunk
 
     def _is_inline(self) -> bool:
         """Whether to run the calls in this thread: `n_jobs` is 1 and no option needs a worker."""
@@ -334,7 +413,7 @@ class Parallel:
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         paths, outputs = _session.session().files.read(), _session.outputs()
         files = _native.digest_files(paths) if paths else None
-        initializer = self._settings["initializer"], self._settings["initargs"]
+        initializer = self._initializer
         return Digests((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
@@ -362,6 +441,7 @@ class Parallel:
                             raise failures[0]
                     early[index] = piece if isinstance(piece, list) else [piece]
                     advance(len(early[index]))
+                    self._count(len(early[index]))
                 del some, piece
                 while early and (given in early or self.return_as == "generator_unordered"):
                     results = early.pop(given if given in early else next(iter(early)))
@@ -377,13 +457,19 @@ class Parallel:
     def _overdue(self) -> TaskTimeoutError:
         return TaskTimeoutError(f"no result arrived within the timeout of {self.timeout} s")
 
+    def _prepare_inline(self) -> None:
+        if self.timeout is not None:
+            _missing.tell("timeout is ignored for calls in the caller's thread: use n_jobs above 1")
+        if "initializer" in self._settings:
+            self._settings["initializer"](*self._settings["initargs"])
+
     # The three ways to run calls are sent how long they may wait. They end with an empty list.
 
     def _inline(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
-        if self._settings["initializer"] is not None:
-            self._settings["initializer"](*self._settings["initargs"])
+        self._prepare_inline()
         yield []
         for index, (function, args, kwargs) in enumerate(calls):
+            self.n_dispatched_tasks += 1
             try:
                 piece: Piece = index, [_coroutines.result(function(*args, **kwargs))]
             except Exception as error:
@@ -396,6 +482,7 @@ class Parallel:
         caller = self._caller(is_single=True)
         timeout = yield []
         for index, call in enumerate(calls):
+            self.n_dispatched_tasks += 1
             name = name_of(call[0])
             packed = caller.pack(name, call, retry_when=caller.retry_when)
             sent = caller.send(named(name, None), packed, caller.text(call))
@@ -409,6 +496,7 @@ class Parallel:
         is_listed, total = type(iterable) in (list, tuple), operator.length_hint(iterable)
         may_chunk = not _policy.is_of_one_call(self._policy) and self._fail_after == 1
         calls, each = chunked(iter(iterable), (self._batch_size() or 1) if may_chunk else 1)
+        calls = calls if each == 1 else map(self._count_chunk, calls)
         size = self._batch_size() if each == 1 else 1
         caller = self._caller(is_single=False, size=size)
         digests = self._digests(caller)
@@ -426,6 +514,8 @@ class Parallel:
             def feed() -> bool:
                 if not (has_more := rows.feed(calls)):
                     run.complete(False)
+                if each == 1:
+                    self.n_dispatched_tasks = run.counts()[0]
                 return has_more
 
             has_more = feed()
@@ -456,6 +546,7 @@ class Parallel:
             if self.return_as == "list" and not is_complete:
                 run.fail()
             run.cancel()
+            caller.release()
 
     def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:
         jobs, ahead = _session.effective_n_jobs(self.n_jobs), self._pre_dispatch()
@@ -466,7 +557,8 @@ class Parallel:
         threads = self._has_threads() and not is_single
         return Caller(
             folder=Folder.of_joblib(self._temp_folder),
-            lifetime=Lifetime.ROUND,
+            lifetime=Lifetime.ROUND if threads else Lifetime.CALL,
+            workers=0 if threads else max(min(self.n_jobs, ahead or jobs), 0),
             may_share=threads,
             threads=threads,
             n_jobs=min(jobs, ahead or jobs) if threads else cap,
@@ -477,7 +569,7 @@ class Parallel:
         )
 
     def _has_threads(self) -> bool:
-        return self._prefers_threads and self.n_jobs > max(_session.slots(), 1)
+        return self._prefers_threads and self.n_jobs > max(_session.usual_slots(), 1)
 
     def _batch_size(self) -> int | None:
         return None if self.batch_size == "auto" else int(self.batch_size)
@@ -508,6 +600,9 @@ class Parallel:
             # Only Python knows the slots there.
             return 0, 2 * (size or 1) * _session.effective_n_jobs(self.n_jobs), True
         return 2 * (size or 1), 0, True
+
+
+_SILENT = Parallel.print_progress
 
 
 class _Outcomes:

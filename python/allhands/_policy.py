@@ -107,6 +107,13 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
     return settings
 
 
+def among(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Like `read`, but leave other options aside."""
+    return read(
+        owner, {name: one for name, one in options.items() if name in Policy.__annotations__}
+    )
+
+
 _AS_GIVEN = ("priority", "idempotent", "speculate", "group", "env", "record")
 
 _TYPES: dict[str, tuple[Any, str]] = {

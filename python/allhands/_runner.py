@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from allhands import _native
 from allhands._errors import InitializerError
-from allhands._serialize import _script
+from allhands._serialize import _installer, _script
 from allhands._serialize._arrays import Arrays, Attached, plain_layout
 from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
@@ -50,6 +50,7 @@ def main() -> None:
             stream.reconfigure(line_buffering=True)
     _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
+    _settings.is_watching = False
     _ending.prepare()
     _become_child()
     reduce = partial(_reduce_for_child, os.getpid())
@@ -111,7 +112,8 @@ class _Runner:
         self._adopter = Adopter()
         self._context = b""
         self._is_initialized = self._has_settings = False
-        self._settings: Parcel | None = None
+        #: The program's changes to its modules and its warning filters, until they are applied.
+        self._settings: list[Any] = []
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
         self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
         #: Of an `Executor(1)` that expects one process, until its program is told of this one.
@@ -142,23 +144,18 @@ class _Runner:
 
         A simple result is returned as `(value,)` instead, for the Rust extension to encode.
         """
-        args, kwargs, parcel, place = row
         captured, self._ready = _output.begin(self._is_alone), None
         try:
             with self._loading:
                 loaded = self._enter_batch(batch)
-                if parcel is None:
-                    function = loaded.function()
-                else:
-                    function, args, kwargs = loaded.call_of(parcel, place)
+                function, args, kwargs = loaded.call_of(*row)
                 self._begin(loaded.prelude.ancestry)
-                function = as_scheduled(function)
         except BaseException as error:
             _leave()
             return _row_raised(error, captured, None, True)
         if self._is_alone:
             self._ready = loaded
-            if parcel is None and self._tasks_left < 0:
+            if row[2] is None and self._tasks_left < 0:
                 _native.stay_ready(function)
         try:
             value = function(*args, **kwargs or {})
@@ -206,25 +203,24 @@ class _Runner:
             if len(self._batches) >= BATCHES_MAX:
                 del self._batches[next(iter(self._batches))]
             loaded = self._batches[batch] = Loaded(parcels, _load, self._is_alone)
-        loaded.restore_globals()
         return loaded
 
     def _enter(self, parcels: list[Parcel]) -> None:
         """Apply the program's directory, path and variables, and run the initializer if needed."""
-        if len(parcels) > 2:
-            self._settings = parcels.pop()
-            if not parcels[1][0]:
-                del parcels[1]
+        settings = parcels.pop() if len(parcels) > 2 else None
+        if settings and not parcels[1][0]:
+            del parcels[1]
         _session.thread.inherited = parcels
         if parcels[0][0] != self._context:
             _session.entered = self._adopter.adopt(parcels[0])
             self._context = parcels[0][0]
+        if settings and not self._has_settings:
+            self._settings, self._has_settings = _load(settings, _settings.import_modules), True
         if len(parcels) > 1 and not self._is_initialized:
             self._initialize(parcels[1])
 
     def _begin(self, ancestry: _nesting.Ancestry | None) -> None:
-        if self._settings:
-            self._adopt_settings()
+        self._adopt_settings()
         depth, computing, _nesting.thread.policy = ancestry or (0, (), None)
         _nesting.thread.depth = depth + 1
         if computing != _nesting.computing.get():
@@ -239,12 +235,12 @@ class _Runner:
     def _adopt_settings(self) -> None:
         """Copy the program's warning filters and assignments like `config.DEBUG = True`, once.
 
-        This process applies them after importing the modules of its first call, because a program
-        usually imports its modules first and configures them afterwards.
+        This process applies them after loading its first call, because they may hold functions and
+        classes of the script, and because a program usually sets filters after its imports.
         """
-        if self._settings and not self._has_settings:
-            _settings.adopt(*unpack(self._settings))
-            self._has_settings = True
+        if self._settings:
+            _settings.adopt(*self._settings)
+            self._settings = []
 
     def _initialize(self, parcel: Parcel) -> None:
         (function, args, _), *_ = _load(parcel, unpack_call)
@@ -252,7 +248,7 @@ class _Runner:
         # What the initializer calls must not run it again.
         self._is_initialized, _nesting.thread.depth = True, 1
         try:
-            function(*args)
+            _installer.prepare(partial(function, *args))
         except BaseException as error:
             self._is_initialized = False
             logger = logging.getLogger("concurrent.futures")

@@ -66,8 +66,7 @@ def test_arrays_come_back_writable(run, length):
         assert strided.tolist() == [n + 1] * (length // 2)
 
 
-@each_way
-def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
+def test_unchanged_closure_of_a_map_is_unpickled_once_in_each_process(tmp_path):
     class Table:
         def __init__(self):
             self.folder = tmp_path
@@ -77,7 +76,7 @@ def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
             (self.folder / str(os.getpid())).touch(exist_ok=False)
 
     table = Table()
-    assert run(lambda n: table and n, range(2000)) == list(range(2000))
+    assert mapped(lambda n: table and n, range(2000)) == list(range(2000))
 
 
 @each_way

@@ -258,22 +258,18 @@ def test_changes_that_tasks_make_to_globals_do_not_carry_over_to_the_next_run(pr
     """)
 
 
-def test_lazily_loaded_global_is_reloaded_only_when_a_global_it_depends_on_changes(program):
+def test_lazily_loaded_global_of_a_task_is_reloaded_when_another_global_changes(program):
     program("""
-        import os
-        from allhands import Parallel, delayed
-        model, path, factor = None, "first", 1
+        import os, allhands
+        model = None
         def load():
             global model
             model = model or (path, os.getpid(), os.urandom(8))
             return model
-        def predict():
-            return load(), factor
         seen = set()
-        for factor in range(6):
-            path = "first" if factor < 4 else "second"
-            [(loaded, used)] = Parallel(2)([delayed(predict)()])
-            assert (loaded[0], used) == (path, factor)
+        for path in ["first"] * 4 + ["second"] * 2:
+            loaded = allhands.task(load)()
+            assert loaded[0] == path
             seen.add(loaded)
         assert len(seen) == len({loaded[:2] for loaded in seen})
     """)
@@ -317,7 +313,7 @@ def test_global_that_a_task_derives_from_its_arguments_is_reset_before_the_next_
         for function in built, branched, prepared, filled, remembered:
             assert sweep(function) == [1, 2, 3], function
         seen = {*sweep(loaded), *sweep(loaded)}
-        assert len(seen) == len(dict(seen))
+        assert len(seen) == 6
     """)
 
 

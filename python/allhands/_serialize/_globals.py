@@ -1,8 +1,7 @@
 """Pickles calls together with the script's globals that their functions use.
 
-Each global is pickled separately, with a version. An executor process unpickles it only if the
-version has changed. So if a task modifies a global, later tasks in that process see the change,
-until the program sends a new version. `Lifetime` says when such changes are undone sooner.
+Each global is pickled separately, with a version. So an executor process can keep some and unpickle
+others again: `Lifetime` and `_installer.py` say which.
 
 An object that appears in two pickles would unpickle as two copies. So globals that contain the same
 object, or refer to each other, go into one pickle. Likewise, if an object is in both a global and a
@@ -11,19 +10,26 @@ call's arguments, that global is pickled together with the call.
 
 import enum
 import hashlib
-import inspect
 import itertools
 import os
 import pickle
 import sys
 from collections import deque
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from allhands._serialize import _script
 from allhands._serialize._arrays import Arrays
-from allhands._serialize._installer import Key, Version, as_arrived, install, refill
-from allhands._serialize._pickling import BY_NAME, DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
+from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
+from allhands._serialize._pickling import (
+    BY_NAME,
+    DEFINITIONS,
+    IN_GLOBAL,
+    Parcel,
+    Pickler,
+    Reduced,
+    unless_known,
+)
 
 #: Stands for the call among the keys.
 _CALL: Key = "", ""
@@ -32,12 +38,14 @@ _CALL: Key = "", ""
 class Lifetime(enum.Enum):
     """How long a task's changes to a global persist in its process."""
 
-    #: As in a process pool. An initializer's always last so long.
+    #: Until the program changes that global, as in an `Executor`.
     PROCESS = enum.auto()
-    #: What fills a `None` or `{}` was computed from other globals, and goes when those change.
+    #: The same, but what fills a `None` or `{}` also goes when another global of its call changes.
     UNTIL_CHANGE = enum.auto()
-    #: The same, and all other changes go when the next `Parallel` begins, as in joblib.
+    #: At most until the `Parallel` ends. Calls on threads cannot have copies of their own.
     ROUND = enum.auto()
+    #: Until the call ends, as in joblib. What fills a `None` or `{}` stays as for `ROUND`.
+    CALL = enum.auto()
 
 
 #: In the program: each pickle's digest and the ids of its values when last sent, and its number.
@@ -50,13 +58,11 @@ class Sender:
 
     def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
         self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
-        self.round = os.urandom(8) if lifetime is Lifetime.ROUND else b""
+        self.round = os.urandom(8) if lifetime in (Lifetime.ROUND, Lifetime.CALL) else b""
         self.is_pool = lifetime is Lifetime.PROCESS and is_program
         #: The globals that its initializer uses, and the values of those that it assigns.
         self.prepared: list[Key] = []
         self.replaced: dict[Key, tuple[object, Version]] = {}
-        #: The verdicts of `_script.may_be_reset`.
-        self.may_be_reset: dict[Key, bool] = {}
 
     def pack(self, call: object, inline_bytes_max: float, is_initializer: bool = False) -> Parcel:
         return self._pack(call, inline_bytes_max, is_initializer)[0]
@@ -92,7 +98,7 @@ class Sender:
                 self.replaced = {
                     key: (_value(key), packer.version_of(key))
                     for key in assigned
-                    if _has_identity(_value(key))
+                    if has_identity(_value(key))
                 }
             return parcel, packer
 
@@ -121,8 +127,6 @@ class _Packer:
         self._is_initializer = is_initializer
         #: The globals that an initializer's functions assign.
         self.assigned: set[Key] = set()
-        #: Of the script's functions in the call.
-        self.codes: list[CodeType] = []
         #: In the order in which they are unpickled.
         self.parts: dict[tuple[Key, ...], _Part] = {}
         self._begun: list[tuple[Key, ...]] = []
@@ -130,20 +134,24 @@ class _Packer:
         #: By its id: an object whose identity matters, and a global that holds it.
         self._held: dict[int, tuple[object, Key]] = {}
         self._call_memo: dict[int, tuple[int, object]] = {}
-        self.is_shared = False
+        self.is_shared = self.has_class = False
 
     def pack(self, inline_bytes_max: float) -> Parcel:
         keys = self._group(_CALL)
         self._add(keys, inline_bytes_max)
         call = self.parts.pop(keys)
-        if not self.parts and not self._absent and len(keys) == 1:
+        if not (self.parts or self._absent or self.has_class) and len(keys) == 1:
             return call.parcel
+        lazy = [key for own in self.parts if all(map(_is_lazy, own)) for key in own]
         parts = [
-            (keys, self._version(keys, part), part.parcel, self._inputs(keys, part, call))
-            for keys, part in self.parts.items()
+            (own, self._version(own, part), part.parcel, self._inputs(own, part, own[0] in lazy))
+            for own, part in self.parts.items()
         ]
+        # An initializer belongs to no round, so that the next one finds its processes.
+        round, prepared = (b"", self.assigned) if self._is_initializer else (self.sender.round, ())
+        kept = lazy if round and self.sender.lifetime is Lifetime.CALL else None
         whole = Reduced(
-            install, list(self._absent), parts, self.sender.round, keys[1:], call.parcel
+            install, [*self._absent], parts, round, keys[1:], call.parcel, kept, sorted(prepared)
         )
         return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
 
@@ -206,7 +214,7 @@ class _Packer:
         held = {at: one[0] for at, one in self._held.items() if self._is_shared_with_call(*one)}
         own = self._call_memo.items()
         return held | {
-            at: one for at, (_, one) in own if type(one) not in _IMMUTABLE and _has_identity(one)
+            at: one for at, (_, one) in own if type(one) not in _IMMUTABLE and has_identity(one)
         }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
@@ -221,13 +229,13 @@ class _Packer:
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
         for key in prepared if memo else ():
             value = (_script.namespace(key[0]) or {}).get(key[1])
-            if id(value) in memo and type(value) not in _IMMUTABLE and _has_identity(value):
+            if id(value) in memo and type(value) not in _IMMUTABLE and has_identity(value):
                 found.setdefault(id(value), key)
         return list(found.values())
 
     def _hold(self, key: Key, memo: dict[int, tuple[int, object]], first: int) -> None:
         for identity, (place, value) in memo.items():
-            if place >= first and type(value) not in _IMMUTABLE and _has_identity(value):
+            if place >= first and type(value) not in _IMMUTABLE and has_identity(value):
                 holder = self._held.setdefault(identity, (value, key))[1]
                 if holder != key:
                     raise _Entangled(key, holder)
@@ -257,46 +265,14 @@ class _Packer:
             _sent[keys] = now, (number := next(_changes))
         return now[0], number
 
-    def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
-        """Return the other globals from which tasks may compute the globals named in `keys`.
+    def _inputs(self, keys: tuple[Key, ...], part: _Part, is_lazy: bool) -> list[Key]:
+        """Return the globals whose change by the program empties those in `keys`.
 
-        For example, if a task runs `if model is None: model = load(PATH)`, then `PATH` is an input
-        of `model`. Workers reset `model` when the program changes `PATH`. Returns None if the
-        globals in `keys` are not used to cache data in this way.
+        For a `functools.cache`, they are those that its function uses, directly or not.
         """
-        if part.has_memo:
-            return self._reached([part], keys)
-        if self.sender.lifetime is Lifetime.PROCESS or not {*keys}.isdisjoint(self.sender.prepared):
-            return [] if self.sender.round else None
-        if not all(map(self._may_remember, keys)) or not {*keys}.isdisjoint(call.uses):
-            return None
-        users = {own: one for own, one in self.parts.items() if not {*keys}.isdisjoint(one.uses)}
-        if not all(_takes_nothing(_value(key)) for own in users for key in own):
-            # Any global may be among their arguments.
-            users = self.parts
-        return [key for own in users if own != keys for key in own] + self._reached(
-            [*users.values()], keys
-        )
-
-    def _may_remember(self, key: Key) -> bool:
-        """Whether a value that a task stores in the global `key` may be kept for later tasks.
-
-        This is for globals that start as `None` or `{}`, as in `if model is None: model = load()`.
-        """
-        value, resettable = _value(key), self.sender.may_be_reset
-        if value is not None and (type(value) is not dict or value):
-            return False
-        if self.sender.round and any(
-            _script.may_fill_from_arguments(code, key[1], value is not None) for code in self.codes
-        ):
-            return False
-        if self.sender.round and key not in resettable:
-            resettable[key] = _script.may_be_reset(
-                *key, {name for own in self.parts for _, name in own}
-            )
-        return not resettable.get(key)
-
-    def _reached(self, todo: list[_Part], keys: tuple[Key, ...]) -> list[Key]:
+        if is_lazy and self.sender.lifetime is not Lifetime.PROCESS:
+            return [*self._absent, *(key for own in self.parts if own != keys for key in own)]
+        todo = [part] if part.has_memo else []
         reached: dict[Key, None] = {}
         while todo:
             for key in todo.pop().uses:
@@ -323,7 +299,7 @@ class _CallPickler(ArgumentPickler):
         super().__init__(packer.sender.arrays)
         self._packer, self._keys = packer, keys
         self.uses: list[Key] = []
-        self.has_memo = False
+        self.has_memo, self._lasting = False, itertools.count()
         self.held: list[Key] = []
 
     def refer(self, held: list[Key]) -> None:
@@ -352,6 +328,9 @@ class _CallPickler(ArgumentPickler):
         if id(value) in BY_NAME:
             return NotImplemented
         kind = type(value)
+        if kind is object:
+            # A cache or a lazy global may hold this sentinel.
+            return outlasting, (next(self._lasting), Reduced(object))
         if not isinstance(value, DEFINITIONS):
             if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
                 from allhands._serialize import _multiprocessing
@@ -370,12 +349,13 @@ class _CallPickler(ArgumentPickler):
         reduced = super().reducer_override(value)
         if reduced is NotImplemented:
             return reduced
-        self.has_memo |= kind is _script.MEMOIZED
+        if kind is _script.MEMOIZED:
+            self.has_memo = True
+            return outlasting, (next(self._lasting), Reduced(reduced[0], *reduced[1])), reduced[2]
         if isinstance(value, FunctionType) and (script := _script.script_of(value)):
             make, (code, _, *more), state, *rest = reduced
             state[1]["__globals__"] = {}
             self.uses += [(script, name) for name in _script.global_names(code)]
-            self._packer.codes.append(code)
             self._packer.assigned.update((script, name) for name in _script.assigned_names(code))
             if "__subclasses__" in code.co_names:
                 self.uses += [(script, name) for name in _script.subclass_names(script)]
@@ -385,11 +365,12 @@ class _CallPickler(ArgumentPickler):
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
-        return make, args, (fill, state), None, None, refill
+        self._packer.has_class = True
+        return *unless_known(cls, make, args), (fill, state), None, None, refill
 
 
-def _takes_nothing(value: object) -> bool:
-    return isinstance(value, FunctionType) and not any(inspect.getargs(value.__code__))
+def _is_lazy(key: Key) -> bool:
+    return _value(key) is None or (type(_value(key)) is dict and not _value(key))
 
 
 def _value(key: Key) -> Any:
@@ -399,7 +380,7 @@ def _value(key: Key) -> Any:
 _IMMUTABLE = frozenset({str, bytes, tuple, frozenset, type, FunctionType, ModuleType})
 
 
-def _has_identity(value: object) -> bool:
+def has_identity(value: object) -> bool:
     """Whether two references to `value` must still be one object after unpickling.
 
     True for mutable objects and sentinels. False for functions, classes and library constants.

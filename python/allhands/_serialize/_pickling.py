@@ -233,7 +233,7 @@ class _CopyPickler(Pickler):
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
-        return _class, (ID_OF_CLASS[cls], make, args), (fill, state), None, None, _fill
+        return *unless_known(cls, make, args), (fill, state), None, None, _fill
 
 
 class _ResultPickler(_CopyPickler):
@@ -261,19 +261,24 @@ class _Bounded(io.BytesIO):
         return super().write(data)
 
 
-_unfilled: weakref.WeakSet[type] = weakref.WeakSet()
+unfilled: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+def unless_known(cls: type, make: Any, args: Any) -> tuple[Any, Any]:
+    """Have `make(*args)` run only in a process that lacks `cls`. cloudpickle always runs it."""
+    return _class, (ID_OF_CLASS[cls], make, args)
 
 
 def _class(identity: str, make: Callable[..., type], args: tuple[Any, ...]) -> Any:
     cls = CLASS_OF_ID.get(identity)
     if cls is None:
-        _unfilled.add(cls := make(*args))
+        unfilled.add(cls := make(*args))
     return cls
 
 
 def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
-    if cls in _unfilled:
-        _unfilled.remove(cls)
+    if cls in unfilled:
+        unfilled.remove(cls)
         how[0](cls, how[1])
 
 
@@ -315,9 +320,21 @@ def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_M
     return _ResultPickler(arrays).pack(value, inline_bytes_max)
 
 
-def dumps(value: object) -> bytes:
-    """Pickle a value to self-contained bytes: even large arrays stay inside the pickle."""
-    data, arrays, executions = pack(value, Arrays(math.inf), math.inf)
+class _ReferringPickler(_ResultPickler):
+    known: dict[int, Any]
+
+    def persistent_id(self, value: object) -> Any:
+        return self.known.get(id(value))
+
+
+def dumps(value: object, known: dict[int, Any] | None = None) -> bytes:
+    """Pickle a value to self-contained bytes: even large arrays stay inside the pickle.
+
+    `known` has persistent ids, by the ids of objects that the receiver has already.
+    """
+    pickler = (_ReferringPickler if known else _ResultPickler)(Arrays(math.inf))
+    pickler.known = known
+    data, arrays, executions = pickler.pack(value, math.inf)
     if arrays or executions:
         raise pickle.PicklingError(
             "cannot pickle an Execution outside a task's arguments or result"

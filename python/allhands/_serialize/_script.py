@@ -6,12 +6,8 @@ An executor process has a namespace for each, which lasts as long as the process
 
 import dis
 import functools
-import inspect
-import math
 import re
 import sys
-import traceback
-from collections import Counter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
@@ -107,82 +103,6 @@ def global_names(code: CodeType) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=4096)
 def assigned_names(code: CodeType) -> tuple[str, ...]:
     return tuple(one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL")
-
-
-@functools.lru_cache(maxsize=4096)
-def may_fill_from_arguments(code: CodeType, name: str, is_dict: bool) -> bool:
-    """Whether a function may store data derived from its arguments in the global `name`.
-
-    True for `seen[x] = f(x)`, where `x` is an argument. False for a function that begins with
-    `if model is None: model = load()`.
-    """
-    if name not in global_names(code):
-        return False
-    given = inspect.getargs(code)
-    parameters = {*given.args, given.varargs, given.varkw}
-    steps = list(dis.get_instructions(code))
-    reads = [
-        one.offset
-        for one in steps
-        if "LOAD_FAST" in one.opname or one.opname in ("LOAD_DEREF", "LOAD_CLOSURE")
-        if parameters & {*(one.argval if isinstance(one.argval, tuple) else [one.argval])}
-    ]
-    inner = [one for one in code.co_consts if isinstance(one, CodeType)]
-    if any(may_fill_from_arguments(one, name, is_dict) for one in inner):
-        return True
-    if not reads:
-        return False
-    if is_dict or _CHANGERS & {*code.co_names, *(one.opname for one in steps)}:
-        return True
-    stores = [one.offset for one in steps if (one.opname, one.argval) == ("STORE_GLOBAL", name)]
-    jumps = [one for one in steps if one.opcode in dis.hasjrel]
-    # The end of the block around each, or of the function.
-    ends = [
-        max((one.argval for one in jumps if one.offset < at <= one.argval), default=math.inf)
-        for at in stores
-    ]
-    return reads[0] < max(ends, default=0) or any(name in assigned_names(one) for one in inner)
-
-
-_CHANGERS = {"STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "setdefault", "update", "append", "add"}
-
-
-def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
-    """Whether the program may assign or clear the global `name` between two `Parallel` calls.
-
-    This is a guess, based on where the script's code uses `name`. `of_tasks` names the functions
-    that run on workers, whose uses do not count. In a notebook the answer is always True, because
-    any later cell could assign the global.
-    """
-    found = namespace(script) or {}
-    if "__file__" not in found or "get_ipython" in found:
-        return True
-    others = [
-        one for key, one in found.items() if type(one) is FunctionType and key not in of_tasks
-    ]
-    if any(one.__globals__ is found and name in global_names(one.__code__) for one in others):
-        return True
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
-    return any(one.f_globals is found and name in _used_again(one.f_code) for one in frames)
-
-
-@functools.lru_cache(maxsize=64)
-def _used_again(code: CodeType) -> frozenset[str]:
-    """Return the names of the globals that `code` may read or write more than once.
-
-    A name counts if it appears twice, or in a loop, or if `code` is a function.
-    """
-    steps = list(dis.get_instructions(code))
-    loops = [range(one.argval, one.offset) for one in steps if "BACKWARD" in one.opname]
-    uses = [one for one in steps if one.opname.endswith(("_NAME", "_GLOBAL"))]
-    counts = Counter(one.argval for one in uses)
-    return frozenset(
-        one.argval
-        for one in uses
-        if counts[one.argval] > 1
-        or code.co_name != "<module>"
-        or any(one.offset in loop for loop in loops)
-    )
 
 
 def attribute_names(code: CodeType) -> tuple[str, ...]:

@@ -1,50 +1,44 @@
-"""Sends tasks the program's changes to its own modules, which a forked process would inherit.
+"""Gives an `Executor`'s tasks the program's own modules, with the changes that a fork would have.
 
-A *setting* is a module's global, or an attribute of one, that has changed since the import, as in
-`config.DEBUG = True`. The process that runs a task imports the module, then applies its settings.
+A *setting* is a module's global, or an attribute of one, that was assigned since the import or
+whose pickle has changed. An executor imports the modules, and then applies the settings.
 """
 
+import io
 import pickle
 import sys
 import warnings
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib import import_module
 from importlib.machinery import ModuleSpec
-from itertools import islice
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from allhands._serialize._pickling import PLAIN, dumps
+from allhands._serialize import _script
+from allhands._serialize._globals import has_identity
+from allhands._serialize._pickling import Parcel, dumps, unpack
+from allhands._serialize._state import digest_of
 
-#: A module, a global in it, and perhaps an attribute of that.
+#: A module, a global in it, and the attributes that lead on from that.
 Path: TypeAlias = tuple[str, ...]
 
-#: The id of a value, and a hash of what it holds.
-Mark: TypeAlias = tuple[int, int]
+#: For each module in the order of their imports: the id and the digest that each value then had.
+_marks: dict[str, dict[Path, tuple[int, bytes]]] = {}
 
-#: Changes further inside a container are not seen.
-ITEMS_MAX = 10_000
-
-_CONTAINERS = dict, list, set
-#: By their ids, as a metaclass may refuse a hash.
-_NESTED, _PLAIN = {*map(id, (*_CONTAINERS, tuple))}, {*map(id, (*PLAIN, str))}
-
-#: By the name of the module, as its import has left them.
-_marks: dict[str, dict[Path, Mark]] = {}
-#: Each with its length when an import last began or ended.
-_containers: dict[Path, tuple[Any, int]] = {}
-_importing: set[str] = set()
+#: False in an executor, which needs no marks.
+is_watching = True
 
 
 class Setting(NamedTuple):
-    path: Path
-    pickled: bytes
-    #: Whether a container was changed in place: other modules may hold it too.
+    #: All that lead to the value.
+    paths: list[Path]
+    #: The pickle, or why there is none. None if the program has deleted the value.
+    pickled: bytes | str | None
+    digest: bytes
+    #: Whether it is still the object that the import made. Others may hold that too.
     is_in_place: bool
-
-
-#: In an executor: the settings of modules that it has not imported yet.
-_waiting: list[Setting] = []
 
 
 class _WatchedSpec(ModuleSpec):
@@ -53,19 +47,19 @@ class _WatchedSpec(ModuleSpec):
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if name == "_initializing":
-            (_begin if value else _end)(self.name)
+            _mark(self)
 
 
 def watch(spec: ModuleSpec) -> None:
-    """Snapshot a module's globals once it is imported, to detect the program's later changes."""
-    if type(spec) is ModuleSpec and spec.name.partition(".")[0] != "allhands":
+    """Mark a module's globals once it is imported, to detect the program's later changes."""
+    if is_watching and type(spec) is ModuleSpec and spec.name.partition(".")[0] != "allhands":
         spec.__class__ = _WatchedSpec
         if _globals(spec.name).get("__spec__") is spec:
-            (_begin if getattr(spec, "_initializing", False) else _end)(spec.name)
+            _mark(spec)
 
 
 def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
-    """Snapshot a module's globals after its reload, to detect the program's later changes to them.
+    """Mark a module's globals after its reload, to detect the program's later changes to them.
 
     `is_patched`: IPython's `%autoreload` is loaded. Unlike with a plain reload, functions imported
     earlier by `from module import name` then get the new code too.
@@ -79,42 +73,18 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
             for key, value in list(vars(module).items()):
                 if _globals(name).get(key, marks) is value:
                     marks.pop((name, key), None)
-        _begin(spec.name)
         try:
             loader.exec_module(module)
         finally:
-            _end(spec.name)
+            _mark(spec)
 
     loader.exec_module = exec_module
 
 
-def _begin(module: str) -> None:
-    _note_lengths()
-    _importing.add(module)
-
-
-def _end(module: str) -> None:
-    _note_lengths()
-    _importing.discard(module)
-    items = dict(_items(module))
-    _marks[module] = {path: _mark(value) for path, value in items.items()}
-    _containers.update(
-        (path, (one, len(one))) for path, one in items.items() if type(one) in _CONTAINERS
-    )
-    _apply()
-
-
-def _note_lengths() -> None:
-    """Record the sizes of modules' global containers, to tell which changes come from imports.
-
-    For example, importing a plugin may add an entry to another module's registry dict. Such a
-    change is not sent to workers, because they run the same import themselves.
-    """
-    for path, (value, length) in list(_containers.items()):
-        if len(value) != length:
-            _containers[path] = value, len(value)
-            if _importing:
-                _marks[path[0]][path] = _mark(value)
+def _mark(spec: ModuleSpec) -> None:
+    marks = _marks[spec.name] = {}
+    if not getattr(spec, "_initializing", False):
+        marks.update((path, (id(one), digest)) for path, one, digest in _items(spec.name))
 
 
 def _globals(module: str) -> dict[str, Any]:
@@ -122,75 +92,110 @@ def _globals(module: str) -> dict[str, Any]:
     return vars(found) if type(found) is ModuleType else {}
 
 
-def _items(module: str) -> Iterator[tuple[Path, Any]]:
-    for name, value in _named(_globals(module)):
-        yield (module, name), value
-        kind = type(value)
-        if issubclass(kind, type):
-            has_settings = vars(value).get("__module__") == module
-        else:
-            home = kind.__module__
-            has_settings = kind.__name__.endswith("Namespace") or home == module or home in _marks
-        with suppress(Exception):
-            for key, one in _named(
-                object.__getattribute__(value, "__dict__") if has_settings else {}
-            ):
-                yield (module, name, key), one
+def _is_own(definition: Any) -> bool:
+    return definition.__module__ in _marks
 
 
-def _named(namespace: Any) -> list[tuple[str, Any]]:
-    items = list(namespace.items())
-    return [one for one in items if str(one[0])[:2] != "__" and type(one[1]) is not ModuleType]
+def _items(module: str) -> Iterator[tuple[Path, Any, bytes]]:
+    """Yield the values of a module with their digests. A holder precedes its attributes."""
+    holders: list[tuple[Path, Any]] = [((module,), _globals(module))]
+    for outer, namespace in holders:
+        for name, value in list(namespace.items()):
+            path, kind = (*outer, name), type(value)
+            if str(name)[:2] == "__" or kind is ModuleType:
+                continue
+            if issubclass(kind, type):
+                is_open = is_all = (value.__module__, *value.__qualname__.split(".")) == path
+            else:
+                own = [
+                    (_is_own(one) or "Namespace" in one.__name__) and "__slots__" not in vars(one)
+                    for one in kind.__mro__[:-1]
+                ]
+                is_open = len(path) == 2 and any(own)
+                is_all = is_open and all(own)
+            with suppress(AttributeError):
+                holders += [(path, object.__getattribute__(value, "__dict__"))] if is_open else []
+            yield path, value, b"attributes" if is_all else digest_of(value, _is_own)
 
 
-def _mark(value: Any) -> Mark:
-    parts, lengths = [value], []
-    for one in parts:
-        if id(type(one)) in _NESTED and len(parts) < ITEMS_MAX:
-            lengths.append(len(one))
-            parts += islice(one, ITEMS_MAX)
-            parts += islice(one.values(), ITEMS_MAX) if type(one) is dict else ()
-    # A new value may have got the id of the old one.
-    plain = [one for one in parts if id(type(one)) in _PLAIN]
-    return id(value), hash((*map(id, parts), *lengths, *plain, id(type(value))))
-
-
-def of_program() -> tuple[list[Setting], list[Any]] | None:
-    """Return the module globals that the program has changed, and its warning filters.
+def of_program(is_like_fork: bool) -> tuple[list[str], list[Setting], list[Any]] | None:
+    """Return the program's own modules. For a fork, also their settings and the warning filters.
 
     Tasks only need to know which warnings to raise as exceptions. Filters after the last one with
     the action "error" cannot affect that, and are left out.
     """
-    settings: list[Setting] = []
-    for module, marks in list(_marks.items()):
-        replaced = set()
-        for path, value in _items(module):
-            before, now = marks.get(path), _mark(value)
-            if before == now or path[:2] in replaced:
-                continue
-            replaced.add(path)
-            try:
-                pickled = dumps(value)
-            except Exception as error:
-                # What was empty holds connections and the like, which tasks make for themselves.
-                if before and before[0] not in (id(None), id(value)):
-                    _warn(path, error)
-                continue
-            is_in_place = type(value) in _CONTAINERS and before is not None and before[0] == now[0]
-            settings.append(Setting(path, pickled, is_in_place))
-            if len(path) == 2 and not is_in_place:
-                # These have got it by `from … import` since.
-                others = [one for one in list(_marks) if _globals(one).get(path[1], marks) is value]
-                settings += [Setting((one, path[1]), pickled, False) for one in others]
-    filters = list(warnings.filters)
+    modules = [
+        name
+        for name in list(_marks)
+        if _globals(name) and _script.namespace(name) is None
+        if not getattr(_globals(name).get("__spec__"), "_initializing", False)
+    ]
+    filters = list(warnings.filters) if is_like_fork else []
     while filters and filters[-1][0] != "error":
         filters.pop()
-    return (list(dict.fromkeys(settings)), filters) if settings or filters else None
+    settings = _changes(modules) if is_like_fork else []
+    return (modules, settings, filters) if modules or filters else None
+
+
+def _changes(modules: list[str]) -> list[Setting]:
+    marks = {path: mark for module in modules for path, mark in _marks[module].items()}
+    now = {path: rest for module in modules for path, *rest in _items(module)}
+    assigned = {path for path, (one, _) in now.items() if marks.get(path, [0])[0] != id(one)}
+    deleted = [path for path in marks if path not in now]
+    whole = assigned.union(deleted)
+    # These have got an assigned value by `from … import` since.
+    imported = {(path[1:], id(now[path][0])) for path in assigned if len(path) == 2}
+    changed: dict[tuple[int, bool], list[Path]] = {}
+    known: dict[int, Path] = {}
+    for path, (value, digest) in now.items():
+        is_in_place = path not in assigned and (path[1:], id(value)) not in imported
+        if path[:-1] in whole:
+            whole.add(path)
+        elif not is_in_place or not digest or digest != marks[path][1]:
+            changed.setdefault((id(value), is_in_place), []).append(path)
+        elif has_identity(value):
+            known.setdefault(id(value), path)
+        whole.update([] if is_in_place else [path])
+    settings = [Setting([one], None, b"", False) for one in deleted if one[:-1] not in whole]
+    # A change of a part may be all that has changed in its holder, or in a function's defaults.
+    order = {key: (type(now[at][0]) is FunctionType, -len(at)) for key, (at, *_) in changed.items()}
+    for identity, is_in_place in sorted(order, key=order.__getitem__):
+        paths = changed[identity, is_in_place]
+        value, digest = now[paths[0]]
+        # A module that was imported after the change has seen none.
+        if is_in_place and identity in known:
+            del known[identity]
+            paths = [path for path, (one, _) in now.items() if one is value and path not in whole]
+        try:
+            pickled: bytes | str = dumps(value, known)
+        except Exception as error:
+            pickled = repr(error)
+        settings.append(Setting(paths, pickled, digest, is_in_place))
+        known |= {identity: paths[0]} if has_identity(value) else {}
+    return settings
+
+
+def import_modules(parcel: Parcel) -> list[Any]:
+    """Import the modules that `of_program` has named. Returns the arguments of `adopt`."""
+    modules, *rest = unpack(parcel)
+    for name in modules:
+        _marks.setdefault(name, {})
+        try:
+            import_module(name)
+        except (Exception, SystemExit) as error:
+            text = f"cannot import the program's module {name} in tasks: {error!r}"
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+    return list(rest)
 
 
 def adopt(settings: list[Setting], filters: list[Any]) -> None:
-    _waiting.extend(settings)
-    _apply()
+    for setting in settings:
+        try:
+            _apply(setting)
+        except Exception as error:
+            name = ".".join(setting.paths[0])
+            text = f"cannot send the program's value of {name} to tasks: {error}"
+            warnings.warn(f"{text}. Set it in an initializer", RuntimeWarning, stacklevel=1)
     for action, text, category, module, row in reversed(filters):
         # The program decides about the other warnings when they arrive.
         text, module = (getattr(one, "pattern", one) or "" for one in (text, module))
@@ -199,26 +204,35 @@ def adopt(settings: list[Setting], filters: list[Any]) -> None:
         )
 
 
-def _apply() -> None:
-    # To unpickle one may import a module, and so apply others.
-    while ready := next((one for one in _waiting if one.path[0] in _marks), None):
-        _waiting.remove(ready)
-        module, *outer, name = ready.path
-        try:
-            holder = getattr(sys.modules[module], outer[0]) if outer else sys.modules[module]
-            value = pickle.loads(ready.pickled)
-            if ready.is_in_place:
-                own = getattr(holder, name)
-                own.clear()
-                (own.extend if type(own) is list else own.update)(value)
-            elif isinstance(holder, type):
-                setattr(holder, name, value)
-            else:
-                vars(holder)[name] = value
-        except Exception as error:
-            _warn(ready.path, error)
+def _find(path: Path) -> Any:
+    return vars(_find(path[:-1])).get(path[-1]) if path[1:] else sys.modules[path[0]]
 
 
-def _warn(path: Path, error: Exception) -> None:
-    text = f"cannot send the program's value of {'.'.join(path)} to tasks: {error!r}"
-    warnings.warn(text, RuntimeWarning, stacklevel=2)
+def _apply(setting: Setting) -> None:
+    paths, pickled, digest, is_in_place = setting
+    own = _find(paths[0])
+    if pickled is None:
+        return delattr(_find(paths[0][:-1]), paths[0][-1])
+    # The imports may have made the same change here, as when a plugin registers itself.
+    if (is_in_place or isinstance(pickled, str)) and digest and digest_of(own, _is_own) == digest:
+        return None
+    if isinstance(pickled, str):
+        raise pickle.PicklingError(pickled)
+    value = _Unpickler(io.BytesIO(pickled)).load()
+    if is_in_place and (value is own or type(own) is FunctionType):
+        raise pickle.PicklingError("its closure, defaults or attributes have changed")
+    if is_in_place and type(own) is type(value) and isinstance(own, dict | list | set | deque):
+        own.clear()
+        own.extend(value) if isinstance(own, list | deque) else own.update(value)
+        getattr(own, "__dict__", {}).update(getattr(value, "__dict__", {}))
+        value = own
+    for path in paths:
+        if isinstance(holder := _find(path[:-1]), type):
+            setattr(holder, path[-1], value)
+        else:
+            vars(holder)[path[-1]] = value
+    return None
+
+
+class _Unpickler(pickle.Unpickler):
+    persistent_load = staticmethod(_find)

@@ -23,7 +23,7 @@ from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._shipping import _settings
-from allhands._submit import _missing, _session
+from allhands._submit import _missing, _session, _slots
 from allhands._submit._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._text import arguments_text
 from allhands._worker import _exceptions, _nesting
@@ -84,6 +84,7 @@ class Caller:
     `retry_when`: takes an exception and returns whether to retry the call.
     `is_like_fork`: tasks see assignments such as `config.DEBUG = True` that the program made before
     its first call, as a forked process would.
+    `workers`: the `n_jobs` or `max_workers` that the program has asked for, if any.
     `options`: scheduling options such as `priority`, passed on to `_native.Options`.
     """
 
@@ -129,15 +130,21 @@ class Caller:
         self._setup: Setup | None = None
         self._at_start: dict[str, str] | None = None
         self._has_own_processes = has_own_processes
-        # A caller's initializer does not run again, and the callers in a chain share these globals.
-        lifetime = Lifetime.PROCESS if self._initializer or _nesting.is_deep() else lifetime
+        # The callers in a chain share these globals.
+        lifetime = Lifetime.PROCESS if _nesting.is_deep() else lifetime
+        self.renews = lifetime is Lifetime.CALL
+        self._cap = None if lifetime is Lifetime.UNTIL_CHANGE else _native.Cap()
+        option = "max_workers" if has_own_processes else "n_jobs"
+        #: Gives up the slots that were added for these calls.
+        self.release = _slots.provide(self, option, workers, options.get("resources", [1])[0])
         self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
         #: The settings, and the generation of the program's code that they are for.
         self._settings: list[Parcel] = []
-        self._code, self._is_like_fork = "", False
+        self._code, self._is_like_fork, self._has_modules = "", is_like_fork, False
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
-        self._is_like_fork = is_like_fork
+        # They count as they are at the first call.
+        self._has_modules = has_own_processes
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
@@ -166,9 +173,9 @@ class Caller:
             if self._at_start is None or not self._has_own_processes:
                 self._at_start = now.at_start
             env = self._at_start | now.env | self._env
-            options = _native.Options(env, **self._given)
-            if self._is_like_fork and self._code != now.env[CODE]:
-                settings = _settings.of_program()
+            options = self._options(env)
+            if self._has_modules and self._code != now.env[CODE]:
+                settings = _settings.of_program(self._is_like_fork)
                 self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
                 self._code = now.env[CODE]
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
@@ -219,7 +226,14 @@ class Caller:
     def run_options(self) -> _native.Options:
         """Return the scheduling options, such as retries, for a whole `Parallel` or `map`."""
         self.look_around()
-        return _native.Options({}, **self._given)
+        return self._options({})
+
+    def _options(self, env: dict[str, str]) -> _native.Options:
+        given, cores = self._given, self._session and self._session.cores
+        if self._cap and cores and given.get("n_jobs", -1) == -1 and _native.slots() > cores:
+            # The further slots are for other calls.
+            given = given | {"n_jobs": cores, "cap": self._cap}
+        return _native.Options(env, **given)
 
     def text(self, call: Call) -> str:
         """Format the arguments of a single call for the job history."""

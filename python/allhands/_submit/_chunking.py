@@ -31,6 +31,9 @@ class Chunk:
         """The first call's function, which gives the chunk its name."""
         return unwrapped(self._first)
 
+    def __len__(self) -> int:
+        return 1 + len(self._others)
+
     def __call__(self, /, *args: Any, **kwargs: Any) -> list[Any]:
         return run_all([(self._first, args, kwargs), *self._others])
 

@@ -1,7 +1,7 @@
 """Warns of what tasks on other machines lack or lose: files, folders and variables.
 
 Their processes report what they have looked for (`_worker/_lookups.py`). That is worth a warning
-only if this program has it.
+only if this program has it. `tell` also gives the other warnings that come once in a session.
 """
 
 import json
@@ -14,6 +14,7 @@ from contextlib import suppress
 from itertools import islice
 
 from allhands import _native
+from allhands._shipping._sources import is_installed
 from allhands._worker._lookups import Kind, matches
 
 #: Of one session. Nobody reads more.
@@ -28,6 +29,8 @@ _OF_MACHINE = re.compile(
     r"|VIRTUAL_ENV|VSCODE_).*"
 )
 
+_PASSED = "allhands", "joblib"
+
 #: The files that the program has named, and what it was warned about.
 _named: list[str] = []
 _told: set[str] = set()
@@ -36,6 +39,10 @@ _told: set[str] = set()
 def begin(named: list[str]) -> None:
     """Start anew, for a session that has `named` these files."""
     _named[:] = named
+
+
+def end() -> None:
+    warn()
     _told.clear()
 
 
@@ -44,17 +51,19 @@ def warn() -> None:
     for is_warning, text in _native.take_findings():
         found = [(text, text)] if is_warning else _judged(text)
         for about, warning in found:
-            if about not in _told and len(_told) < WARNINGS_MAX:
-                _told.add(about)
-                warnings.warn(warning, RuntimeWarning, stacklevel=_callers_level())
+            if len(_told) < WARNINGS_MAX:
+                tell(warning, about)
 
 
-def _callers_level() -> int:
-    """The `stacklevel` of the user's line."""
-    frame, level = sys._getframe(1), 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] == "allhands":
+def tell(text: str, about: str = "", also_for_libraries: bool = True) -> None:
+    """Warn once of the subject `about`, at the line that has called us or joblib."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED:
         frame, level = frame.f_back, level + 1
-    return level
+    is_wanted = also_for_libraries or not is_installed(frame.f_code.co_filename)
+    if is_wanted and (about or text) not in _told:
+        _told.add(about or text)
+        warnings.warn(text, RuntimeWarning, stacklevel=level)
 
 
 def _judged(lookups: str) -> Iterator[tuple[str, str]]:

@@ -224,8 +224,12 @@ class Rows:
         self, label: str, function: Any, definitions: list[object]
     ) -> tuple[Parcel, dict[int, object], Setup]:
         caller = self._caller
+        is_exact, is_renewed = (
+            self._together == 1,
+            caller.renews and not _is_constant(function, definitions),
+        )
         prelude = _prelude.Prelude(
-            function, definitions, caller.retry_when, caller.ancestry(), self._together == 1
+            function, definitions, caller.retry_when, caller.ancestry(), is_exact, is_renewed
         )
         return caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
 
@@ -237,8 +241,7 @@ class Rows:
             return self._open(label, None, definitions)
         parcels = [parcel, *setup.parcels]
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
-        is_constant = not definitions and (function is None or imported_as(function))
-        digest = None if is_constant else _digest(parcel)
+        digest = None if _is_constant(function, definitions) else _digest(parcel)
         identity, moment = None, dict[int, Any]()
         if self._digests:
             identity = self._digests.of(function, moment), moment
@@ -388,6 +391,10 @@ class _RowPickler(ArgumentPickler):
         if _script.place_of(value) or super().reducer_override(value) is not NotImplemented:
             raise _ByValue(value)
         return NotImplemented
+
+
+def _is_constant(function: Any, definitions: list[object]) -> bool:
+    return not definitions and (function is None or bool(imported_as(function)))
 
 
 def _digest(parcel: Parcel) -> object:

@@ -55,6 +55,9 @@ class Session:
         slots = slots if self.is_embedded else None
         _script.adopt_spawned_main()
         lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
+        #: The slots that an embedded cluster starts with, if more may be added. Otherwise 0.
+        self.cores = self._slots = _native.slots() if self.is_embedded and not slots else 0
+        self.has_env = bool(env)
         if _has_green_threads():
             _native.poll_with(time.sleep)
         self.listener = threading.Thread(
@@ -71,6 +74,12 @@ class Session:
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
         stays = self.is_embedded or metadata or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
         self._observer = Observer(env, self.is_embedded, None if stays else Environment(), files)
+
+    def add_slots(self, count: int) -> None:
+        with _lock:
+            self._slots += count
+            if not self.has_ended:
+                _native.resize(self._slots)
 
     def uploads(self) -> dict[object, tuple[_native.Execution, Parcel]]:
         """Return the large cached results that are still being uploaded to a worker."""
@@ -130,7 +139,8 @@ def init(
     Parameters
     ----------
     slots : int, optional
-        How many tasks run at once without a cluster. By default one for each core.
+        How many tasks run at once without a cluster. By default one for each core, and more for a
+        larger `n_jobs` or `max_workers`.
     env : mapping of str to str, optional
         Environment variables for all tasks.
     name : str, optional
@@ -248,7 +258,7 @@ def _end(leave: Callable[[], None]) -> None:
             leave()
     if ended is not None:
         ended.listener.join(timeout=5)
-        _missing.warn()
+        _missing.end()
 
 
 def _forked() -> None:
@@ -280,6 +290,15 @@ def is_embedded() -> bool:
     return entered.local is not None if entered and in_task() else session().is_embedded
 
 
+def is_plain() -> bool:
+    """Whether tasks would run on this machine with this process's variables. Does not connect."""
+    if entered is not None:
+        return entered.local is not None or not in_task()
+    if _session is None:
+        return "ALLHANDS_CLUSTER" not in os.environ
+    return _session.is_embedded and not _session.has_env
+
+
 def directory() -> str:
     """Return the working directory, as a path on the program's machine.
 
@@ -297,12 +316,21 @@ def slots() -> int:
     return _native.slots()
 
 
+def cores() -> int:
+    return 0 if entered is not None else session().cores
+
+
+def usual_slots() -> int:
+    """Return the slots without those that were added for a large `n_jobs` or `max_workers`."""
+    return cores() or slots()
+
+
 def may_exceed(calls: int) -> bool:
     """Whether more than `calls` tasks could run at once.
 
     Always true when connected to a cluster, because more workers may join it.
     """
-    return not is_embedded() or slots() > calls
+    return not is_embedded() or slots() > calls or 0 < cores() < calls
 
 
 def slots_now() -> int:
@@ -322,7 +350,7 @@ def effective_n_jobs(n_jobs: int) -> int:
     if n_jobs > 0:
         return n_jobs
     # "All slots" means the cluster, also one whose workers are still to come.
-    return max(slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
+    return max(usual_slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
 
 
 #: By their ids: the holders of calls that are no executions. Each has a method `wait_all`.

@@ -1,7 +1,7 @@
-"""Unpickles on a worker, once, the function and globals that the calls of a batch share.
+"""Unpickles on a worker the function and globals that the calls of a batch share.
 
-joblib and process pools give each call a fresh copy of its function, including the closure or the
-bound object. To match that, the function is unpickled again if a call has modified it.
+joblib and process pools give each call a new copy of its function, including the closure or the
+bound object. To match that, they are unpickled again between calls.
 """
 
 import io
@@ -28,15 +28,19 @@ PLACE = struct.Struct("<QI")
 SHARED_SECONDS_MAX = 0.2
 #: What new copies for such calls may cost: so many seconds, and this share of the time.
 FIRST_SECONDS, SHARE_OF_TIME = 0.02, 0.02
+#: Those seconds pay for at most so many copies: a short `Parallel` would take little else.
+FIRST_COPIES = 32
 
 
 class Prelude(NamedTuple):
-    function: Callable[..., Any] | None
+    function: Any
     definitions: list[object]
     retry_when: Any
     ancestry: _nesting.Ancestry | None
     #: Whether even quick calls must not see each other's changes.
     is_exact: bool
+    #: Whether it is unpickled again even if the function seems unchanged: globals may not be.
+    is_renewed: bool = False
 
 
 _definitions: ContextVar[list[object]] = ContextVar("definitions")
@@ -56,80 +60,81 @@ class Loaded:
         self, parcels: list[Parcel], load: Callable[[Parcel], Any], is_alone: bool
     ) -> None:
         self.parcels, self._load, self._is_alone = parcels, load, is_alone
-        self._credit, self._since = FIRST_SECONDS, perf_counter()
+        self._credit = FIRST_SECONDS
+        #: When the last copy was made, when the next is affordable, and when the last call began.
+        self._since = self._due = self._begun = perf_counter()
         #: The seconds that the latest copies took.
         self._took = deque([0.0], maxlen=3)
         #: Its number with the count of assignments to globals after it was read, and its calls.
         self._bundle: tuple[object, list[Any]] = None, []
-        self._is_changing = False
         self._read()
-        function = self.prelude.function
-        self._has_state = is_alone and function is not None and has_state(function)
-        self._state = _state_of(function) if self._has_state else b""
+        function, is_renewed = self.prelude.function, self.prelude.is_renewed
+        self._has_state = is_alone and (
+            is_renewed or (function is not None and has_state(function))
+        )
+        self._state = _state_of(function) if self._has_state and not is_renewed else None
 
     def _read(self) -> None:
         self.prelude = Prelude(*self._load(self.parcels[0]))
+        self._function = as_scheduled(self.prelude.function)
         self._assignments, self._is_used = _installer.assignments, False
 
-    def restore_globals(self) -> None:
-        """Reload the batch's globals if the calls of another batch have replaced them."""
-        if self._assignments != _installer.assignments:
-            self._read()
-            self._state = _state_of(self.prelude.function) if self._has_state else b""
-
-    def function(self) -> Callable[..., Any]:
-        """Return the function to call. If a call changes its state, the next gets a fresh copy."""
-        return self._call if self._has_state else self._unchanged()
-
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
-        return as_scheduled(self._unchanged())(*args, **kwargs)
-
-    def _unchanged(self) -> Callable[..., Any]:
-        if self._has_state and self._is_used and self._is_due():
-            begun = perf_counter()
-            # A function that has changed once is not compared again.
-            self._is_changing |= self._state is None
-            if self._is_changing or _state_of(self.prelude.function) != self._state:
-                self._is_changing = True
-                self._read()
-            self._spend(begun)
-        self._is_used = True
-        assert self.prelude.function is not None
-        return self.prelude.function
+        """Run a call. The extension comes here directly for the plain calls that follow it."""
+        if self._is_due():
+            self._renew()
+        return self._function(*args, **kwargs)
 
     def _is_due(self) -> bool:
-        passed = perf_counter() - self._since
-        is_affordable = self._credit + SHARE_OF_TIME * passed > 0
-        return is_affordable or passed > SHARED_SECONDS_MAX or self.prelude.is_exact
+        """Note that a call begins, and return whether it must not use the copy of the last."""
+        now, last, is_used = perf_counter(), self._begun, self._is_used
+        self._begun, self._is_used = now, True
+        return is_used and (now >= self._due or now - last > SHARED_SECONDS_MAX)
 
-    def _spend(self, begun: float) -> None:
-        now = perf_counter()
-        credit = min(self._credit + SHARE_OF_TIME * (begun - self._since), FIRST_SECONDS)
+    def _renew(self) -> None:
+        if self._state is None or _state_of(self.prelude.function) != self._state:
+            self._read()
+            # A function that has changed once is not compared again.
+            self._state, self._is_used = None, True
+        self._spend()
+
+    def _spend(self) -> None:
+        begun, now = self._begun, perf_counter()
+        most = min(FIRST_SECONDS, FIRST_COPIES * (now - begun))
+        credit = min(self._credit + SHARE_OF_TIME * (begun - self._since), most)
         # A busy machine or the garbage collector may prolong a copy: that must not change results.
         self._took.append(now - begun)
-        self._credit, self._since = credit - min(self._took), now
+        self._credit, self._since, self._begun = credit - min(self._took), now, now
+        self._due = now if self.prelude.is_exact else now - self._credit / SHARE_OF_TIME
 
-    def call_of(self, parcel: Parcel, place: bytes) -> Any:
-        """Unpickle the function and the arguments of one call."""
-        if not place:
-            token = _definitions.set(self.prelude.definitions)
-            try:
-                function, args, kwargs = self._load(parcel)
-            finally:
-                _definitions.reset(token)
-            return self._unchanged() if function is None else function, args, kwargs
-        number, index = PLACE.unpack(place)
-        version, calls = self._bundle
-        if version != (number, _installer.assignments) or calls[index] is None:
+    def call_of(self, args: Any, kwargs: Any, parcel: Parcel | None, place: bytes) -> Any:
+        """Return the function and the arguments of one call."""
+        if parcel is not None and place:
+            return self._of_bundle(parcel, *PLACE.unpack(place))
+        if self._assignments != _installer.assignments:
+            # Other calls have replaced the globals.
+            self._read()
+        if parcel is None:
+            return self._call if self._has_state else self._function, args, kwargs
+        if self._has_state and self._is_due():
+            self._renew()
+        token = _definitions.set(self.prelude.definitions)
+        try:
+            function, args, kwargs = self._load(parcel)
+        finally:
+            _definitions.reset(token)
+        return self._function if function is None else as_scheduled(function), args, kwargs
+
+    def _of_bundle(self, parcel: Parcel, number: int, index: int) -> Any:
+        (version, calls), is_due = self._bundle, self._is_alone and self._is_due()
+        if is_due or version != (number, _installer.assignments) or calls[index] is None:
             calls = self._load(parcel)
-        elif self._is_alone and self._is_due():
-            begun = perf_counter()
-            calls = self._load(parcel)
-            self._spend(begun)
-        call, calls[index] = calls[index], None
+        if is_due:
+            self._spend()
+        (function, args, kwargs), calls[index] = calls[index], None
         version = number, _installer.assignments
         self._bundle = (version, calls) if index + 1 < len(calls) else (None, [])
-        return call
+        return as_scheduled(function), args, kwargs
 
 
 def has_state(function: Any) -> bool:

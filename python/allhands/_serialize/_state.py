@@ -1,0 +1,61 @@
+"""Digests of what an object holds, to find out whether it has changed."""
+
+import copyreg
+import hashlib
+import pickle
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+#: To pickle objects of these packages would run a lazy query, or show only a cache.
+_UNTOUCHED = frozenset({"allhands", "django", "weakref", "_weakrefset"})
+
+
+class _StatePickler(pickle.Pickler):
+    """Writes what pickle would. What pickle refuses, such as a lock, counts by its type alone."""
+
+    def __init__(self, write: Callable[[Any], None], is_own: Callable[[Any], bool]) -> None:
+        super().__init__(SimpleNamespace(write=write), 5)
+        self._is_own = is_own
+        #: For each class, the ids of its library's globals: objects like `os.environ`.
+        self._singletons: dict[int, set[int]] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if value is list:
+            return NotImplemented
+        if id(kind) not in self._singletons:
+            home = None if self._is_own(kind) else sys.modules.get(kind.__module__)
+            self._singletons[id(kind)] = {*map(id, getattr(home, "__dict__", {}).values())}
+        parts: list[Any] = [kind.__name__]
+        with suppress(Exception):
+            if issubclass(kind, type | FunctionType | ModuleType):
+                parts.append(vars(value).get("__name__") or value.__qualname__)
+                if kind is FunctionType and self._is_own(value):
+                    parts += value.__code__.co_firstlineno, value.__defaults__, value.__kwdefaults__
+                    parts += vars(value), [cell.cell_contents for cell in value.__closure__ or ()]
+            elif kind.__module__.partition(".")[0] in _UNTOUCHED or kind.__name__ == "memmap":
+                pass
+            elif id(value) not in self._singletons[id(kind)]:
+                by_table = copyreg.dispatch_table.get(kind)
+                reduced = by_table(value) if by_table else value.__reduce_ex__(5)
+                reduced = (reduced,) if isinstance(reduced, str) else reduced
+                parts += [reduced[:3], *(list(items or ()) for items in reduced[3:5])]
+        return list, (), None, iter(parts)
+
+
+def digest_of(value: object, is_own: Callable[[Any], bool]) -> bytes:
+    """Return a digest of the pickle of `value`, or nothing if it is nested too deeply for one.
+
+    `is_own` says whether a function or class is the program's. Such a function counts with its
+    defaults, attributes and closure.
+    """
+    digest = hashlib.sha256()
+    with suppress(Exception):
+        _StatePickler(lambda data: digest.update(pickle.PickleBuffer(data).raw()), is_own).dump(
+            value
+        )
+        return digest.digest()
+    return b""

@@ -1,0 +1,134 @@
+"""joblib's options mean what they mean there, or the program is told."""
+
+import os
+import threading
+import time
+import warnings
+from pathlib import Path
+
+import joblib
+import numpy as np
+import pytest
+
+import allhands
+from allhands import Parallel, delayed
+from allhands._submit import _missing
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@pytest.fixture(autouse=True)
+def _nothing_told(monkeypatch):
+    monkeypatch.setattr(_missing, "_told", set())
+
+
+def is_here(parallel):
+    return parallel([delayed(os.getpid)()]) == [os.getpid()]
+
+
+@pytest.mark.parametrize("policy", [{}, {"retries": 1}])
+@pytest.mark.parametrize("kind", [Parallel, joblib.Parallel])
+def test_preferred_threads_are_the_programs_or_one_warning_says_so(cluster, kind, policy):
+    rows = []
+    with warnings.catch_warnings(record=True, action="always") as told, allhands.joblib(**policy):
+        for _ in range(2):
+            kind(2, prefer="threads")([delayed(rows.append)(1)])
+    told = [one.filename for one in told if 'require="sharedmem"' in str(one.message)]
+    is_shared = cluster == "embedded" and not policy
+    assert (rows, told) == (([1, 1], []) if is_shared else ([], [__file__]))
+
+
+def test_threads_await_coroutines_and_raise_our_timeout():
+    async def double(n):
+        return 2 * n
+
+    assert Parallel(2, "threading")([delayed(double)(2)]) == [4]
+    done = threading.Event()
+    with pytest.raises(allhands.TaskTimeoutError):
+        Parallel(2, "threading", timeout=0.01)([delayed(done.wait)()])
+    done.set()
+
+
+def test_parallel_config_gives_the_options_that_are_left_out():
+    for config in {"n_jobs": 1}, {"backend": "threading"}, {"require": "sharedmem"}:
+        with joblib.parallel_config(**config):
+            assert is_here(Parallel())
+    with joblib.parallel_config("threading", n_jobs=1):
+        assert not is_here(Parallel(2, "loky"))
+    calls = [delayed(lambda array: array.flags.writeable)(np.zeros(100))]
+    with joblib.parallel_config(max_nbytes=10):
+        assert (Parallel()(calls), Parallel(max_nbytes="1M")(calls)) == ([False], [True])
+    with joblib.parallel_config("loky", inner_max_num_threads=3):
+        assert Parallel()([delayed(os.getenv)("OMP_NUM_THREADS")]) == ["3"]
+
+
+def test_backend_that_we_lack_is_left_to_joblib(monkeypatch):
+    class Own(joblib.parallel.ThreadingBackend):
+        pass
+
+    monkeypatch.setitem(joblib.parallel.BACKENDS, "own", Own)
+    assert is_here(Parallel(2, "own"))
+    assert is_here(Parallel(2, Own()))
+    with pytest.warns(RuntimeWarning, match="'multiprocessing'.* does not work with"):
+        assert Parallel(2, "multiprocessing")([delayed(lambda: 1)()]) == [1]
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"n_jobs": 1}, {"batch_size": 2}, {"require": "sharedmem"}]
+)
+def test_subclass_sees_each_call_finish(options):
+    class Counting(Parallel):
+        def print_progress(self):
+            seen.append(self.n_completed_tasks)
+
+    seen, parallel = [], Counting(**options)
+    parallel([delayed(len)([])] * 5)
+    assert (seen, parallel.n_dispatched_tasks, parallel.n_tasks) == ([1, 2, 3, 4, 5], 5, 5)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"idle_worker_timeout": 1},
+        {"timeout": 1, "n_jobs": 1},
+        {"initializer": int, "backend": "threading"},
+        {"n_jobs": 3},
+    ],
+)
+def test_option_without_its_effect_is_named_in_a_warning(options):
+    with pytest.warns(RuntimeWarning, match=next(iter(options))):
+        Parallel(**options)([delayed(time.time)()])
+
+
+def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(
+    cluster, program, tmp_path
+):
+    if cluster == "remote":
+        pytest.skip("a cluster has the slots that it has")
+    text = """
+        import os, pathlib, sys, tempfile, allhands, joblib
+        from support import alone, meet, until
+        os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+        def folder():
+            return pathlib.Path(tempfile.mkdtemp(dir=sys.argv[1]))
+        for parallel in allhands.Parallel(3), joblib.Parallel(3, "allhands"):
+            place = folder()
+            parallel(joblib.delayed(meet)(place, n, 3) for n in range(3))
+        with allhands.Executor() as usual, allhands.Executor(2) as wide:
+            assert all(wide.map(meet, [folder()] * 2, range(2), [2] * 2))
+            assert all(usual.map(alone, [folder()] * 6))
+        until(lambda: allhands._native.slots() == 1)
+    """
+    assert not program(text, tmp_path, PYTHONPATH=str(Path(__file__).parent)).stderr
+
+
+def test_named_run_says_how_many_results_it_reuses(program):
+    text = """
+        import sys
+        from allhands import Parallel, delayed
+        Parallel(name="counted")(map(delayed(abs), range(int(sys.argv[1]))))
+    """
+    assert "reusing" not in program(text, "3").stderr
+    said = program(text, "5").stderr
+    assert "run `counted`: reusing 3 of 5 results" in said
+    assert "allhands cache clear --namespace 'run:counted'" in said
