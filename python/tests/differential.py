@@ -1,12 +1,14 @@
 """Generated programs run on allhands and without it, and must print the same.
 
-    differential.py --seeds 0..2000 --jobs 2
+    differential.py --seeds 0..2000 --jobs 2 [--peer joblib]
 
 They run on the cluster that `ALLHANDS_CLUSTER` names, or else on this machine. A program is a
 random row of scenes. These share the names of `PRELUDE`, so each meets what the others have left.
 
 Without allhands a call runs in the program. So a scene must not print what only tells processes
 apart, such as a global that a task has set.
+
+With `--peer joblib` the programs are those of `changing.py`, and the other run uses real joblib.
 """
 
 import argparse
@@ -19,7 +21,10 @@ import sys
 import tempfile
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+
+import changing
 
 SCENES_IN_A_PROGRAM = 14
 #: A program that takes longer hangs.
@@ -448,9 +453,11 @@ def loaded_once(p):
         """
     in_dict = f"{name} = {{}}\ndef load():\n    return {name}.setdefault(0, os.urandom(8))"
     in_cache = f"@functools.{p.one('cache', 'lru_cache(2)')}\ndef load():\n    return os.urandom(8)"
-    p.add(p.one(in_global, in_dict, in_cache), "def who(n):\n    return os.getpid(), load(), rate")
+    loader = p.one(in_global, in_dict, in_cache)
+    p.add(loader, "def who(n):\n    return os.getpid(), load(), rate")
     calls = p.calls("who", "range(4)")
-    p.add(f"seen = {calls}", p.change(), f"seen += {calls}")
+    is_kept = loader is in_cache or "pool." in calls
+    p.add(f"seen = {calls}", p.change(), f"seen {'+=' if is_kept else '='} {calls}")
     p.show("len({row[:2] for row in seen}) == len({row[0] for row in seen})")
 
 
@@ -803,6 +810,9 @@ def generate(seed):
     return FILES | {"main.py": p.text}
 
 
+PEERS = {"inline": (generate, STAND_IN), "joblib": (changing.generate, changing.STAND_IN)}
+
+
 def run(folder, files):
     """Whether the program has succeeded, and the lines that it has printed."""
     for path, text in files.items():
@@ -829,11 +839,12 @@ def run(folder, files):
     return status == 0, [*lines, f"exit status: {status}"]
 
 
-def difference(seed, parent=None):
+def difference(seed, parent=None, peer="inline"):
     """How the two runs of a program differ, if they do. Then its folder stays."""
     folder = Path(tempfile.mkdtemp(prefix=f"differential-{seed}-", dir=parent))
-    files = generate(seed)
-    is_sound, expected = run(folder / "without", files | {"allhands.py": STAND_IN})
+    make, stand_in = PEERS[peer]
+    files = make(seed)
+    is_sound, expected = run(folder / "without", files | {"allhands.py": stand_in})
     if not is_sound:
         return "\n".join([f"seed {seed} fails without allhands, in {folder}", *expected])
     _, got = run(folder / "with", files)
@@ -853,13 +864,14 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", type=seeds, required=True, help="7, or 0..2000 without its end")
     parser.add_argument("--jobs", type=int, default=1, help="how many programs run at once")
+    parser.add_argument("--peer", choices=PEERS, default="inline", help="what to compare with")
     options = parser.parse_args()
-    count = 0
+    count, compare = 0, partial(difference, peer=options.peer)
     with ThreadPoolExecutor(options.jobs) as threads:
-        for report in filter(None, threads.map(difference, options.seeds)):
+        for report in filter(None, threads.map(compare, options.seeds)):
             count += 1
             print(report, end="\n\n", flush=True)
-    print(f"{count} of {len(options.seeds)} programs differ")
+    print(f"{count} of {len(options.seeds)} seeds differ")
     return count > 0
 
 

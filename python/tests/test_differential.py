@@ -13,6 +13,11 @@ def test_random_program_prints_the_same_output_with_and_without_allhands(cluster
         pytest.fail(report, pytrace=False)
 
 
+def test_tasks_that_change_globals_give_the_results_of_joblib(cluster, project):
+    if report := differential.difference(FIRST_SEED[cluster], project, "joblib"):
+        pytest.fail(report, pytrace=False)
+
+
 def test_random_programs_cover_every_scenario_of_their_generator():
     texts = [differential.generate(seed)["main.py"] for seed in range(2 * PROGRAMS)]
     for scene in differential.SCENES:
