@@ -147,6 +147,11 @@ class Parallel:
     [0, 10, 20]
     """
 
+    n_dispatched_tasks = n_completed_tasks = 0
+    n_tasks: int | None = None
+    # Cache keys contain an object's attributes, so it has this one only if it needs it.
+    _backend: Any = None
+
     def __init__(
         self,
         n_jobs: int | None = None,
@@ -181,7 +186,9 @@ class Parallel:
         backend = backend or config.get("backend")
         if require and _backends.kind_of(backend) != "sequential":
             backend = backend if getattr(backend, "supports_sharedmem", False) else "threading"
-        self._backend, self._kind = backend, _backends.kind_of(backend)
+        kind = _backends.kind_of(backend)
+        if kind not in ("allhands", "sequential", "threading") and (kind != "loky" or prefer):
+            self._backend = backend
         _check("return_as", return_as, "list", "generator", "generator_unordered")
         _check("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
         _check("prefer", prefer, None, "processes", "threads")
@@ -195,11 +202,12 @@ class Parallel:
             )
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
-        self.n_jobs = 1 if self._kind == "sequential" else -1 if n_jobs is None else int(n_jobs)
+        self.n_jobs = 1 if kind == "sequential" else -1 if n_jobs is None else int(n_jobs)
         self.return_as, self.verbose, self.timeout = return_as, verbose, timeout
         self.pre_dispatch, self.batch_size = pre_dispatch, batch_size
         self._temp_folder = temp_folder or config.get("temp_folder")
         self._prefers_threads = prefer == "threads"
+        self._shares_memory = kind == "threading"
         if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
         if keep is not None and name is None:
@@ -214,22 +222,24 @@ class Parallel:
         self._policy = _policy.among("Parallel", given)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
-        self._needs_tasks = bool(self._policy or self._fail_after != 1 or name)
-        if insists and self._needs_tasks:
+        if insists and self._needs_tasks():
             raise ValueError(
                 "cannot use name, on_error, fail_after or policy options such as retries with "
                 'backend="threading" or require="sharedmem"'
             )
+        if initializer is None and "initializer" in given:
+            initializer, initargs = given["initializer"], given.get("initargs", ())
         self._settings: dict[str, Any] = {
             "max_nbytes": size_in_bytes(max_nbytes),
             "mmap_mode": mmap_mode,
+            "initializer": initializer,
+            "initargs": initargs,
         }
-        if initializer is None and "initializer" in given:
-            initializer, initargs = given["initializer"], given.get("initargs", ())
-        self._initializer = initializer, initargs
-        if initializer is not None:
-            self._settings |= {"initializer": initializer, "initargs": initargs}
-        self.n_dispatched_tasks = self.n_completed_tasks = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the progress, which would change the cache key of a call that has this."""
+        progress = "n_tasks", "n_dispatched_tasks", "n_completed_tasks"
+        return {name: value for name, value in vars(self).items() if name not in progress}
 
     def __enter__(self) -> Self:
         return self
@@ -351,14 +361,19 @@ class Parallel:
         2 of 2
         """
 
+    def _needs_tasks(self) -> bool:
+        return bool(self._policy or self._fail_after != 1 or self._name)
+
     def _backend_of_joblib(self, calls: Iterable[Call]) -> tuple[Any, Iterable[Call]]:
         """Return the backend with which joblib is to run the calls, if any, and the calls."""
-        if self._kind in ("allhands", "loky", "sequential"):
-            needs = self._needs_tasks or "initializer" in self._settings or self._kind == "loky"
+        backend = "threading" if self._shares_memory else self._backend
+        kind = _backends.kind_of(backend)
+        if kind in ("allhands", "loky"):
+            needs = self._needs_tasks() or self._settings["initializer"] or kind == "loky"
             is_wanted = self._prefers_threads and (self.n_jobs != 1 or not self._is_inline())
             return is_wanted and _backends.may_use_threads(needs) and "threading", calls
-        lack = self._needs_tasks and "name, on_error, fail_after or options such as retries"
-        if self._kind == "multiprocessing":
+        lack = self._needs_tasks() and "name, on_error, fail_after or options such as retries"
+        if kind == "multiprocessing":
             # joblib would refuse these, which released programs may use.
             first = [*map(checked, islice(calls := iter(calls), 1))]
             calls, is_local = chain(first, calls), first and "<" in name_of(first[0][0])
@@ -366,21 +381,23 @@ class Parallel:
                 lack = "a cluster, in a task, or with init(env=...), local functions or generators"
         if lack:
             _missing.tell(
-                f"the backend {self._kind!r}, from backend= or parallel_config, does not work with "
+                f"the backend {kind!r}, from backend= or parallel_config, does not work with "
                 f"{lack}. So these calls run in processes of allhands, which import modules anew "
                 "and change copies of the program's objects"
             )
-        return not lack and self._backend, calls
+        return not lack and backend, calls
 
     def _by_joblib(self, backend: Any, calls: Iterable[Call], return_as: str) -> Any:
         from allhands._joblib import Delegate
 
-        if _backends.kind_of(backend) == "threading" and "initializer" in self._settings:
+        if backend == "threading" and self._settings["initializer"]:
             _missing.tell("initializer is ignored, because threads start no process: call it first")
         options = self.verbose, self.timeout, self.pre_dispatch, self.batch_size, self._temp_folder
-        return Delegate(self.n_jobs, backend, return_as, *options, **self._settings).run(
-            self, calls
-        )
+        settings = dict(self._settings)
+        if settings["initializer"] is None:
+            # Another backend may refuse these.
+            del settings["initializer"], settings["initargs"]
+        return Delegate(self.n_jobs, backend, return_as, *options, **settings).run(self, calls)
 
     def _count(self, calls: int) -> None:
         if getattr(self.print_progress, "__func__", None) is _SILENT:
@@ -413,7 +430,7 @@ class Parallel:
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         paths, outputs = _session.session().files.read(), _session.outputs()
         files = _native.digest_files(paths) if paths else None
-        initializer = self._initializer
+        initializer = self._settings["initializer"], self._settings["initargs"]
         return Digests((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
@@ -460,7 +477,7 @@ class Parallel:
     def _prepare_inline(self) -> None:
         if self.timeout is not None:
             _missing.tell("timeout is ignored for calls in the caller's thread: use n_jobs above 1")
-        if "initializer" in self._settings:
+        if self._settings["initializer"]:
             self._settings["initializer"](*self._settings["initargs"])
 
     # The three ways to run calls are sent how long they may wait. They end with an empty list.

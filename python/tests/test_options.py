@@ -1,6 +1,7 @@
 """joblib's options mean what they mean there, or the program is told."""
 
 import os
+import pickle
 import threading
 import time
 import warnings
@@ -60,6 +61,12 @@ def test_parallel_config_gives_the_options_that_are_left_out():
         assert (Parallel()(calls), Parallel(max_nbytes="1M")(calls)) == ([False], [True])
     with joblib.parallel_config("loky", inner_max_num_threads=3):
         assert Parallel()([delayed(os.getenv)("OMP_NUM_THREADS")]) == ["3"]
+
+
+def test_progress_of_a_parallel_is_no_part_of_its_pickle():
+    used = Parallel(2)
+    used([delayed(int)()])
+    assert pickle.dumps(used) == pickle.dumps(Parallel(2))
 
 
 def test_backend_that_we_lack_is_left_to_joblib(monkeypatch):

@@ -93,7 +93,7 @@ def _globals(module: str) -> dict[str, Any]:
 
 
 def _is_own(definition: Any) -> bool:
-    return definition.__module__ in _marks
+    return str(getattr(definition, "__module__", "")) in _marks
 
 
 def _items(module: str) -> Iterator[tuple[Path, Any, bytes]]:
@@ -105,7 +105,8 @@ def _items(module: str) -> Iterator[tuple[Path, Any, bytes]]:
             if str(name)[:2] == "__" or kind is ModuleType:
                 continue
             if issubclass(kind, type):
-                is_open = is_all = (value.__module__, *value.__qualname__.split(".")) == path
+                is_at_home = len(path) == 2 or tuple(value.__qualname__.split(".")) == path[1:]
+                is_open = is_all = is_at_home and vars(value).get("__module__") == module
             else:
                 own = [
                     (_is_own(one) or "Namespace" in one.__name__) and "__slots__" not in vars(one)
@@ -113,7 +114,7 @@ def _items(module: str) -> Iterator[tuple[Path, Any, bytes]]:
                 ]
                 is_open = len(path) == 2 and any(own)
                 is_all = is_open and all(own)
-            with suppress(AttributeError):
+            with suppress(Exception):
                 holders += [(path, object.__getattribute__(value, "__dict__"))] if is_open else []
             yield path, value, b"attributes" if is_all else digest_of(value, _is_own)
 
