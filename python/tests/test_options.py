@@ -99,12 +99,19 @@ def test_subclass_sees_each_call_finish(options):
         {"idle_worker_timeout": 1},
         {"timeout": 1, "n_jobs": 1},
         {"initializer": int, "backend": "threading"},
-        {"n_jobs": 3},
     ],
 )
 def test_option_without_its_effect_is_named_in_a_warning(options):
     with pytest.warns(RuntimeWarning, match=next(iter(options))):
         Parallel(**options)([delayed(time.time)()])
+
+
+def test_program_is_told_once_that_n_jobs_exceeds_the_slots(capsys):
+    with warnings.catch_warnings(record=True, action="always") as told:
+        for jobs in 3, 4:
+            Parallel(jobs)([delayed(int)()])
+    said = capsys.readouterr().err + "".join(str(one.message) for one in told)
+    assert said.count("is more than the 2 slots") == 1
 
 
 def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(

@@ -61,9 +61,15 @@ def tell(text: str, about: str = "", also_for_libraries: bool = True) -> None:
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED:
         frame, level = frame.f_back, level + 1
     is_wanted = also_for_libraries or not is_installed(frame.f_code.co_filename)
-    if is_wanted and (about or text) not in _told:
-        _told.add(about or text)
+    if is_wanted and is_new(about or text):
         warnings.warn(text, RuntimeWarning, stacklevel=level)
+
+
+def is_new(subject: str) -> bool:
+    """Whether the program has yet to be told of `subject`. From now on it counts as told."""
+    was_told = subject in _told
+    _told.add(subject)
+    return not was_told
 
 
 def _judged(lookups: str) -> Iterator[tuple[str, str]]:

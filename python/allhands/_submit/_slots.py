@@ -1,5 +1,6 @@
 """Makes room for an `n_jobs` or `max_workers` above the cores, or says that there is none."""
 
+import sys
 import weakref
 from collections.abc import Callable
 
@@ -13,10 +14,10 @@ def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], o
         if _session.cores() and cpus == 1:
             _session.session().add_slots(calls)
             return weakref.finalize(owner, _session.session().add_slots, -calls)
-        how = "allhands.init(slots=...)" if _session.is_embedded() else "more workers"
-        _missing.tell(
-            f"{option}={calls} is more than the number of slots, {slots}, so fewer calls run at "
-            f"once. If they wait for each other or for a server, use {how}",
-            about="slots",
-        )
+        text = f"{option}={calls} is more than the {slots} slots, so fewer calls run at once"
+        if _session.is_embedded():
+            _missing.tell(f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots")
+        elif not _session.in_task() and _missing.is_new("slots"):
+            # This is no fault of the program, so it must not fail under `-W error`.
+            print(f"allhands: {text}, until more workers join", file=sys.stderr)
     return lambda: None
