@@ -1,0 +1,23 @@
+"""Makes room for an `n_jobs` or `max_workers` above the cores, or says that there is none."""
+
+import sys
+import weakref
+from collections.abc import Callable
+
+from allhands._submit import _missing, _session
+
+
+def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], object]:
+    """Add slots for `calls` of `cpus` each, until `owner` is gone or the result is called."""
+    slots = _session.usual_slots() if calls > 1 else 0
+    if calls > slots > 0:
+        if _session.cores() and cpus == 1:
+            _session.session().add_slots(calls)
+            return weakref.finalize(owner, _session.session().add_slots, -calls)
+        text = f"{option}={calls} is more than the {slots} slots, so fewer calls run at once"
+        if _session.is_embedded():
+            _missing.tell(f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots")
+        elif not _session.in_task() and _missing.is_new("slots"):
+            # This is no fault of the program, so it must not fail under `-W error`.
+            print(f"allhands: {text}, until more workers join", file=sys.stderr)
+    return lambda: None
