@@ -12,7 +12,7 @@ import pytest
 
 import allhands
 
-PAGE = Path(__file__).parents[2] / "docs/PYTHON_REFERENCE.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/python/api.md"
 NAMES = doctests.public_names()
 
 #: Users get these from functions, and do not call their constructors.
