@@ -44,7 +44,8 @@ fn page() -> String {
 
 fn describe(command: &Command, heading: &str, common: &[String], blocks: &mut Vec<String>) {
     blocks.push(format!("{heading} `{}`", command.get_bin_name().unwrap()));
-    blocks.extend(command.get_long_about().or(command.get_about()).map(ToString::to_string));
+    blocks
+        .extend(command.get_long_about().or_else(|| command.get_about()).map(ToString::to_string));
     if command.has_subcommands() {
         visible(command).for_each(|inner| describe(inner, "###", common, blocks));
         return;
@@ -69,7 +70,7 @@ fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
 }
 
 fn row(argument: &Arg) -> String {
-    let help = argument.get_long_help().or(argument.get_help());
+    let help = argument.get_long_help().or_else(|| argument.get_help());
     let mut words = Vec::from_iter(help.map(ToString::to_string));
     if argument.get_action().takes_values() {
         let values = argument.get_possible_values();
