@@ -150,6 +150,7 @@ class _Runner:
                 loaded = self._enter_batch(batch)
                 function, args, kwargs = loaded.call_of(*row)
                 self._begin(loaded.prelude.ancestry)
+                function = as_scheduled(function)
         except BaseException as error:
             _leave()
             return _row_raised(error, captured, None, True)

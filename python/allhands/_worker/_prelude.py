@@ -76,14 +76,13 @@ class Loaded:
 
     def _read(self) -> None:
         self.prelude = Prelude(*self._load(self.parcels[0]))
-        self._function = as_scheduled(self.prelude.function)
         self._assignments, self._is_used = _installer.assignments, False
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
         """Run a call. The extension comes here directly for the plain calls that follow it."""
         if self._is_due():
             self._renew()
-        return self._function(*args, **kwargs)
+        return as_scheduled(self.prelude.function)(*args, **kwargs)
 
     def _is_due(self) -> bool:
         """Note that a call begins, and return whether it must not use the copy of the last."""
@@ -115,7 +114,7 @@ class Loaded:
             # Other calls have replaced the globals.
             self._read()
         if parcel is None:
-            return self._call if self._has_state else self._function, args, kwargs
+            return self._call if self._has_state else self.prelude.function, args, kwargs
         if self._has_state and self._is_due():
             self._renew()
         token = _definitions.set(self.prelude.definitions)
@@ -123,7 +122,7 @@ class Loaded:
             function, args, kwargs = self._load(parcel)
         finally:
             _definitions.reset(token)
-        return self._function if function is None else as_scheduled(function), args, kwargs
+        return self.prelude.function if function is None else function, args, kwargs
 
     def _of_bundle(self, parcel: Parcel, number: int, index: int) -> Any:
         (version, calls), is_due = self._bundle, self._is_alone and self._is_due()
@@ -134,7 +133,7 @@ class Loaded:
         (function, args, kwargs), calls[index] = calls[index], None
         version = number, _installer.assignments
         self._bundle = (version, calls) if index + 1 < len(calls) else (None, [])
-        return as_scheduled(function), args, kwargs
+        return function, args, kwargs
 
 
 def has_state(function: Any) -> bool:
