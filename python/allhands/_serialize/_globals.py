@@ -18,7 +18,7 @@ from collections import deque
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from allhands._serialize import _script
+from allhands._serialize import _functions, _script
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
 from allhands._serialize._pickling import (
@@ -295,6 +295,8 @@ class ArgumentPickler(Pickler):
 
 
 class _CallPickler(ArgumentPickler):
+    _dynamic_function_reduce = _functions.reduce
+
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.sender.arrays)
         self._packer, self._keys = packer, keys

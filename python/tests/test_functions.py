@@ -1,0 +1,14 @@
+"""Functions bring the submodules that cloudpickle would find."""
+
+import concurrent.futures.thread
+import xml.dom.minidom
+
+from cloudpickle.cloudpickle import _find_imported_submodules
+
+from allhands._serialize._functions import submodules
+
+
+def test_function_brings_the_submodules_that_it_names():
+    code, used = (lambda: (xml.dom.minidom, concurrent.futures)).__code__, [xml, concurrent, 1]
+    assert set(submodules(code, used)) == {xml.dom, xml.dom.minidom, concurrent.futures}
+    assert set(submodules(code, used)) == set(_find_imported_submodules(code, used))
