@@ -4,11 +4,17 @@ In turn, joblib runs the calls of our `Parallel` that need another backend.
 """
 
 import multiprocessing
+import pickle
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from joblib import Parallel, ParallelBackendBase, register_parallel_backend
+from joblib import (
+    Parallel,
+    ParallelBackendBase,
+    register_parallel_backend,
+    wrap_non_picklable_objects,
+)
 from joblib.parallel import (
     AutoBatchingMixin,
     FallbackToBackend,
@@ -141,6 +147,8 @@ class Delegate(Parallel):  # type: ignore[misc]
         self._owner = owner
         if getattr(self._backend, "uses_threads", False):
             calls = ((_awaited, checked(call), {}) for call in calls)
+        elif _backends.kind_of(self._backend) == "multiprocessing":
+            calls = ((_forked, (_picklable(checked(call)),), {}) for call in calls)
         try:
             return self(calls)
         except multiprocessing.TimeoutError as error:
@@ -154,6 +162,19 @@ class Delegate(Parallel):  # type: ignore[misc]
 
 def _awaited(function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     return _coroutines.result(function(*args, **kwargs))
+
+
+def _forked(call: Call) -> Any:
+    return _picklable(_awaited(*call))
+
+
+def _picklable(value: object) -> Any:
+    """Leave to cloudpickle what plain pickle refuses: released programs may pass a lambda."""
+    try:
+        pickle.dumps(value, 5, buffer_callback=lambda _: False)
+    except (pickle.PicklingError, AttributeError, TypeError):
+        return wrap_non_picklable_objects(value, keep_wrapper=False)
+    return value
 
 
 def _run(batch: Any) -> Any:

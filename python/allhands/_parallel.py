@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
-from itertools import chain, islice
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
 from allhands import _backends, _native, _policy
@@ -21,7 +21,7 @@ from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import Folder
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _missing, _reduce, _session
-from allhands._submit._calls import Call, Caller, checked, name_of, named, read_piece
+from allhands._submit._calls import Call, Caller, name_of, named, read_piece
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
 from allhands._submit._rows import Rows
@@ -284,8 +284,7 @@ class Parallel:
         """
         self.n_tasks = len(iterable) if isinstance(iterable, Sized) else None
         self.n_dispatched_tasks = self.n_completed_tasks = 0
-        backend, iterable = self._backend_of_joblib(iterable)
-        if backend:
+        if backend := self._backend_of_joblib():
             return self._by_joblib(backend, iterable, self.return_as)
         chunks = self._chunks(iterable)
         if self.return_as == "list":
@@ -332,8 +331,7 @@ class Parallel:
         """
         if self._name or self._fail_after != 1:
             _missing.tell("reduce ignores name, on_error and fail_after: call the Parallel instead")
-        backend, calls = self._backend_of_joblib(calls)
-        if backend:
+        if backend := self._backend_of_joblib():
             values = self._by_joblib(
                 backend, calls, "generator" if backend == "threading" else "list"
             )
@@ -364,28 +362,27 @@ class Parallel:
     def _needs_tasks(self) -> bool:
         return bool(self._policy or self._fail_after != 1 or self._name)
 
-    def _backend_of_joblib(self, calls: Iterable[Call]) -> tuple[Any, Iterable[Call]]:
-        """Return the backend with which joblib is to run the calls, if any, and the calls."""
+    def _backend_of_joblib(self) -> Any:
+        """Return the backend with which joblib is to run the calls, if any."""
         backend = "threading" if self._shares_memory else self._backend
         kind = _backends.kind_of(backend)
         if kind in ("allhands", "loky"):
             needs = self._needs_tasks() or self._settings["initializer"] or kind == "loky"
             is_wanted = self._prefers_threads and (self.n_jobs != 1 or not self._is_inline())
-            return is_wanted and _backends.may_use_threads(needs) and "threading", calls
+            return is_wanted and _backends.may_use_threads(needs) and "threading"
         lack = self._needs_tasks() and "name, on_error, fail_after or options such as retries"
-        if kind == "multiprocessing":
-            # joblib would refuse these, which released programs may use.
-            first = [*map(checked, islice(calls := iter(calls), 1))]
-            calls, is_local = chain(first, calls), first and "<" in name_of(first[0][0])
-            if is_local or self.return_as != "list" or _session.entered or not _session.is_plain():
-                lack = "a cluster, in a task, or with init(env=...), local functions or generators"
+        # joblib would refuse these, which released programs may use.
+        if kind == "multiprocessing" and (
+            self.return_as != "list" or _session.entered or not _session.is_plain()
+        ):
+            lack = "a cluster, in a task, or with init(env=...) or generators"
         if lack:
             _missing.tell(
                 f"the backend {kind!r}, from backend= or parallel_config, does not work with "
                 f"{lack}. So these calls run in processes of allhands, which import modules anew "
                 "and change copies of the program's objects"
             )
-        return not lack and backend, calls
+        return not lack and backend
 
     def _by_joblib(self, backend: Any, calls: Iterable[Call], return_as: str) -> Any:
         from allhands._joblib import Delegate

@@ -77,7 +77,14 @@ def test_backend_that_we_lack_is_left_to_joblib(monkeypatch):
     assert is_here(Parallel(2, "own"))
     assert is_here(Parallel(2, Own()))
     with pytest.warns(RuntimeWarning, match="'multiprocessing'.* does not work with"):
-        assert Parallel(2, "multiprocessing")([delayed(lambda: 1)()]) == [1]
+        assert [*Parallel(2, "multiprocessing", "generator")([delayed(abs)(-1)])] == [1]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_multiprocessing_backend_passes_and_returns_lambdas():
+    calls = [delayed(abs)(-1), delayed(lambda f: lambda: f(2))(lambda n: n + 1)]
+    one, later = Parallel(2, "multiprocessing")(calls)
+    assert (one, later()) == (1, 3)
 
 
 @pytest.mark.parametrize(
