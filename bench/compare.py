@@ -1,8 +1,8 @@
-"""Runs the same jobs on allhands and on its peers, and prints the table of docs/PERFORMANCE.md.
+"""Runs the same jobs on allhands and on its peers, and prints the tables of the manual.
 
     pip install ./python -r bench/requirements.txt
     cargo build --release -p allhands-bench
-    python bench/compare.py [--rounds 3] [--chart FILE.svg]
+    python bench/compare.py [--rounds 3] [--chart FILE.svg] [--only cluster]
 
 The systems take turns. Each turn is a new process, in a network namespace that has only loopback.
 """
@@ -23,7 +23,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import graphs
 import numpy as np
+from graphs import filled, first
 
 #: The processes that work, in each system.
 PROCESSES = 2
@@ -47,14 +49,6 @@ def spin(seconds: float) -> float:
     while time.thread_time() < end:
         pass
     return seconds
-
-
-def filled(size: int, value: float) -> Any:
-    return np.full(size // 8, value)
-
-
-def first(array: Any) -> float:
-    return float(array[0])
 
 
 def look_up(table: dict[int, str], key: int) -> str:
@@ -175,15 +169,22 @@ SYSTEMS = {
 }
 
 
+def timed(job: str, work: Callable[..., Any], *args: Any) -> Any:
+    """Runs a job, and prints a line of JSON for it."""
+    begun = time.perf_counter()
+    result = work(*args)
+    print(json.dumps([job, time.perf_counter() - begun]), flush=True)
+    return result
+
+
+def take_cluster_turn(name: str) -> None:
+    with graphs.SYSTEMS[name]() as cluster:
+        graphs.warm_up(cluster)
+        for job, work in graphs.JOBS.items():
+            timed(job, work, cluster)
+
+
 def take_turn(name: str) -> None:
-    """Runs each job once, and prints a line of JSON for it."""
-
-    def timed(job: str, work: Callable[..., Any], *args: Any) -> Any:
-        begun = time.perf_counter()
-        result = work(*args)
-        print(json.dumps([job, time.perf_counter() - begun]), flush=True)
-        return result
-
     def start() -> System:
         system = SYSTEMS[name]()
         system.map(abs, [1])
@@ -206,6 +207,7 @@ def output_of(*command: str) -> list[Any]:
     """The lines of JSON that a command prints, until it ends or its time is over."""
     env = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     env.pop("ALLHANDS_CLUSTER", None)
+    env["PYTHONPATH"] = str(Path(__file__).parent.resolve())
     with subprocess.Popen(
         [*ISOLATED, *command], env=env, stdout=subprocess.PIPE, text=True, start_new_session=True
     ) as process:
@@ -262,30 +264,46 @@ def chart(times: Times) -> str:
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size}>', *marks, "</svg>\n"])
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--chart", type=Path)
-    parser.add_argument("--turn", choices=SYSTEMS, help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.turn:
-        take_turn(options.turn)
-        return
+def turns(flag: str, systems: Sequence[str], rounds: int) -> Times:
+    times: Times = defaultdict(lambda: defaultdict(list))
+    for system in [*systems] * rounds:
+        for job, seconds in output_of(sys.executable, __file__, flag, system):
+            times[job][system].append(seconds)
+    return times
+
+
+def compare_on_one_machine(rounds: int, chart_file: Path | None) -> None:
     bench = Path(__file__).parent.parent / "target/release/allhands-bench"
     if not bench.exists():
         sys.exit(f"cannot find {bench}: run `cargo build --release -p allhands-bench`")
-    python: Times = defaultdict(lambda: defaultdict(list))
+    python = turns("--turn", list(SYSTEMS), rounds)
     rust: Times = defaultdict(lambda: defaultdict(list))
-    for _ in range(options.rounds):
-        for system in SYSTEMS:
-            for job, seconds in output_of(sys.executable, __file__, "--turn", system):
-                python[job][system].append(seconds)
+    for _ in range(rounds):
         for workload, job in RUST.items():
             for line in output_of(str(bench), workload, "--workers", str(PROCESSES)):
                 rust[job][line["system"]].append(line["seconds"])
     print(table("Python", python), table("Rust", rust), sep="\n")
-    if options.chart:
-        options.chart.write_text(chart(python), encoding="utf-8")
+    if chart_file:
+        chart_file.write_text(chart(python), encoding="utf-8")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--chart", type=Path)
+    parser.add_argument("--only", choices=["cluster", "machine"])
+    parser.add_argument("--turn", choices=SYSTEMS, help=argparse.SUPPRESS)
+    parser.add_argument("--cluster-turn", choices=graphs.SYSTEMS, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.turn:
+        take_turn(options.turn)
+    elif options.cluster_turn:
+        take_cluster_turn(options.cluster_turn)
+    else:
+        if options.only != "machine":
+            print(table("a cluster", turns("--cluster-turn", list(graphs.SYSTEMS), options.rounds)))
+        if options.only != "cluster":
+            compare_on_one_machine(options.rounds, options.chart)
 
 
 if __name__ == "__main__":
