@@ -1,11 +1,12 @@
 //! A job that checks itself, to run while machines come and go. For as long as a file is there it makes calls, and sums of
-//! arrays by calls that need what others return. Each must have its own value, once.
+//! arrays by calls that need what others return. Each must have its own value, once, and all readers of a random value must agree.
 //!
 //! ```text
 //! touch runs && ALLHANDS_CLUSTER=… cargo run --release --example steady -- runs & … rm runs
 //! ```
 
 use std::fmt::Display;
+use std::hash::BuildHasher;
 use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -40,6 +41,29 @@ fn sum_of(part: Shared<[u64]>) -> u64 {
 #[allhands::task]
 fn add(sums: &[u64]) -> u64 {
     sums.iter().sum()
+}
+
+/// It differs each time that it is computed, and is long enough to stay on workers.
+#[allhands::task]
+#[expect(clippy::disallowed_types, reason = "it is meant to differ")]
+fn random() -> String {
+    text(std::hash::RandomState::new().hash_one(0), 100)
+}
+
+#[allhands::task]
+fn echo(text: String) -> String {
+    text
+}
+
+/// Whether tasks and the program read the same random values, before and after `meanwhile`.
+fn readers_agree(meanwhile: impl FnOnce() -> allhands::Result<bool>) -> allhands::Result<bool> {
+    let values = (0..PARTS).map(|_| random::submit()).collect::<allhands::Result<Vec<_>>>()?;
+    let read = || values.iter().map(echo::submit).collect::<allhands::Result<Vec<_>>>();
+    let (early, mut is_right, late) = (read()?, meanwhile()?, read()?);
+    for (value, seen) in values.iter().cycle().zip(early.iter().chain(&late)) {
+        is_right &= seen.result()? == value.result()?;
+    }
+    Ok(is_right)
 }
 
 /// The sum of an array that is there for this alone.
@@ -113,7 +137,8 @@ fn main() -> anyhow::Result<()> {
         (0..).take_while(is_on).for_each(|n| {
             let expected = NUMBERS * n + NUMBERS * (NUMBERS - 1) / 2;
             _ = tell.send((1, n as usize, Event::Begun));
-            _ = tell.send((1, n as usize, ended(sum(n), expected)));
+            let is_right = readers_agree(|| Ok(sum(n)? == expected));
+            _ = tell.send((1, n as usize, ended(is_right, true)));
         });
     });
 

@@ -83,6 +83,9 @@ pub(crate) struct Arguments {
     /// Workers of the cluster; embedded: executors.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     workers: u32,
+    /// Slots of each worker of `fleet`.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
+    slots: u32,
     /// Coordinator processes; 0 is the embedded cluster.
     #[arg(long, default_value_t = 0)]
     coordinators: u32,

@@ -255,13 +255,14 @@ impl<R: DeserializeOwned> Execution<R> {
         }
     }
 
-    /// Returns the [`result`](Self::result) if it has arrived, without waiting.
+    /// Returns the [`result`](Self::result) if it has arrived, without waiting for the task.
     ///
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
         home::glance(self.untyped.promise());
-        self.poll_result(std::task::Waker::noop())
+        let resident = || self.untyped.read_resident().map(|read| self.read(read));
+        self.poll_result(std::task::Waker::noop()).or_else(resident)
     }
 }
 

@@ -54,6 +54,9 @@ pub const SURROUNDINGS_VERSION: u16 = 18;
 /// The protocol from which on an operator can drain a worker.
 pub const DRAIN_VERSION: u16 = 18;
 
+/// The protocol from which on values may be [resident](crate::resident), and arguments of executions bypass the log.
+pub const RESIDENT_VERSION: u16 = 18;
+
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 17;
 

@@ -36,6 +36,7 @@ pub mod planted;
 pub mod policy;
 pub mod program;
 pub mod range;
+pub mod resident;
 pub mod resources;
 pub mod role;
 pub mod segment;

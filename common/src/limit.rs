@@ -99,7 +99,7 @@ pub const WORKER_WANTS_MAX: usize = 1024;
 /// Most blobs that one session may want at a time: sixteen times the number that it fetches at once.
 pub const SESSION_WANTS_MAX: usize = 1024;
 
-/// Most batches with stored results that a worker lists in its registration: 16 bytes each.
+/// Most batches that a worker lists in one message, such as its registration: 16 bytes each.
 pub const WORKER_RESULTS_MAX: usize = 8192;
 
 /// Most blobs that workers keep for one session's handles: about 6 MiB at the leader.

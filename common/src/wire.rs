@@ -15,6 +15,7 @@ pub mod needs;
 pub mod note;
 pub mod record;
 pub mod report;
+pub mod resident;
 pub mod tree;
 pub mod usage;
 pub mod worker;

@@ -1,16 +1,23 @@
-//! Direct links that clients open to this worker's bulk endpoint. Each has a task on the thread that transfers chunks.
+//! Direct links: those that clients and other workers open to this worker's bulk endpoint, and those that it opens to the keepers
+//! of resident values. Each has a task on the thread that transfers chunks.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 
-use allhands_agent::{AgentEvent, ClientEvent, JobClient};
+use allhands_agent::{AgentEvent, ClientEvent, JobClient, KeeperEvent, PeerLink};
 use allhands_common::chain::chain;
+use allhands_common::id::WorkerId;
+use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::{self, Event};
-use allhands_common::net::endpoint::HANDSHAKE_DEADLINE;
-use allhands_common::net::handshake::Applicant;
+use allhands_common::net::endpoint::{Endpoint, HANDSHAKE_DEADLINE};
+use allhands_common::net::handshake::{Applicant, open_link};
 use allhands_common::net::link::Link;
 use allhands_common::role::Role;
+use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_common::wire::resident::{FromKeeper, ToKeeper};
 use allhands_transfer::node::Transfer;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -21,25 +28,46 @@ use crate::session::link::BUILD;
 /// Events that may wait for the worker's loop. Beyond that the links wait.
 const EVENTS_MAX: usize = 64;
 
-/// An event, with its client and the number of its link.
-type LinkEvent = (JobClient, u64, Event<WorkerToClient, ClientToWorker>);
+/// An event, and the link that it is of.
+#[derive(Debug)]
+enum LinkEvent {
+    /// With the number of the link.
+    Client(JobClient, u64, Event<WorkerToClient, ClientToWorker>),
+    Peer(PeerLink, Event<WorkerToClient, ClientToWorker>),
+    /// `None` if the link has ended, or could not be opened.
+    Keeper(WorkerId, Option<Event<ClientToWorker, WorkerToClient>>),
+}
 
 /// The worker loop's end of the links.
 #[derive(Debug)]
-pub(crate) struct ClientLinks {
+pub(crate) struct DirectLinks {
     events: mpsc::Receiver<LinkEvent>,
     /// The number and the send queue of each client's newest link. The agent bounds what is queued.
     current: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
+    peers: BTreeMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
+    /// `None` while the keeper is dialled.
+    keepers: BTreeMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
+    dialler: Dialler,
+    runtime: Handle,
     /// Aborted on drop.
-    _accepting: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
-impl ClientLinks {
+/// What the task of a link to a keeper needs.
+#[derive(Debug, Clone)]
+struct Dialler {
+    transfer: Transfer,
+    endpoint: Endpoint,
+    events: mpsc::Sender<LinkEvent>,
+}
+
+impl DirectLinks {
     /// Accepts direct links on the connections of `transfer`. Must be called inside its runtime.
-    pub(crate) fn start(transfer: Transfer) -> Self {
+    pub(crate) fn start(transfer: Transfer, endpoint: Endpoint) -> Self {
         let (tell, events) = mpsc::channel(EVENTS_MAX);
-        let mut accepting = JoinSet::new();
-        accepting.spawn(async move {
+        let dialler = Dialler { transfer: transfer.clone(), endpoint, events: tell.clone() };
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
             let mut applicants = transfer.direct_links().await;
             drop(transfer);
             let (mut links, mut number) = (JoinSet::new(), 0);
@@ -49,38 +77,131 @@ impl ClientLinks {
                 links.spawn(serve(applicant, number, tell.clone()));
             }
         });
-        Self { events, current: BTreeMap::new(), _accepting: accepting }
+        let (current, peers, keepers) = Default::default();
+        Self { events, current, peers, keepers, dialler, runtime: Handle::current(), tasks }
     }
 
-    /// The next event for the agent, or `None` if no link can come any more. Cancel-safe.
+    /// The next event for the agent. Cancel-safe.
     pub(crate) async fn next(&mut self, outlet: &Links) -> Option<AgentEvent> {
         loop {
-            let (client, number, event) = self.events.recv().await?;
-            let is_current = self.current.get(&client).is_some_and(|(its, _)| *its == number);
-            let event = match event {
-                Event::Up { out, version, .. } => {
-                    outlet.set(&client, Some((out.clone(), version)));
-                    self.current.insert(client.clone(), (number, out));
-                    ClientEvent::Up
-                }
-                _ if !is_current => continue,
-                Event::Received(ClientToWorker::Printed { stream }) => {
-                    outlet.printed(&client, stream);
-                    continue;
-                }
-                Event::Received(message) => ClientEvent::Received(message),
-                Event::Down(down) => {
-                    tracing::debug!(
-                        job = %client.job,
-                        cause = chain(&down),
-                        "a direct connection from a client program ended"
-                    );
-                    self.current.remove(&client);
-                    outlet.set(&client, None);
-                    ClientEvent::Down
-                }
-            };
-            return Some(AgentEvent::Client(client, event));
+            let event = self.events.recv().await?;
+            if let Some(event) = self.take(event, outlet) {
+                return Some(event);
+            }
+        }
+    }
+
+    /// Likewise, if one waits.
+    pub(crate) fn try_next(&mut self, outlet: &Links) -> Option<AgentEvent> {
+        loop {
+            let event = self.events.try_recv().ok()?;
+            if let Some(event) = self.take(event, outlet) {
+                return Some(event);
+            }
+        }
+    }
+
+    fn take(&mut self, event: LinkEvent, outlet: &Links) -> Option<AgentEvent> {
+        match event {
+            LinkEvent::Client(client, number, event) => {
+                self.of_client(client, number, event, outlet)
+            }
+            LinkEvent::Peer(link, event) => self.of_peer(link, event),
+            LinkEvent::Keeper(worker, event) => self.of_keeper(worker, event),
+        }
+    }
+
+    fn of_peer(
+        &mut self,
+        link: PeerLink,
+        event: Event<WorkerToClient, ClientToWorker>,
+    ) -> Option<AgentEvent> {
+        match event {
+            Event::Up { out, .. } => _ = self.peers.insert(link, out),
+            Event::Received(ClientToWorker::Resident(request)) => {
+                return Some(AgentEvent::Peer(link, request));
+            }
+            Event::Received(_) | Event::Down(_) => _ = self.peers.remove(&link),
+        }
+        None
+    }
+
+    fn of_keeper(
+        &mut self,
+        worker: WorkerId,
+        event: Option<Event<ClientToWorker, WorkerToClient>>,
+    ) -> Option<AgentEvent> {
+        let event = match event {
+            Some(Event::Up { out, .. }) => {
+                self.keepers.insert(worker, Some(out));
+                KeeperEvent::Up
+            }
+            Some(Event::Received(WorkerToClient::Resident(answer))) => {
+                KeeperEvent::Received(answer)
+            }
+            Some(Event::Received(_)) => return None,
+            Some(Event::Down(_)) | None => {
+                self.keepers.remove(&worker);
+                KeeperEvent::Down
+            }
+        };
+        Some(AgentEvent::Keeper(worker, event))
+    }
+
+    fn of_client(
+        &mut self,
+        client: JobClient,
+        number: u64,
+        event: Event<WorkerToClient, ClientToWorker>,
+        outlet: &Links,
+    ) -> Option<AgentEvent> {
+        let is_current = self.current.get(&client).is_some_and(|(its, _)| *its == number);
+        let event = match event {
+            Event::Up { out, version, .. } => {
+                outlet.set(&client, Some((out.clone(), version)));
+                self.current.insert(client.clone(), (number, out));
+                ClientEvent::Up
+            }
+            _ if !is_current => return None,
+            Event::Received(ClientToWorker::Printed { stream }) => {
+                outlet.printed(&client, stream);
+                return None;
+            }
+            Event::Received(message) => ClientEvent::Received(message),
+            Event::Down(down) => {
+                tracing::debug!(
+                    job = %client.job,
+                    cause = chain(&down),
+                    "a direct connection from a client program ended"
+                );
+                self.current.remove(&client);
+                outlet.set(&client, None);
+                ClientEvent::Down
+            }
+        };
+        Some(AgentEvent::Client(client, event))
+    }
+
+    /// Opens a link to a keeper. If one is up, returns the event that says so.
+    pub(crate) fn dial(&mut self, worker: WorkerId, address: Holder) -> Option<AgentEvent> {
+        if let Some(link) = self.keepers.get(&worker) {
+            return link.is_some().then_some(AgentEvent::Keeper(worker, KeeperEvent::Up));
+        }
+        self.keepers.insert(worker, None);
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn_on(self.dialler.clone().run(worker, address), &self.runtime);
+        None
+    }
+
+    pub(crate) fn ask_keeper(&self, worker: WorkerId, message: ToKeeper) {
+        if let Some(Some(out)) = self.keepers.get(&worker) {
+            _ = out.send(ClientToWorker::Resident(message));
+        }
+    }
+
+    pub(crate) fn answer_peer(&self, link: PeerLink, message: FromKeeper) {
+        if let Some(out) = self.peers.get(&link) {
+            _ = out.send(WorkerToClient::Resident(message));
         }
     }
 
@@ -92,9 +213,34 @@ impl ClientLinks {
     }
 }
 
+impl Dialler {
+    async fn run(self, worker: WorkerId, address: Holder) {
+        if let Err(error) = self.serve(worker, &address).await {
+            tracing::debug!(node = %address.node, cause = chain(&*error), "a direct connection to a worker ended");
+        }
+        _ = self.events.send(LinkEvent::Keeper(worker, None)).await;
+    }
+
+    async fn serve(
+        &self,
+        worker: WorkerId,
+        address: &Holder,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        // Workers may share a certificate, so a connection with the same name may lead to another.
+        let connection = self.transfer.dial(&self.endpoint, address).await?;
+        let (link, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
+        let tell =
+            async |event| self.events.send(LinkEvent::Keeper(worker, Some(event))).await.is_ok();
+        dial::serve(link, None, &tell).await.map_or(Ok(()), |down| Err(down.into()))
+    }
+}
+
 async fn serve(applicant: Applicant, number: u64, events: mpsc::Sender<LinkEvent>) {
     let peer = applicant.connection().peer().clone();
     let Ok(link) = applicant.welcome(BUILD).await else { return };
+    if peer.role == Role::Worker {
+        return forward(link, &events, |event| LinkEvent::Peer(PeerLink(number), event)).await;
+    }
     let (sender, mut receiver) = link.split();
     let named = async {
         let owner = match peer.role {
@@ -112,8 +258,21 @@ async fn serve(applicant: Applicant, number: u64, events: mpsc::Sender<LinkEvent
             "a client program connected directly, but did not identify its job"
         );
     };
-    let tell = async |event| events.send((client.clone(), number, event)).await.is_ok();
-    if let Some(down) = dial::serve(Link::join(sender, receiver), None, &tell).await {
+    let of_client = |event| LinkEvent::Client(client.clone(), number, event);
+    forward(Link::join(sender, receiver), &events, of_client).await;
+}
+
+/// Passes the events of an accepted link to the worker's loop, until it ends.
+async fn forward(
+    link: Link<WorkerToClient, ClientToWorker>,
+    events: &mpsc::Sender<LinkEvent>,
+    wrap: impl Fn(Event<WorkerToClient, ClientToWorker>) -> LinkEvent,
+) {
+    let tell = |event| {
+        let sent = events.send(wrap(event));
+        async { sent.await.is_ok() }
+    };
+    if let Some(down) = dial::serve(link, None, &tell).await {
         tell(Event::Down(down)).await;
     }
 }

@@ -51,7 +51,7 @@ pub(crate) use program::ProgramFetch;
 use reporter::BlobReporter;
 use wants::Wants;
 
-use crate::direct::ClientLinks;
+use crate::direct::DirectLinks;
 
 /// The most messages to the leader that may wait for the worker's loop.
 const MESSAGES_MAX: usize = 256;
@@ -236,9 +236,9 @@ impl Plane {
     }
 
     /// Starts accepting direct links on the bulk endpoint.
-    pub(crate) fn client_links(&self) -> ClientLinks {
+    pub(crate) fn direct_links(&self) -> DirectLinks {
         let _entered = self.runtime.enter();
-        ClientLinks::start(self.fetcher.transfer.clone())
+        DirectLinks::start(self.fetcher.transfer.clone(), self.endpoint.clone())
     }
 
     /// Bytes that other nodes have fetched from this one.

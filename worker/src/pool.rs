@@ -44,7 +44,7 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::limit::PIECES_MAX;
-use allhands_common::limit::WORKER_RESULTS_MAX;
+
 use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
 
@@ -195,7 +195,7 @@ impl Pool {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
         results.iter().for_each(|batch| _ = known.remove(batch));
-        results.into_iter().chain(known).take(WORKER_RESULTS_MAX).collect()
+        results.into_iter().chain(known).collect()
     }
 
     /// Kills an executor and everything that it has started. `Died` follows.

@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
-use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
+use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS, WORKER_RESULTS_MAX};
 use allhands_common::time::Instant;
 use allhands_common::wire::measured::{DiskFault, Measurement, Paths};
+use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_os::open_files;
@@ -26,7 +27,7 @@ use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::blobs::Blobs;
-use crate::direct::ClientLinks;
+use crate::direct::DirectLinks;
 use crate::disk;
 use crate::fetch::Plane;
 use crate::idle::{Idle, Tie, Wish};
@@ -180,7 +181,7 @@ pub async fn run(
         executors,
         programs,
         blobs,
-        client_links: plane.as_ref().map(Plane::client_links),
+        direct_links: plane.as_ref().map(Plane::direct_links),
         plane,
         disk,
         alone_max,
@@ -234,7 +235,7 @@ struct Shell {
     blobs: Blobs,
     plane: Option<Plane>,
     /// `None` in an embedded cluster.
-    client_links: Option<ClientLinks>,
+    direct_links: Option<DirectLinks>,
     /// Changes of the disk's health. `None` in an embedded cluster.
     disk: Option<mpsc::Receiver<Option<DiskFault>>>,
     alone_max: Duration,
@@ -287,7 +288,7 @@ impl Shell {
                     self.pass_on(message);
                     None
                 }
-                Some(event) = next_client_event(&mut self.client_links, &self.outlet) => Some(event),
+                Some(event) = next_link_event(&mut self.direct_links, &self.outlet) => Some(event),
                 Some(fault) = async { self.disk.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
                 Some(slots) = next_slots(self.slots.as_mut()) => {
                     allow_files_for(slots);
@@ -377,6 +378,8 @@ impl Shell {
 
     /// Adds the events that are already waiting, so that one step handles them all.
     fn gather(&mut self, events: &mut Vec<AgentEvent>) {
+        let next = || self.direct_links.as_mut()?.try_next(self.outlet.links()?);
+        events.extend(std::iter::from_fn(next).take(EVENTS_PER_STEP_MAX));
         for _ in 0..EVENTS_PER_STEP_MAX {
             let event = match self.executors.try_recv() {
                 Ok((executor, event)) => self.handle_executor_event(executor, event),
@@ -437,9 +440,18 @@ impl Shell {
         match action {
             AgentAction::Send(message) => self.send(message),
             AgentAction::Direct { client, message } => {
-                if let Some(links) = &self.client_links {
+                if let Some(links) = &self.direct_links {
                     links.send(&client, message);
                 }
+            }
+            AgentAction::DialKeeper { worker, address } => {
+                return self.direct_links.as_mut()?.dial(worker, address);
+            }
+            AgentAction::AskKeeper { worker, message } => {
+                self.direct_links.as_ref()?.ask_keeper(worker, message)
+            }
+            AgentAction::AnswerPeer { link, message } => {
+                self.direct_links.as_ref()?.answer_peer(link, message)
             }
             AgentAction::FetchProgram(program) => {
                 let step = self.programs.fetch(program);
@@ -481,8 +493,8 @@ impl Shell {
         if let FromWorker::Register(registration) = &mut message
             && let Some(plane) = &self.plane
         {
-            *registration.store_info =
-                StoreInfo { results: self.pool.batches(), ..plane.store_info() };
+            let results = self.pool.batches().into_iter().take(WORKER_RESULTS_MAX).collect();
+            *registration.store_info = StoreInfo { results, ..plane.store_info() };
         }
         self.session.send(message);
     }
@@ -592,11 +604,22 @@ impl Shell {
                         let paths = self.paths.clone().map(Measurement::Paths);
                         self.session.send(FromWorker::Measured(paths.into_iter().collect()));
                     }
+                    // The registration may have had no room for them all.
+                    ToWorker::Reader(ToReader::Allow) => {
+                        for some in self.pool.batches().chunks(WORKER_RESULTS_MAX) {
+                            self.session.send(FromWorker::Holds(some.to_vec()));
+                        }
+                    }
                     ToWorker::Dismiss if self.is_on_demand => {
                         tracing::info!("stopping, because the cluster is shutting down");
                         self.is_dismissed = true;
                     }
                     ToWorker::Dismiss
+                    | ToWorker::Reader(_)
+                    | ToWorker::Partner(..)
+                    | ToWorker::WantValues(_)
+                    | ToWorker::MayLeave
+                    | ToWorker::WantInventory
                     | ToWorker::Drain { .. }
                     | ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
@@ -630,6 +653,7 @@ impl Shell {
             | Order::Cancel { .. }
             | Order::Give { .. }
             | Order::NotYet { .. }
+            | Order::Spread { .. }
             | Order::Opened { .. } => {}
         }
     }
@@ -670,12 +694,12 @@ impl Shell {
             tracing::warn!("executor processes are still running after they were killed");
         }
         // Close the transfer endpoint first, so that peers notice while the links are closing.
-        drop((self.client_links.take(), self.plane.take()));
+        drop((self.direct_links.take(), self.plane.take()));
         self.session.end().await;
     }
 }
 
-async fn next_client_event(links: &mut Option<ClientLinks>, outlet: &Outlet) -> Option<AgentEvent> {
+async fn next_link_event(links: &mut Option<DirectLinks>, outlet: &Outlet) -> Option<AgentEvent> {
     links.as_mut()?.next(outlet.links()?).await
 }
 

@@ -61,6 +61,7 @@ impl Client {
     pub(crate) fn acknowledge(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
         let due = core::mem::take(&mut self.acknowledgements.waiting);
         self.acknowledgements.bytes = 0;
+        self.send_dropped(peer, out);
         let mut acknowledged = Vec::with_capacity(due.len());
         for id in due {
             let Some(batch) = self.batches.get_mut(&id) else {

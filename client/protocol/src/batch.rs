@@ -38,6 +38,8 @@ pub(crate) struct Batch {
     pub(crate) cancelled: Option<String>,
     /// Since when the leader has not known the batch, although it was committed.
     pub(crate) unknown_since: Option<Instant>,
+    /// The tasks whose long values the program has dropped.
+    pub(crate) dropped: RangeSet,
 }
 
 /// The caller's input to a batch, and how much of it is sent and committed.

@@ -18,6 +18,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
+use allhands_common::wire::resident::FromKeeper;
 use bytes::Bytes;
 
 use super::batch::{Batch, PendingSegment};
@@ -45,6 +46,8 @@ pub struct WorkerLink(pub u64);
 #[derive(Debug, Clone, PartialEq)]
 pub enum WorkerEvent {
     Up {
+        /// The name in the worker's certificate.
+        worker: String,
         round_trip: Duration,
         is_relayed: bool,
     },
@@ -218,7 +221,11 @@ impl Client {
         if !direct.is_allowed || self.config.purpose != Purpose::Own {
             return true;
         }
-        let may_bypass = |batch: &&mut Batch| !batch.kept && batch.spec.policy.may_bypass_log();
+        let may_bypass = |Batch { kept, spec, .. }: &&mut Batch| {
+            // The replicated state compares the arguments of equal calls.
+            spec.policy.may_bypass_log()
+                && (!kept || self.residents.is_allowed && spec.policy.equal_calls.is_none())
+        };
         let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
         };
@@ -278,13 +285,21 @@ impl Client {
     ) {
         let direct = &mut self.direct;
         let message = match event {
-            WorkerEvent::Up { round_trip, is_relayed } => {
+            WorkerEvent::Up { worker, round_trip, is_relayed } => {
+                self.residents.link_up(link, worker);
                 direct.links.insert(link, (round_trip, is_relayed));
                 return direct.awaited_until = None;
             }
             WorkerEvent::Down => {
                 direct.links.remove(&link);
-                return direct.awaited_until = None;
+                direct.awaited_until = None;
+                return self.keeper_link_down(link);
+            }
+            WorkerEvent::Received(WorkerToClient::Resident(answer)) => {
+                if let FromKeeper::Value(value) = answer {
+                    self.hear_keeper(link, &value, out);
+                }
+                return;
             }
             // The shell prints it.
             WorkerEvent::Received(WorkerToClient::Printed(_)) => return,

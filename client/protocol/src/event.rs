@@ -9,10 +9,11 @@ use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
 use allhands_common::end::End;
 use allhands_common::execution::{Awaited, Dependency, Given};
-use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, WorkerId};
+use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::range::TaskRange;
+use allhands_common::resident::{Resident, ValueId};
 use allhands_common::wire::admin::JobSummary;
 use allhands_common::wire::client::{FromClient, Keep, Offer, PersistRequest, Placement, ToClient};
 use allhands_common::wire::data::Holder;
@@ -87,6 +88,12 @@ pub enum Event {
     CancelGroup { group: String },
     /// Nobody in this process has an execution of a kept batch any more.
     Release { batch: BatchId },
+    /// Nobody in this process has an execution of this task any more, which has left so many bytes on workers.
+    DropValue { task: TaskId, bytes: u64 },
+    /// Fetch a resident value. It is urgent if a caller waits for it.
+    WantValue { value: Resident, is_urgent: bool },
+    /// The value need not be fetched after all.
+    UnwantValue(ValueId),
     /// The process waits for these outcomes, which are not delivered unasked.
     Await(Vec<Awaited>),
     /// The process no longer waits for these outcomes.
@@ -156,7 +163,7 @@ pub enum Action {
     Dial { job: JobId, worker: Holder },
     /// Likewise, through the relay.
     DialRelay { job: JobId, relay: Holder, worker: String },
-    /// Answer a request on a direct link.
+    /// Send a message on a direct link.
     Answer { link: WorkerLink, message: ClientToWorker },
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
@@ -185,6 +192,8 @@ pub enum Action {
     Lost(BlobId),
     /// Awaited outcomes have arrived.
     Given(Vec<Given>),
+    /// A resident value has arrived, or never will.
+    Value(ValueId, Result<Bytes, String>),
     /// The session has opened its detached job, or attached to another's.
     JobOpen(AttachedJob),
     /// This many coordinators have the detached job's program.

@@ -29,6 +29,7 @@ mod no_workers;
 mod offers;
 mod persist;
 mod receive;
+mod resident;
 mod send;
 mod wants;
 
@@ -37,6 +38,8 @@ pub use attachment::{AttachedJob, Purpose};
 pub use direct::{WorkerEvent, WorkerLink};
 pub use event::{Action, Event, Peer};
 pub use names::Names;
+
+use self::resident::Residents;
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -55,6 +58,7 @@ use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::planted::planted;
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
+use allhands_common::range::RangeSet;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, PersistRequest};
 use bytes::Bytes;
@@ -138,6 +142,7 @@ pub struct Client {
     awaits: Awaits,
     keeps: Keeps,
     direct: Direct,
+    residents: Residents,
     sent_at: Instant,
     no_workers: NoWorkers,
 }
@@ -178,6 +183,7 @@ impl Client {
             awaits: Awaits::default(),
             keeps: Keeps::default(),
             direct: Direct::default(),
+            residents: Residents::default(),
             sent_at: now,
             no_workers: NoWorkers::default(),
         }
@@ -201,16 +207,22 @@ impl Client {
 
     /// When a [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<Instant> {
-        match self.leader {
+        let own = match self.leader {
             Some(_) => {
                 self.direct.next_deadline().into_iter().chain([self.sent_at + HEARTBEAT]).min()
             }
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_wanted());
                 let patience = waiting.map(|batch| self.gives_up_at(batch));
-                patience.chain(self.attachment_gives_up_at()).min()
+                patience.chain(self.attachment_gives_up_at()).chain(self.values_give_up_at()).min()
             }
-        }
+        };
+        own.into_iter().chain(self.residents.fetcher.next_deadline()).min()
+    }
+
+    /// When fetches of resident values stop waiting for a leader.
+    fn values_give_up_at(&self) -> Option<Instant> {
+        (!self.residents.fetcher.is_idle()).then(|| self.leaderless_since + self.config.patience)
     }
 
     /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
@@ -235,6 +247,7 @@ impl Client {
         }
         self.expire_probe();
         self.send_due(out);
+        self.fetch_values(out);
         self.direct.drop_ended(&self.batches);
     }
 
@@ -273,6 +286,9 @@ impl Client {
                 );
             }
             Event::Release { batch } => self.release(batch),
+            Event::WantValue { value, is_urgent } => self.residents.fetcher.want(value, is_urgent),
+            Event::UnwantValue(id) => self.residents.fetcher.unwant(&id),
+            Event::DropValue { task, bytes } => self.drop_value(task, bytes),
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
             Event::Unawait(outcomes) => self.unawait(outcomes, out),
             Event::Seal { batch } => self.change(batch, |outbox| outbox.sealing = SendState::Due),
@@ -335,6 +351,7 @@ impl Client {
             inbox: Inbox::default(),
             kept,
             held: kept,
+            dropped: RangeSet::new(),
             cancelled: None,
             unknown_since: None,
         };
@@ -430,6 +447,9 @@ impl Client {
             return;
         }
         self.give_up_attachment(out);
+        if self.values_give_up_at().is_some_and(|at| at <= now) {
+            self.give_up_values(out);
+        }
         let impatient = |batch: &Batch| batch.is_wanted() && self.gives_up_at(batch) <= now;
         let lost: Vec<(BatchId, End)> = self
             .batches

@@ -33,6 +33,7 @@ impl Client {
             // The shell handles these: it owns the links and the files.
             ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
             ToClient::AllowDirect => self.direct.is_allowed = true,
+            ToClient::Reader(message) => self.hear_as_reader(message, out),
             ToClient::Dial(worker) => self.dial(worker, out),
             ToClient::WantArguments(worker, wanted) => {
                 self.send(peer, FromClient::Arguments(worker, self.direct.arguments(wanted)), out);

@@ -272,6 +272,7 @@ impl Client {
         self.persist_all(peer, out);
         self.keep_all(peer, out);
         self.want_all(peer, out);
+        self.resume_values();
         self.ask_cache_again(peer, out);
         self.ask_all(peer, out);
         self.resend_cancels(peer, out);

@@ -7,12 +7,12 @@ use std::time::Duration;
 use allhands_calls::caller::{Caller, Carrier};
 use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::Outbox;
-use allhands_calls::promise::{Home, Promise};
+use allhands_calls::promise::{Home, Promise, Reference};
 use allhands_calls::submission::Submission;
-use allhands_common::blob::BlobRef;
+
 use allhands_common::end::End;
 use allhands_common::execution::Awaited;
-use allhands_common::id::BatchId;
+use allhands_common::id::TaskId;
 use allhands_common::policy::BatchSpec;
 
 use super::Session;
@@ -64,8 +64,8 @@ impl Home for Session {
         self.unawait(promise.of());
     }
 
-    fn let_go(&self, batch: BatchId) {
-        self.let_go_promise(batch);
+    fn let_go(&self, task: TaskId) {
+        self.let_go_promise(task);
     }
 
     fn cancel(&self, promise: &Promise) -> bool {
@@ -73,15 +73,21 @@ impl Home for Session {
         true
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
-        fetch(promise, reference);
+    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
+        match reference {
+            Reference::Resident(value) => self.hurry_value(value),
+            Reference::Blob(_) => fetch(promise, reference),
+        }
     }
 }
 
 /// Fetches the long result of `promise` through the session with its cluster.
-pub fn fetch(promise: &Arc<Promise>, reference: BlobRef) {
+pub fn fetch(promise: &Arc<Promise>, reference: Reference) {
     match session_with(promise.cluster()) {
-        Some(running) => running.session.fetch_long(&running.data, promise, reference),
+        Some(running) => match reference {
+            Reference::Blob(blob) => running.session.fetch_long(&running.data, promise, blob),
+            Reference::Resident(value) => running.session.hurry_value(value),
+        },
         None => promise.put_long(Err(
             "the program has disconnected from the cluster that ran this execution".into(),
         )),

@@ -34,6 +34,7 @@ pub(super) struct LinkOrder {
 #[derive(Debug)]
 pub(super) enum DirectEvent {
     Up {
+        worker: String,
         out: UnboundedSender<ClientToWorker>,
         round_trip: Duration,
         is_relayed: bool,
@@ -106,13 +107,15 @@ async fn serve(
 ) -> Result<(), Down> {
     let (mut link, _) = open_link(connection, Purpose::Direct, BUILD).await?;
     if is_relayed {
-        link.send(ClientToWorker::To { worker }, Bytes::new()).await?;
+        link.send(ClientToWorker::To { worker: worker.clone() }, Bytes::new()).await?;
     }
     link.send(ClientToWorker::Job(job), Bytes::new()).await?;
     let tell = |event| {
         let round_trip = connection.round_trip();
         let event = match event {
-            Event::Up { out, .. } => DirectEvent::Up { out, round_trip, is_relayed },
+            Event::Up { out, .. } => {
+                DirectEvent::Up { worker: worker.clone(), out, round_trip, is_relayed }
+            }
             Event::Received(message) => DirectEvent::Received(message),
             Event::Down(_) => DirectEvent::Down,
         };

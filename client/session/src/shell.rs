@@ -441,6 +441,7 @@ impl Shell {
                 }
                 Action::Lost(blob) => self.make_again(blob, Requester::Task),
                 Action::Given(given) => self.given(given),
+                Action::Value(id, value) => self.session.value_came(id, value),
                 Action::JobOpen(attached) => self.session.detached.job_is(Ok(attached)),
                 Action::ProgramHeld(by) => self.session.detached.program_held(by),
                 Action::JobRefused(reason) => self.session.detached.job_is(Err(reason)),

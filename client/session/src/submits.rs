@@ -13,6 +13,7 @@
 mod batch;
 mod foreign;
 mod open;
+mod resident;
 mod unobserved;
 
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ use allhands_protocol::{Event, KEPT_BATCHES_MAX};
 use batch::Submitted;
 use bytes::Bytes;
 
+use self::resident::Unfetched;
 use self::unobserved::Unobserved;
 use super::Session;
 use crate::notice::notice;
@@ -75,6 +77,7 @@ struct Table {
     foreign: Foreign,
     /// Long results being fetched, and the promises that wait for each.
     fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
+    unfetched: Unfetched,
     unobserved: Unobserved,
     /// Bytes of uncommitted calls.
     ahead_bytes: usize,
@@ -285,6 +288,7 @@ impl Session {
             comes: true,
         });
         batch.push(&promise, bytes, call.needs, call.keep_alives);
+        call.needs.iter().for_each(|named| table.leave_value(named.promise.of().task));
         table.ahead_calls += 1;
         table.ahead_bytes += bytes;
         table.running += 1;
@@ -339,12 +343,19 @@ impl Session {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
         batch.delivered += 1;
-        let (delivered, mut came) =
-            (batch.delivered, batch.came(id, range, segment, &arrays.into()));
+        let (delivered, mut came) = (batch.delivered, batch.came(id, range, segment, &arrays));
         let is_awaited = table.end_calls(range.len() as usize);
         table.unobserved.add_all(std::mem::take(&mut came.unobserved));
         table.unobserved.observe(&came.roots);
-        drop(table);
+        let events = table.events.len();
+        table.events.append(&mut came.dropped);
+        for (promise, settled) in &came.settled {
+            table.expect_value(promise, settled, !promise.is_passed());
+        }
+        match table.events.len() > events {
+            true => self.note_submits(table),
+            false => drop(table),
+        }
         if is_awaited {
             self.submits.ended.notify_all();
         }
@@ -403,7 +414,8 @@ impl Session {
         table.events.clear();
         let ids: Vec<BatchId> = table.batches.keys().copied().collect();
         let foreign = table.foreign.take_all();
-        let fetching = std::mem::take(&mut table.fetching);
+        let fetching = std::mem::take(&mut table.fetching).into_values().flatten();
+        let fetching = fetching.chain(table.unfetched.take_all());
         drop(table);
         self.submits.room.notify_all();
         self.submits.ended.notify_all();
@@ -411,18 +423,20 @@ impl Session {
         for promise in foreign.iter().filter_map(Weak::upgrade) {
             promise.settle(Settled::Ended(end.clone()));
         }
-        for promise in fetching.into_values().flatten().filter_map(|promise| promise.upgrade()) {
+        for promise in fetching.filter_map(|promise| promise.upgrade()) {
             promise.put_long(Err("this program has disconnected from the cluster".into()));
         }
     }
 
-    /// Records that a counted promise of a batch was dropped.
-    pub fn let_go_promise(&self, id: BatchId) {
+    /// Records that a counted promise was dropped.
+    pub fn let_go_promise(&self, task: TaskId) {
         let mut table = self.submits.table();
-        if let Some(batch) = table.batches.get_mut(&id) {
-            batch.alive -= 1;
+        if let Some(batch) = table.batches.get_mut(&task.batch) {
+            let dropped = batch.remove_promise(task);
             let events = table.events.len();
-            table.tidy(id);
+            table.events.extend(dropped);
+            table.leave_value(task);
+            table.tidy(task.batch);
             if table.events.len() > events {
                 self.note_submits(table);
             }
@@ -467,7 +481,7 @@ impl Session {
             Some(promise) => Ok(promise),
             None if batch.is_released => Err(false),
             None => {
-                batch.alive += 1;
+                batch.add_promise(of.task.index);
                 Err(true)
             }
         }

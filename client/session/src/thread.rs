@@ -170,6 +170,10 @@ impl Running {
     pub fn end(&self) {
         let runs = self.runs().take();
         runs.iter().for_each(|runs| runs.end());
+        // A program that has said how it ends reads nothing more.
+        if crate::plan::exit().is_none() {
+            self.session.fetch_unread();
+        }
         let left = self.session.close();
         if left > 0 {
             let how = match SCRIPT.get() {

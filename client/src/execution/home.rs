@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use allhands_calls::promise::once::Waiter;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Home, Promise, Settled};
-use allhands_common::blob::BlobRef;
+use allhands_calls::promise::{Home, Promise, Reference, Settled};
+
 use allhands_common::execution::Awaited;
-use allhands_common::id::{BatchId, ClusterId};
+use allhands_common::id::{ClusterId, TaskId};
 use allhands_executor as executor;
 use allhands_executor::calls;
 use allhands_executor::tasks::{self, Awaiting, TaskCallError};
@@ -38,13 +38,13 @@ impl Home for Nowhere {
 
     fn forget(&self, _: &Promise) {}
 
-    fn let_go(&self, _: BatchId) {}
+    fn let_go(&self, _: TaskId) {}
 
     fn cancel(&self, promise: &Promise) -> bool {
         Cluster::by_id(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
+    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
         allhands_session::caller::fetch(promise, reference);
     }
 }

@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Long, Outcome, Promise, Returned, Settled};
+use allhands_calls::promise::{Long, Outcome, Promise, Reference, Returned, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::end::End;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment};
+use allhands_common::resident::Resident;
+use allhands_common::segment::{
+    ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, RESIDENT, STORED, Segment,
+};
 use allhands_executor::tasks::TaskCallError;
 use allhands_store::map::Map;
 use bytes::Bytes;
@@ -70,23 +73,31 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
         }
     };
     let Outcome { tag, codec, bytes, .. } = outcome;
-    if *tag != STORED {
-        return Some(Ok((*tag, *codec, Value::Short(bytes.clone()))));
-    }
-    let Some(reference) = BlobRef::from_bytes(bytes) else {
+    let reference = match *tag {
+        STORED => BlobRef::from_bytes(bytes).map(Reference::Blob),
+        RESIDENT => Resident::of(*tag, bytes).map(Reference::Resident),
+        _ => return Some(Ok((*tag, *codec, Value::Short(bytes.clone())))),
+    };
+    let Some(reference) = reference else {
         return Some(Err(undecodable(
             "the record of where it is stored is invalid; this is a bug in allhands",
         )));
     };
-    let long = match promise.poll_long(reference, waker)? {
-        Ok(Long::Here(blob, _)) => blob.map(0..reference.bytes).map_err(|error| error.to_string()),
-        Ok(Long::Lent(mapping)) => {
-            return Some(Ok((DONE, *codec, Value::Lent(Arc::clone(mapping)))));
+    let value = match promise.poll_long(reference, waker)? {
+        Ok(Long::Here(blob, _)) => {
+            blob.map(0..blob.manifest().bytes()).map(Value::Long).map_err(|error| error.to_string())
         }
+        Ok(Long::Lent(mapping)) => Ok(Value::Lent(Arc::clone(mapping))),
+        Ok(Long::Bytes(bytes)) => Ok(Value::Short(bytes.clone())),
         Err(why) => Err(why.clone()),
     };
-    let lost = |why| undecodable(format!("{why} (the result has {} bytes)", reference.bytes));
-    Some(long.map(|map| (DONE, *codec, Value::Long(map))).map_err(lost))
+    let lost = |message| match reference {
+        Reference::Blob(blob) => {
+            undecodable(format!("{message} (the result has {} bytes)", blob.bytes))
+        }
+        Reference::Resident(_) => TaskErrorKind::Ended(Cause::ResultLost { message }),
+    };
+    Some(value.map(|value| (DONE, *codec, value)).map_err(lost))
 }
 
 /// The outcome that [`poll`] waits for. A task receives only the outcomes that it names.
@@ -245,7 +256,13 @@ impl Untyped {
     ) -> Option<Result<Read, TaskErrorKind>> {
         let open = || missing(self.promise()).into_iter().collect();
         let read = block(open, deadline, |waker| self.poll_read(waker));
-        read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
+        read.unwrap_or_else(|error| Some(Err(kind_of_task(error)))).or_else(|| self.read_resident())
+    }
+
+    /// Waits for the value, if the execution has ended with a resident one. Programs rely on it that a result of this size can be
+    /// read as soon as the execution is done.
+    pub(super) fn read_resident(&self) -> Option<Result<Read, TaskErrorKind>> {
+        self.promise().resident().and_then(|_| self.wait_read(None))
     }
 
     /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.

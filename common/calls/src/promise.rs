@@ -17,7 +17,8 @@ use std::task::Waker;
 use allhands_common::blob::BlobRef;
 use allhands_common::end::End;
 use allhands_common::execution::Awaited;
-use allhands_common::id::{BatchId, ClusterId};
+use allhands_common::id::{ClusterId, TaskId};
+use allhands_common::resident::Resident;
 use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
@@ -37,14 +38,14 @@ pub trait Home: fmt::Debug + Send + Sync {
     /// Called when a requested promise is dropped without its outcome.
     fn forget(&self, promise: &Promise);
 
-    /// Called when a counted promise of `batch` is dropped.
-    fn let_go(&self, batch: BatchId);
+    /// Called when a counted promise of `task` is dropped.
+    fn let_go(&self, task: TaskId);
 
     /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be sent.
     fn cancel(&self, promise: &Promise) -> bool;
 
     /// Fetches the long result `reference` into `promise`.
-    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef);
+    fn fetch(&self, promise: &Arc<Promise>, reference: Reference);
 }
 
 /// A function of the user's program.
@@ -77,6 +78,8 @@ pub struct Promise {
     flattens: bool,
     /// Whether the outcome arrives unasked, or was already requested.
     comes: AtomicBool,
+    /// Whether it was passed to a call. Its value is then not fetched before it is read.
+    is_passed: AtomicBool,
     settled: Once<Settled>,
     /// The long result that the outcome refers to. Set when its value is first requested.
     fetched: OnceLock<Box<Once<Fetched>>>,
@@ -89,6 +92,13 @@ enum Of {
     Unsent(Box<dyn Unsent>),
 }
 
+/// What an outcome has in place of a long result.
+#[derive(Debug, Clone, Copy)]
+pub enum Reference {
+    Blob(BlobRef),
+    Resident(Resident),
+}
+
 /// A long result, or why it is unavailable.
 pub type Fetched = Result<Long, String>;
 
@@ -99,6 +109,8 @@ pub enum Long {
     Here(Blob, Option<KeepAlive>),
     /// Lent to this executor by its worker.
     Lent(Arc<Mapping>),
+    /// A resident value.
+    Bytes(Bytes),
 }
 
 /// The final state of a promise.
@@ -120,7 +132,7 @@ pub struct Outcome {
     pub bytes: Bytes,
     /// For an outcome without a value: the task's argument segment, and its row there.
     pub arguments: Option<(Bytes, u32)>,
-    /// Arrays that the values of its segment refer to, kept alive until those are decoded.
+    /// Arrays that its value refers to, kept alive until it is decoded.
     pub arrays: Arc<[Arc<Mapping>]>,
     /// The error that its function returned, as text, or its stack if it has timed out.
     pub error: Option<Box<str>>,
@@ -133,6 +145,13 @@ pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
 }
 
 impl Settled {
+    pub fn resident(&self) -> Option<Resident> {
+        match self {
+            Self::Outcome(outcome) => Resident::of(outcome.tag, &outcome.bytes),
+            Self::Ended(_) | Self::Homeless => None,
+        }
+    }
+
     /// Whether the task failed, or its function returned an error.
     pub const fn is_error(&self) -> bool {
         match self {
@@ -183,6 +202,7 @@ impl Promise {
             origin,
             flattens,
             comes: AtomicBool::new(comes),
+            is_passed: AtomicBool::new(false),
             settled: Once::default(),
             fetched: OnceLock::new(),
         })
@@ -203,6 +223,7 @@ impl Promise {
             origin: None,
             flattens: false,
             comes: AtomicBool::new(true),
+            is_passed: AtomicBool::new(false),
             settled: Once::default(),
             fetched: OnceLock::new(),
         })
@@ -277,6 +298,15 @@ impl Promise {
         }
     }
 
+    pub fn is_passed(&self) -> bool {
+        self.is_passed.load(Ordering::Relaxed)
+    }
+
+    /// Where its value is, if it has ended with a resident one.
+    pub fn resident(&self) -> Option<Resident> {
+        self.settled()?.resident()
+    }
+
     /// Whether the outcome arrives without a further request.
     pub fn comes(&self) -> bool {
         self.comes.load(Ordering::Relaxed)
@@ -301,7 +331,7 @@ impl Promise {
 impl Promise {
     /// Returns the outcome's long result `reference`, or registers `waker` and returns `None`. The first call starts the
     /// fetch.
-    pub fn poll_long(self: &Arc<Self>, reference: BlobRef, waker: &Waker) -> Option<&Fetched> {
+    pub fn poll_long(self: &Arc<Self>, reference: Reference, waker: &Waker) -> Option<&Fetched> {
         let mut first = false;
         let fetched = self.fetched.get_or_init(|| {
             first = true;
@@ -328,7 +358,7 @@ impl Drop for Promise {
             !self.counted && self.comes.load(Ordering::Relaxed) && self.settled.get().is_none();
         if let Of::Task(of) = self.of {
             if self.counted {
-                self.home.let_go(of.task.batch);
+                self.home.let_go(of.task);
             }
             if asked {
                 self.home.forget(self);

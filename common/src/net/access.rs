@@ -65,9 +65,9 @@ impl Purpose {
                 matches!(opener, Client | Admin)
             }
             (Self::Worker | Self::Renewal, Coordinator) => matches!(opener, Worker),
-            (Self::Direct, Worker) => !matches!(opener, Worker),
+
             (Self::Peer, Coordinator) => matches!(opener, Coordinator),
-            (Self::Chunks, Coordinator | Worker) => true,
+            (Self::Chunks, Coordinator | Worker) | (Self::Direct, Worker) => true,
             (Self::Chunks, Client | Admin) => matches!(opener, Coordinator | Worker),
             (
                 Self::Client | Self::Admin | Self::Worker | Self::Peer | Self::Renewal,
@@ -124,9 +124,7 @@ mod tests {
             {
                 let stranger =
                     acceptor != Role::Worker && matches!(opener, Role::Client | Role::Admin);
-                let is_direct = purpose == Purpose::Direct
-                    && acceptor == Role::Worker
-                    && opener != Role::Worker;
+                let is_direct = purpose == Purpose::Direct && acceptor == Role::Worker;
                 assert_eq!(
                     purpose.allows(opener, acceptor),
                     purpose == Purpose::Chunks && !stranger || is_direct,

@@ -76,6 +76,11 @@ impl Connection {
         self.0.quinn.rtt()
     }
 
+    /// Grows whenever any link of the connection receives something.
+    pub fn frames_received(&self) -> u64 {
+        self.0.quinn.stats().frame_rx.stream
+    }
+
     /// Waits until the connection has ended, and says why.
     pub async fn closed(&self) -> Cause {
         Cause::of(&self.0.quinn.closed().await)

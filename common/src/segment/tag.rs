@@ -28,9 +28,13 @@ pub const FORWARDED: u16 = 4;
 /// [task](crate::id::TaskId::to_bytes).
 pub const SAME: u16 = 8;
 
+/// Tag of an outcome: the value of a task that returned, in the memory of two workers; the string is a
+/// [`Resident`](crate::resident::Resident).
+pub const RESIDENT: u16 = 9;
+
 /// Whether a task with this tag has a value.
 pub const fn is_value(tag: u16) -> bool {
-    tag == DONE || tag == STORED || tag == FORWARDED || tag == SAME
+    matches!(tag, DONE | STORED | FORWARDED | SAME | RESIDENT)
 }
 
 /// Tag of an outcome: there is no value; the string is an encoded [`crate::failure::Failed`].

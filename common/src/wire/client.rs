@@ -27,6 +27,7 @@ use crate::wire::members::Members;
 use crate::wire::needs::Needs;
 use crate::wire::note::Note;
 use crate::wire::report::Exit;
+use crate::wire::resident::{FromReader, ToReader};
 use crate::wire::tree::{FromProgram, ToProgram};
 
 /// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end ([`ToClient::Ended`]), so the
@@ -208,6 +209,10 @@ pub enum FromClient {
     /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any of the `earlier` builds. The
     /// most similar one comes first. From [`COMPRESSION_VERSION`](crate::frame::COMPRESSION_VERSION) on.
     Compresses { program: ProgramId, earlier: Vec<ProgramId> },
+    /// This and the following message are only for a leader that has sent [`ToReader::Allow`].
+    Reader(FromReader),
+    /// The program has no execution of these tasks any more, which have left values or arrays on workers. Resent after each attach.
+    Dropped { batch: BatchId, tasks: Vec<TaskRange> },
 }
 
 /// A blob that workers must keep for a detached job.
@@ -302,6 +307,8 @@ impl Carries for FromClient {
             | Self::Expect(_)
             | Self::Exit(_)
             | Self::Compresses { .. }
+            | Self::Reader(_)
+            | Self::Dropped { .. }
             | Self::Detach => {}
         }
     }
@@ -326,7 +333,10 @@ pub enum ToClient {
         leader: CoordinatorId,
     },
     /// The answer to [`FromClient::OpenJob`].
-    JobOpened { request: RequestId, job: JobId },
+    JobOpened {
+        request: RequestId,
+        job: JobId,
+    },
     /// How many tasks of these batches are committed.
     Appended(Vec<Appended>),
     /// The next outcomes of a batch.
@@ -349,7 +359,10 @@ pub enum ToClient {
         rest: Option<Failed>,
     },
     /// Asks for a [`FromClient::ProgramPiece`].
-    WantProgram { program: ProgramId, piece: Piece },
+    WantProgram {
+        program: ProgramId,
+        piece: Piece,
+    },
     /// A batch or request was refused. Retrying cannot help.
     Refused {
         /// Set if a batch was refused.
@@ -369,7 +382,9 @@ pub enum ToClient {
         reason: String,
     },
     /// The cluster's number of slots has changed.
-    Slots { slots: u32 },
+    Slots {
+        slots: u32,
+    },
     /// Display names of workers: all of them after each `Attached`, then those that join.
     Workers(Vec<(WorkerId, String)>),
     /// A worker wants a blob that this client offers. The client dials the worker's bulk endpoint, and the worker
@@ -388,7 +403,9 @@ pub enum ToClient {
     },
     /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or sends a [`Keep`]
     /// without `again`. Sent once for each try of such a task.
-    Lost { blob: BlobId },
+    Lost {
+        blob: BlobId,
+    },
     /// Outcomes requested with [`FromClient::Await`].
     Given(Vec<Given>),
     /// The answer to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the outcomes of the job's
@@ -419,7 +436,10 @@ pub enum ToClient {
         segment: Bulk,
     },
     /// The answer to [`FromClient::AskCache`].
-    CacheSays { request: u64, answer: CacheAnswer },
+    CacheSays {
+        request: u64,
+        answer: CacheAnswer,
+    },
     /// The state of blobs named in [`FromClient::Persist`]. Sent when it changes.
     Placements(Vec<(BlobId, Placement)>),
     /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::LetGo`], even
@@ -434,7 +454,10 @@ pub enum ToClient {
     /// Open a direct link to this worker. `None` if the client has asked, and no worker accepts one.
     Dial(Option<Holder>),
     /// Open a direct link to `worker` through the relay. The worker was told to dial the relay too.
-    DialRelay { relay: Holder, worker: String },
+    DialRelay {
+        relay: Holder,
+        worker: String,
+    },
     /// A worker without a direct link asks for arguments.
     WantArguments(WorkerId, WantArguments),
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
@@ -442,6 +465,7 @@ pub enum ToClient {
     /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that job's batches. From
     /// [`SURROUNDINGS_VERSION`](crate::frame::SURROUNDINGS_VERSION) on.
     JobOutputs(Vec<String>),
+    Reader(ToReader),
 }
 
 /// A batch of a job that a client has attached to.
@@ -471,7 +495,9 @@ impl Carries for ToClient {
         match self {
             Self::Outcomes { segment, .. } | Self::Recalled { segment, .. } => visit(segment),
             Self::Given(given) => given.iter_mut().for_each(|given| visit(&mut given.outcome)),
+            Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),
             Self::Attached { .. }
+            | Self::Reader(ToReader::Allow | ToReader::Address(..))
             | Self::Leader { .. }
             | Self::JobOpened { .. }
             | Self::Appended(_)

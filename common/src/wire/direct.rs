@@ -1,9 +1,11 @@
 //! Client ↔ worker: the *direct link*, on which long segments bypass the coordinators. The log has
 //! [stubs](crate::segment::stub) in their place. What tasks print takes the same way.
 //!
-//! The client dials, because it accepts no connections. After its first message it only answers: once for each request,
+//! The client dials, because it accepts no connections. It answers each request once,
 //! and a worker may have any number of requests on their way. If the client cannot reach the worker, the leader's relay
 //! forwards the link.
+//!
+//! The link also carries requests for [resident values](super::resident). For those, a worker dials another as a client would.
 
 use alloc::string::String;
 
@@ -12,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::bulk::{Bulk, Carries};
 use crate::id::{AttemptId, BatchId, JobId};
 use crate::range::TaskRange;
+use crate::wire::resident::{FromKeeper, ToKeeper};
 
 /// The first protocol of the log that has stubs. A stored log may be older until its leader raises it.
 pub const DIRECT_VERSION: u16 = 17;
@@ -55,6 +58,8 @@ pub enum WorkerToClient {
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
     /// Answered by [`ClientToWorker::Printed`]. From [`SURROUNDINGS_VERSION`](crate::frame::SURROUNDINGS_VERSION) on.
     Printed(Printed),
+    /// The answer to [`ClientToWorker::Resident`].
+    Resident(FromKeeper),
 }
 
 /// A client's message.
@@ -83,6 +88,8 @@ pub enum ClientToWorker {
     Printed {
         stream: u64,
     },
+    /// The only message that a worker sends to another.
+    Resident(ToKeeper),
 }
 
 impl Carries for WorkerToClient {
@@ -90,7 +97,8 @@ impl Carries for WorkerToClient {
         match self {
             Self::Outcomes { segment, .. } => visit(segment),
             Self::Printed(printed) => visit(&mut printed.bytes),
-            Self::WantArguments(_) => {}
+            Self::Resident(FromKeeper::Value(value)) => value.each_bulk(visit),
+            Self::WantArguments(_) | Self::Resident(FromKeeper::Kept { .. }) => {}
         }
     }
 }
@@ -99,7 +107,9 @@ impl Carries for ClientToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Arguments(arguments) => visit(&mut arguments.segment),
-            Self::To { .. }
+            Self::Resident(ToKeeper::Keep { value, .. }) => value.each_bulk(visit),
+            Self::Resident(ToKeeper::Want(_))
+            | Self::To { .. }
             | Self::From { .. }
             | Self::Job(_)
             | Self::Received { .. }

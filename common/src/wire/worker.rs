@@ -20,6 +20,7 @@ use crate::id::{AttemptId, BatchId, BlobId, BootId, CoordinatorId, JobId, TaskId
 use crate::policy::BatchSpec;
 use crate::program::{Piece, Platform, Program, ProgramId};
 use crate::range::TaskRange;
+use crate::resident::ValueId;
 use crate::resources::Resources;
 use crate::role::Role;
 use crate::trust::Revoked;
@@ -29,6 +30,7 @@ use crate::wire::history::Observation;
 use crate::wire::measured::Measurements;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
+use crate::wire::resident::{FromReader, ToReader, Value};
 use crate::wire::tree::{FromProgram, ToProgram};
 
 /// A message from a worker to a coordinator.
@@ -126,6 +128,16 @@ pub enum FromWorker {
     Measured(Measurements),
     /// For the program of this job.
     Tree(JobId, ToProgram),
+    /// This and the following messages are only for a leader that has sent [`ToReader::Allow`].
+    Reader(FromReader),
+    /// Asks which worker is to keep copies of this job's values. Answered by [`ToWorker::Partner`].
+    WantPartner(JobId),
+    /// The answer to [`ToWorker::WantValues`].
+    Value(Value),
+    /// Adds to [`StoreInfo::results`], within the same limit.
+    Holds(Vec<BatchId>),
+    /// A [`Self::Heartbeat`] of a worker with many blocked tasks that has missed no order. It names only the attempts that run.
+    Pulse { number: u64, processed: u64, running: Vec<AttemptId> },
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -314,7 +326,12 @@ impl Carries for FromWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Report { ended, .. } => ended.iter_mut().for_each(|ended| ended.each_bulk(visit)),
+            Self::Value(value) => value.each_bulk(visit),
             Self::Register(_)
+            | Self::Reader(_)
+            | Self::WantPartner(_)
+            | Self::Holds(_)
+            | Self::Pulse { .. }
             | Self::Heartbeat { .. }
             | Self::Held(_)
             | Self::WantProgram { .. }
@@ -402,9 +419,15 @@ pub enum ToWorker {
         orders: Vec<Order>,
     },
     /// The answer to [`FromWorker::WantProgram`].
-    ProgramPiece { program: ProgramId, piece: Piece, bytes: Bulk },
+    ProgramPiece {
+        program: ProgramId,
+        piece: Piece,
+        bytes: Bulk,
+    },
     /// No coordinator has this program's bytes any more.
-    ProgramUnknown { program: ProgramId },
+    ProgramUnknown {
+        program: ProgramId,
+    },
     /// A node that may be unable to dial this worker wants its chunks. The worker dials the node, which then requests
     /// chunks over that connection.
     Wanted {
@@ -434,7 +457,9 @@ pub enum ToWorker {
     /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
     AllowDirect,
     /// The job's client will open no direct link: the client is away, or the worker has no address.
-    NoLink { job: JobId },
+    NoLink {
+        job: JobId,
+    },
     /// The client's answer to [`FromWorker::WantArguments`].
     Arguments(Arguments),
     /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none, or reaches neither
@@ -457,6 +482,15 @@ pub enum ToWorker {
         /// Whether it leaves at once, without its running tasks.
         now: bool,
     },
+    Reader(ToReader),
+    /// `None`: the job's values go through the log.
+    Partner(JobId, Option<WorkerId>),
+    /// The log is to store these resident values. Answered by a [`FromWorker::Value`] for each.
+    WantValues(Vec<ValueId>),
+    /// Answers the heartbeat of a draining worker that holds no task: nobody needs its resident values.
+    MayLeave,
+    /// Answers the [`FromWorker::Pulse`] of a worker that was given up.
+    WantInventory,
 }
 
 /// In [`Order::Retract`]: all unstarted tasks, even of a range of fixed length.
@@ -503,10 +537,12 @@ pub enum Order {
     },
     /// Undoes `Keep`.
     LetGo { blobs: Vec<BlobId> },
-    /// The stored results of these tasks are no longer needed.
+    /// The stored results and resident values of these tasks are no longer needed.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
     /// The answer to [`FromWorker::Look`] if the outcome does not exist yet.
     NotYet { of: Awaited },
+    /// Follows the `Run` of a range that is meant for so many slots. Without it, idle slots steal their shares.
+    Spread { attempt: AttemptId, slots: u32 },
 }
 
 /// Why a worker keeps a blob.
@@ -555,7 +591,7 @@ pub struct Run {
     pub chained: bool,
     /// The expected run time of one task, if there is an estimate.
     pub task_ns: Option<u64>,
-    /// The outcomes that the tasks take as arguments.
+    /// The outcomes that the tasks take as arguments, and of the executions whose end they have waited for.
     pub given: Vec<Given>,
     /// What the tasks need to know of their earlier tries, sorted by task.
     pub earlier: Vec<Earlier>,
@@ -581,11 +617,18 @@ impl Carries for ToWorker {
                 | Order::Keep { .. }
                 | Order::LetGo { .. }
                 | Order::NotYet { .. }
+                | Order::Spread { .. }
                 | Order::Fetched { .. } => {}
             }),
             Self::ProgramPiece { bytes, .. } => visit(bytes),
             Self::Arguments(arguments) => visit(&mut arguments.segment),
+            Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),
             Self::Registered { .. }
+            | Self::Reader(ToReader::Allow | ToReader::Address(..))
+            | Self::Partner(..)
+            | Self::WantValues(_)
+            | Self::MayLeave
+            | Self::WantInventory
             | Self::Wanted { .. }
             | Self::Leader { .. }
             | Self::ProgramUnknown { .. }

@@ -5,15 +5,16 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
-use allhands_common::id::{BatchId, BlobId, SessionId, TaskId, WorkerId};
+use allhands_common::id::{BatchId, BlobId, SegmentId, SessionId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
+use allhands_common::resident::ValueId;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::Order;
 
 use crate::{Command, OutcomeSegment};
 
-/// A worker or client that wants a blob.
+/// A worker or client that wants a blob or a resident value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Asker {
     Worker(WorkerId),
@@ -92,4 +93,12 @@ pub enum Action {
         /// Whether this is the batch's last segment.
         last: bool,
     },
+    /// Ask a keeper for resident values (`ToWorker::WantValues`).
+    WantValues { worker: WorkerId, ids: Vec<ValueId> },
+    /// Send a reader the value that is stored in `segment`, or the answer that it is lost (`ToReader::Value`).
+    GiveValue { to: Asker, id: ValueId, segment: Option<SegmentId> },
+    /// Let a drained worker go (`ToWorker::MayLeave`).
+    MayLeave { worker: WorkerId },
+    /// Ask a worker for a whole heartbeat (`ToWorker::WantInventory`).
+    WantInventory { worker: WorkerId },
 }

@@ -18,6 +18,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::Change;
 use allhands_common::wire::client::PersistRequest;
+use allhands_common::wire::resident::Value;
 use allhands_common::wire::worker::ChildCall;
 use serde::{Deserialize, Serialize};
 
@@ -211,6 +212,10 @@ pub enum Command {
     Raise { protocol: u16 },
     /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970. For display only.
     Clock { clock_ms: u64 },
+    /// Stores a resident value that has lost a keeper, or that a reader cannot reach.
+    StoreValue(Value),
+    /// The program has no handle on these tasks any more.
+    DropValues { batch: BatchId, tasks: Vec<TaskRange> },
 }
 
 /// Why a task has to be tried again.
@@ -247,7 +252,9 @@ impl Carries for Command {
             | Self::Finish { segment: bulk, .. }
             | Self::Recall { segment: bulk, .. } => visit(bulk),
             Self::Call { child, .. } => child.each_bulk(visit),
+            Self::StoreValue(value) => value.each_bulk(visit),
             Self::OpenSession { .. }
+            | Self::DropValues { .. }
             | Self::CloseSession { .. }
             | Self::OpenJob { .. }
             | Self::Seal { .. }

@@ -16,6 +16,7 @@
 //! | the start of a range on a worker, and what follows from reports about it | `attempts` |
 //! | dependencies between tasks, and waits for outcomes | `graph` |
 //! | where blobs are, and which workers fetch or keep them | `blobs` |
+//! | when the log stores a value that workers keep | `values` |
 //! | the load of workers, orders to them, and their loss | `workers` |
 //! | on which workers a function fails, although it succeeds elsewhere | `health` |
 //! | messages to clients, and the delivery of outcomes | `clients` |
@@ -36,6 +37,7 @@ mod named_runs;
 mod place;
 mod single_flight;
 mod timers;
+mod values;
 mod view;
 mod workers;
 
@@ -44,11 +46,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{BlobId, CoordinatorId, TaskId, Term};
+use allhands_common::id::{BatchId, BlobId, CoordinatorId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::Question;
 
+use self::values::Values;
 use crate::{Action, Command, Event, Exception, State};
 use attempts::Attempts;
 use backlog::Backlog;
@@ -86,6 +89,8 @@ pub struct Config {
     pub unplaceable_grace: Duration,
     /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
+    /// In a cluster with a multiple of so many slots, that many slots of a worker share each range.
+    pub ranges_max: u32,
 }
 
 impl Config {
@@ -101,6 +106,7 @@ impl Config {
             resume_wait: Duration::from_millis(limit::WORKER_LOST_MS),
             unplaceable_grace: Duration::from_secs(5),
             unread_bytes_max: limit::UNREAD_BYTES_MAX,
+            ranges_max: 500,
         }
     }
 }
@@ -114,6 +120,7 @@ pub struct Dispatcher {
     backlog: Backlog,
     clients: Clients,
     blobs: Blobs,
+    values: Values,
     graph: Graph,
     single_flight: SingleFlight,
     records: Records,
@@ -138,6 +145,7 @@ impl Dispatcher {
             backlog: Backlog::new(&config),
             clients: Clients::resume(&config, now, state, &mut timers),
             blobs: Blobs::default(),
+            values: Values::resume(state),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
             records: Records::default(),
@@ -194,6 +202,7 @@ impl Dispatcher {
         // A new leader first waits until it knows what is running.
         if !self.workers.is_resuming() {
             self.single_flight.ask_cache(&mut self.timers, now, out);
+            self.values.tend(&self.workers, &mut self.timers, now, state, out);
             self.pump(now, state, out);
         }
         self.tell_notices(state, out);
@@ -266,6 +275,16 @@ impl Dispatcher {
     /// Number of the next attempt of this term.
     pub const fn next_attempt(&self) -> u64 {
         self.attempts.next_number()
+    }
+
+    /// Whether a worker takes tasks, and has no plan to leave.
+    pub fn stays(&self, worker: WorkerId) -> bool {
+        self.workers.stays(worker)
+    }
+
+    /// Whether tasks of a batch are on workers, so that more outcomes will come.
+    pub fn is_running(&self, batch: &BatchId) -> bool {
+        self.backlog.get(batch).is_some_and(|active| active.is_running())
     }
 
     /// Whether each blob is complete on some present worker.

@@ -1,6 +1,8 @@
 //! Effects: what applying an entry changed. Every replica computes them and carries out those on storage, such as `Keep` and
 //! `Drop`. The others inform the leader's dispatcher.
 
+use crate::state::Place;
+
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,6 +13,7 @@ use allhands_common::id::{
     AttemptId, BatchId, BlobId, JobId, RequestId, SegmentId, SessionId, TaskId, WorkerId,
 };
 use allhands_common::range::TaskRange;
+use allhands_common::resident::Resident;
 use allhands_common::trust::{Change, TrustError};
 use allhands_common::wire::history::Summary;
 use bytes::Bytes;
@@ -162,4 +165,8 @@ pub enum Effect {
         /// Whether the worker joined or left.
         present: bool,
     },
+    /// A task has ended with a resident value.
+    Resident(Resident),
+    /// A long value is no longer needed at this place: it has no user left, or the coordinators have stored it.
+    ValueLeft { task: TaskId, place: Place },
 }

@@ -23,6 +23,7 @@ mod retire;
 mod snapshot;
 mod summaries;
 mod trust;
+mod values;
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -31,6 +32,7 @@ use alloc::vec::Vec;
 
 use allhands_common::caching::CacheLimits;
 use allhands_common::failure::Failed;
+use allhands_common::frame::RESIDENT_VERSION;
 use allhands_common::id::{
     BatchId, BootId, JobId, LogIndex, RequestId, SegmentId, SessionId, TaskId, WorkerId,
 };
@@ -53,7 +55,10 @@ pub use rare::{Collection, Rare};
 pub use snapshot::SnapshotError;
 pub(crate) use summaries::error;
 pub use trust::Trust;
+pub(crate) use values::long_values;
+pub use values::{LongValue, Place};
 
+use self::values::Values;
 use crate::{Command, Effect, Entry};
 use apply::{FirstTasks, NewBatch, NewJob};
 use cached::RunInfo;
@@ -91,6 +96,9 @@ pub struct State {
     pub protocol: u16,
     /// Task counts per job, for the history.
     summaries: Summaries,
+    /// `None` while the protocol is too old. It follows the other fields in a snapshot.
+    #[serde(skip)]
+    values: Option<Values>,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     loose: Vec<BatchId>,
@@ -192,7 +200,11 @@ impl State {
                 .chain(outcomes.map(|outcome| outcome.segment))
                 .chain(progress.and_then(|progress| progress.context))
         });
-        of_batches.chain(self.ended_calls.segments())
+        let values = self.places().filter_map(|place| match place {
+            Place::Stored(_, segment) => Some(*segment),
+            Place::Resident(_) | Place::Blobs(_) => None,
+        });
+        of_batches.chain(self.ended_calls.segments()).chain(values)
     }
 
     /// A worker's display name: its name, plus its id if the name is ambiguous. Only the id if the worker has left.
@@ -320,7 +332,14 @@ impl State {
                 }
             }
             Command::Trust(change) => self.change_trust(change, out),
-            Command::Raise { protocol } => self.protocol = self.protocol.max(protocol),
+            Command::Raise { protocol } => {
+                if self.protocol < RESIDENT_VERSION && protocol >= RESIDENT_VERSION {
+                    self.begin_values();
+                }
+                self.protocol = self.protocol.max(protocol);
+            }
+            Command::StoreValue(value) => self.store_value(&value, out),
+            Command::DropValues { batch, tasks } => self.drop_values(batch, &tasks, out),
             Command::Clock { clock_ms } => self.set_clock(clock_ms),
             Command::Persist { session, job, blobs } => self.persist(session, job, blobs, out),
             Command::Forward { task } => self.forward(task, out),

@@ -10,11 +10,13 @@ mod direct;
 pub(crate) mod history;
 mod link_events;
 pub(crate) mod links;
+mod older;
 pub(crate) mod programs;
 mod proposals;
 mod recall;
 pub(crate) mod relay;
 mod reports;
+mod resident;
 mod snapshot;
 mod trees;
 pub(crate) mod trust;
@@ -395,6 +397,8 @@ impl Shell {
         if let Err(error) = outcome {
             tracing::debug!(%error, "cannot append to the Raft log; stepping down as leader");
             self.step_down();
+        } else if self.in_flight.is_empty() {
+            self.proposals.committed(self.now());
         }
     }
 

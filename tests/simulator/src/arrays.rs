@@ -71,7 +71,9 @@ pub(crate) fn occur(seed: u64) -> bool {
 /// Whether a message has a `Keep` or `LetGo` order. An open link never loses those.
 pub(crate) fn is_of_arrays(message: &ToWorker) -> bool {
     let ToWorker::Orders { orders, .. } = message else { return false };
-    orders.iter().any(|order| matches!(order, Order::Keep { .. } | Order::LetGo { .. }))
+    orders.iter().any(|order| {
+        matches!(order, Order::Keep { .. } | Order::LetGo { .. } | Order::Forget { .. })
+    })
 }
 
 impl World {

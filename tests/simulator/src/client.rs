@@ -7,7 +7,7 @@ mod attachment;
 mod detached;
 mod keeping;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, ClusterId, JobId, SessionId, TaskId, Term};
 use allhands_common::program::Program;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resident::{Resident, ValueId};
 use allhands_common::resources::Resources;
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
@@ -54,6 +55,8 @@ pub(crate) struct Client {
     batches: Vec<Batch>,
     /// Outcomes that it awaits outside its batches, and whether each task is sure to exist.
     awaiting: BTreeMap<Awaited, bool>,
+    /// The resident values that it is fetching.
+    fetching: BTreeSet<ValueId>,
     /// Whether its tasks may name any task, also later ones and those of other clients.
     pub(crate) wild: bool,
     /// Set if it opens a detached job.
@@ -104,6 +107,8 @@ pub(crate) struct Batch {
     /// Whether a kept batch is released as soon as no further task will name it.
     drops_early: bool,
     dropped: bool,
+    /// Its resident values that the caller has not dropped.
+    residents: Vec<ValueId>,
 }
 
 impl Batch {
@@ -130,6 +135,7 @@ impl Batch {
             told: false,
             drops_early: rng.chance(400),
             dropped: false,
+            residents: Vec::new(),
         }
     }
 
@@ -200,6 +206,7 @@ impl Client {
             job: None,
             batches: Vec::new(),
             awaiting: BTreeMap::new(),
+            fetching: BTreeSet::new(),
             wild: false,
             opens: None,
             attachment: None,
@@ -292,6 +299,7 @@ impl World {
             Action::Dial { job, worker } => self.dial(number, job, &worker),
             Action::Answer { link, message } => self.answer_worker(link, message),
             Action::Given(given) => self.client_is_given(number, given)?,
+            Action::Value(id, value) => self.client_has_value(number, id, &value)?,
             Action::Renamed(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
             Action::JobOpen(_) => events.push(self.persist()),
@@ -551,6 +559,7 @@ impl World {
         bytes: Bytes,
     ) -> Result<(), Violation> {
         let calm = self.climate.is_calm();
+        let whole = self.oracle.copied.complete(&bytes);
         let wrong = |rule, what: String| Err(broken(rule, format!("batch {id}: {what}")));
         let Some(batch) = self.clients[number].batch(id) else {
             return wrong("a client hears of its own batches", String::new());
@@ -564,7 +573,7 @@ impl World {
         }
         batch.received += 1;
         batch.heard.push_back(bytes.clone());
-        let parsed = Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len());
+        let parsed = Segment::parse(whole).ok().filter(|segment| segment.tasks() == range.len());
         let Some(segment) = parsed else {
             return wrong("outcomes are a segment of their tasks", format!("{range}"));
         };
@@ -627,6 +636,13 @@ impl World {
             return Err(broken("a caller gets the outcomes that were committed", what));
         }
         self.stats.add("tasks delivered", range.len().into());
+        for value in Resident::all(&bytes) {
+            batch.residents.push(value.id);
+            if self.rng.chance(600) {
+                client.fetching.insert(value.id);
+                events.push(Event::WantValue { value, is_urgent: self.rng.chance(300) });
+            }
+        }
         if let Ok(segment) = Segment::parse(bytes) {
             let leads: Vec<_> = forwards(&batch.plan.nodes, range, &segment).collect();
             if !leads.is_empty() {

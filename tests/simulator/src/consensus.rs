@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use allhands_common::caching::CacheKey;
+use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::{CoordinatorId, LogIndex, SegmentId, Term};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::time::Instant;
@@ -188,15 +189,20 @@ impl World {
         let replica = self.rng.pick(&thawed);
         let term = Term(self.leaders.len() as u64 + 1);
         let at = self.log.last().map(|entry| entry.at).unwrap_or_default();
-        // Replica 0 proposes no `Clock`, like the first release.
+        // Replica 0 proposes neither of these, like the first release.
         let commands =
-            (replica > 0).then_some(Command::Clock { clock_ms: 0 }).into_iter().collect();
+            [Command::Clock { clock_ms: 0 }, Command::Raise { protocol: PROTOCOL_VERSION }];
+        let commands = commands.into_iter().filter(|_| replica > 0).collect();
         self.log.push(Entry { at, commands });
         self.catch_up(replica)?;
         self.last_commit = self.now;
         // Each leader's clock has a different origin.
         let clock = self.rng.within(0..1000) * SECOND;
-        let config = Config::new(CoordinatorId(replica as u64), term);
+        let mut config = Config::new(CoordinatorId(replica as u64), term);
+        // Replica 2 takes the cluster for a large one.
+        if replica == 2 {
+            config.ranges_max = 1;
+        }
         let now = Instant(clock);
         let mut dispatcher = Dispatcher::resume(config, now, &self.replicas[replica].state);
         dispatcher.observe();

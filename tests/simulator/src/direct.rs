@@ -23,8 +23,8 @@ use super::oracle::broken;
 use super::world::{Happening, World};
 
 /// How often, in a thousand, a dial fails, and a message breaks its link.
-const UNREACHABLE: u32 = 200;
-const BREAKS: u32 = 15;
+pub(crate) const UNREACHABLE: u32 = 200;
+pub(crate) const BREAKS: u32 = 15;
 
 /// All direct links there were, and the bytes that went over them.
 #[derive(Debug, Default)]
@@ -77,7 +77,7 @@ impl Links {
     }
 }
 
-fn holder(worker: usize) -> Holder {
+pub(crate) fn holder(worker: usize) -> Holder {
     Holder { node: Node { role: Role::Worker, name: worker.to_string() }, addresses: Vec::new() }
 }
 
@@ -122,7 +122,11 @@ impl World {
         let round_trip = Duration::from_micros(self.rng.skewed(100..20 * MS));
         self.plan_on_link(
             id,
-            LinkEvent::AtClient(WorkerEvent::Up { round_trip, is_relayed: false }),
+            LinkEvent::AtClient(WorkerEvent::Up {
+                worker: worker.to_string(),
+                round_trip,
+                is_relayed: false,
+            }),
         );
         self.plan_on_link(id, LinkEvent::AtWorker(ClientEvent::Up));
     }
@@ -139,6 +143,7 @@ impl World {
     pub(crate) fn answer_worker(&mut self, link: WorkerLink, message: ClientToWorker) {
         self.stats.count(match &message {
             ClientToWorker::Arguments(_) => "arguments sent over direct links",
+            ClientToWorker::Resident(_) => "requests of clients to keepers",
             _ => "outcomes received over direct links",
         });
         self.send_on_link(link.0 as usize, LinkEvent::AtWorker(ClientEvent::Received(message)));

@@ -10,7 +10,9 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::resident::{FromReader, ToReader, Value};
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
+use allhands_scheduler::Asker;
 use allhands_scheduler::{Action, Command, Dispatcher, Entry, Event, Located};
 use bytes::Bytes;
 
@@ -124,6 +126,7 @@ impl World {
                 let jobs = replica.state.jobs.keys().copied().collect();
                 self.send_worker(term, worker, ToWorker::Jobs(jobs));
                 self.send_worker(term, worker, ToWorker::AllowDirect);
+                self.tell_reader(term, Asker::Worker(worker), ToReader::Allow);
             }
             Action::Holders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
@@ -138,6 +141,20 @@ impl World {
                 self.send_client(term, session, ToClient::Given(given));
             }
             Action::Tell { session, message } => self.send_client(term, session, message),
+            Action::WantValues { worker, ids } => {
+                self.stats.add("values that the log is to store", ids.len() as u64);
+                self.send_worker(term, worker, ToWorker::WantValues(ids));
+            }
+            Action::GiveValue { to, id, segment } => {
+                self.stats.count("values passed on by the leader");
+                let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
+                let bytes = segment.and_then(|segment| replica.segments.get(&segment).cloned());
+                self.tell_reader(term, to, ToReader::Value(Value::new(id, bytes)));
+            }
+            Action::MayLeave { worker } => self.send_worker(term, worker, ToWorker::MayLeave),
+            Action::WantInventory { worker } => {
+                self.send_worker(term, worker, ToWorker::WantInventory)
+            }
             Action::LookUp { batch, range } => self.look_up(term, batch, range),
             Action::Share { of, with } => self.share(term, of, with),
             Action::Echo { .. } => unreachable!("no simulated caller computes its cached calls"),
@@ -211,6 +228,7 @@ impl World {
         let now = self.now;
         let leader = self.leader(term);
         leader.ticks = leader.ticks.split_off(&(now + 1));
+        self.check_keepers()?;
         self.lead(term, Event::Tick)
     }
 
@@ -239,6 +257,11 @@ impl World {
             return Ok(());
         }
         match message {
+            FromWorker::WantPartner(job) => self.tell_partner(term, number, job),
+            FromWorker::Reader(FromReader::WantAddress(of)) => {
+                self.tell_address(term, Asker::Worker(worker), of)
+            }
+            FromWorker::Pulse { .. } => self.stats.count("heartbeats without an inventory"),
             FromWorker::WantLink { job } => self.want_link(term, number, job),
             FromWorker::WantArguments(wanted) => self.want_arguments(term, worker, wanted),
             _ => {}
@@ -274,7 +297,13 @@ impl World {
             self.client_is_heard(client, true);
         }
         match message {
-            FromClient::Attach { .. } => self.send_client(term, session, ToClient::AllowDirect),
+            FromClient::Attach { .. } => {
+                self.send_client(term, session, ToClient::AllowDirect);
+                self.tell_reader(term, Asker::Session(session), ToReader::Allow);
+            }
+            FromClient::Reader(FromReader::WantAddress(of)) => {
+                self.tell_address(term, Asker::Session(session), of)
+            }
             FromClient::Arguments(worker, ref arguments) => {
                 self.stats.count("arguments passed on by the leader");
                 self.send_worker(term, worker, ToWorker::Arguments(arguments.clone()));
@@ -399,6 +428,7 @@ fn fill(replica: &Replica, order: &mut Order) -> Result<(), Violation> {
         | Order::Keep { .. }
         | Order::LetGo { .. }
         | Order::NotYet { .. }
+        | Order::Spread { .. }
         | Order::Fetched { .. } => {}
     }
     Ok(())

@@ -21,6 +21,7 @@ mod graph;
 mod leader;
 mod memory;
 mod oracle;
+mod resident;
 pub mod rng;
 mod scripts;
 mod stats;

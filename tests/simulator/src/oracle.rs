@@ -29,6 +29,7 @@ use super::climate::{Climate, MS, SECOND, Sickness};
 use super::executor::Running;
 use super::truth::{self, Truths};
 use super::workload::{Fate, Plan};
+use crate::resident::Copied;
 
 /// How much longer a task takes on a worker that stalls.
 const STALL: u64 = 6 * SECOND;
@@ -101,6 +102,7 @@ struct BatchModel {
 pub(crate) struct Oracle {
     /// Log entries that at least one replica has applied.
     pub(crate) applied: usize,
+    pub(crate) copied: Copied,
     /// Crashes, pauses, cuts and drains of workers so far.
     pub(crate) worker_faults: u32,
     /// The resources of each worker.
@@ -204,12 +206,15 @@ impl Oracle {
             self.learn_of_jobs(now, effect, state)?;
             match effect {
                 Effect::Keep { bytes, .. } => kept = Some(bytes),
+                Effect::Resident(_) | Effect::ValueLeft { .. } | Effect::Drop { .. } => {
+                    kept = outcomes
+                }
                 Effect::Ended { batch, range } => {
                     if let Some(model) = self.batches.get_mut(batch) {
                         model.ended.insert(*range);
                     }
                     if let Some(outcomes) = outcomes {
-                        self.note(now, *batch, *range, outcomes, calm)?;
+                        self.note(now, *batch, *range, &self.copied.complete(outcomes), calm)?;
                     }
                 }
                 Effect::Called { batch, new: true, .. } => {

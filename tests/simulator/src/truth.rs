@@ -201,7 +201,11 @@ impl Oracle {
         let there = self.resolve(of);
         let possible = match &given.cause {
             Some(Cause::Cycle { .. }) => self.truths.wild,
-            Some(Cause::Expired { .. }) if !sure || !self.surely(of.task) => true,
+            Some(Cause::Expired { .. } | Cause::ResultLost { .. })
+                if !sure || !self.surely(of.task) =>
+            {
+                true
+            }
             _ => there == Some(given.seen),
         };
         if !possible {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, JobClient};
 use allhands_common::failure::Cause;
-use allhands_common::id::{BootId, ExecutorId, Term, WorkerId};
+use allhands_common::id::{ExecutorId, Term, WorkerId};
 use allhands_common::program::ProgramId;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
@@ -17,6 +17,7 @@ use super::connection::{ConnectionId, End, Message, Peer};
 use super::executor::{Executor, Moment};
 use super::workload::platform;
 use super::world::{Happening, World};
+use crate::resident::boot;
 
 /// A worker's machine.
 #[derive(Debug)]
@@ -68,12 +69,9 @@ impl World {
     pub(crate) fn worker_starts(&mut self, number: usize) {
         let worker = &mut self.workers[number];
         worker.start += 1;
-        let mut boot = [0; 16];
-        boot[0] = worker.id.0 as u8;
-        boot[1..5].copy_from_slice(&worker.start.to_le_bytes());
         let config = AgentConfig {
             worker: worker.id,
-            boot: BootId(boot),
+            boot: boot(worker.id, worker.start),
             name: format!("host{}", worker.id),
             resources: worker.resources.clone(),
             platform: platform(),
@@ -187,6 +185,9 @@ impl World {
                 self.say_to_leader(number, message);
             }
             AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
+            AgentAction::DialKeeper { worker, .. } => self.dial_keeper(number, worker),
+            AgentAction::AskKeeper { worker, message } => self.ask_keeper(number, worker, message),
+            AgentAction::AnswerPeer { link, message } => self.answer_peer(number, link, message),
             AgentAction::FetchProgram(program) => {
                 let (start, nobody) = (self.workers[number].start, ExecutorId(u32::MAX));
                 let at = self.now + self.rng.skewed(100..500 * MS);
@@ -272,6 +273,7 @@ impl World {
     fn end_process(&mut self, number: usize, away_max: u64) {
         self.lose_arrays(number);
         self.break_links_of(number);
+        self.break_links_to_keeper(number);
         let worker = &mut self.workers[number];
         worker.agent = None;
         worker.standing = None;
@@ -293,7 +295,7 @@ impl World {
     }
 
     pub(crate) fn crash_worker(&mut self) {
-        let Some(number) = self.any_up() else { return };
+        let Some(number) = self.any_up().filter(|it| !self.has_last_copy(*it)) else { return };
         self.stats.count("fault: worker crashes");
         self.oracle.worker_faults += 1;
         self.end_process(number, 6 * SECOND);

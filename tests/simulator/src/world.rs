@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 
+use allhands_agent::AgentEvent;
 use allhands_common::id::{BlobId, ExecutorId, TaskId, Term};
 use allhands_common::resources::Resources;
 use allhands_scheduler::{Entry, Event};
@@ -21,6 +22,7 @@ use super::stats::Stats;
 use super::trace::Trace;
 use super::worker::Worker;
 use super::{Outcome, Violation, arrays};
+use crate::resident::KeeperLink;
 
 /// Replicas of the log.
 pub(crate) const REPLICAS: usize = 3;
@@ -48,6 +50,8 @@ pub(crate) enum Happening {
     Broken(ConnectionId, End),
     /// An event at one end of a direct link.
     OnLink(usize, LinkEvent),
+    /// An event on a link between two workers.
+    BetweenWorkers(usize, Box<AgentEvent>),
     /// The oldest proposal of a term's leader has its quorum.
     Committed(Term),
     /// A replica catches up with the log.
@@ -95,6 +99,9 @@ pub(crate) struct World {
     next_planned: u64,
     pub(crate) connections: Vec<Connection>,
     pub(crate) links: Links,
+    pub(crate) keeper_links: Vec<KeeperLink>,
+    /// Since when some resident value has lacked a keeper.
+    pub(crate) single_since: Option<u64>,
     /// The committed log.
     pub(crate) log: Vec<Entry>,
     /// Digests of the state by log index, from the first replica that was checked there.
@@ -126,6 +133,8 @@ impl World {
             next_planned: 0,
             connections: Vec::new(),
             links: Links::default(),
+            keeper_links: Vec::new(),
+            single_since: None,
             log: Vec::new(),
             digests: BTreeMap::new(),
             replicas: (0..REPLICAS).map(|_| Replica::new()).collect(),
@@ -268,6 +277,7 @@ impl World {
             Happening::Deliver(id, end, message) => self.deliver(id, end, message),
             Happening::Broken(id, end) => self.broken(id, end),
             Happening::OnLink(id, event) => self.on_link(id, event),
+            Happening::BetweenWorkers(id, event) => self.between_workers(id, *event),
             Happening::Committed(term) => self.committed(term),
             Happening::Apply(replica) => self.catch_up(replica),
             Happening::Elect => self.elect(),
@@ -389,7 +399,7 @@ impl World {
             return Err(Violation { rule: "nothing is left running", what });
         }
         for worker in self.workers.iter().filter_map(|worker| worker.agent.as_ref()) {
-            if !worker.is_idle() {
+            if !worker.is_idle() || worker.resident_bytes() > 0 {
                 let what = format!("{worker:?}");
                 return Err(Violation { rule: "a worker is left with nothing", what });
             }

@@ -46,19 +46,22 @@ fn run(cluster: &Cluster, calls: u64, mut after: impl FnMut(u64)) -> BTreeSet<u3
     workers
 }
 
-/// Runs calls until a whole round of them has bypassed the log. The first ones need not: the links are being set up.
-fn bypass_the_log(dev: &Dev) {
+/// Repeats a round of calls until a whole one has bypassed the log. The first ones need not: the links are being set up.
+pub(crate) fn until_it_bypasses_the_log<T>(dev: &Dev, bytes: usize, round: impl Fn() -> T) -> T {
     let io = format!("/proc/{}/io", dev.pid("coordinator-1").as_raw_nonzero());
     let written = || {
         let counts = std::fs::read_to_string(&io).unwrap();
         counts.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
     };
-    let cluster = connect(dev);
     eventually("a round that bypasses the log", || {
-        let before = written();
-        run(&cluster, CALLS, |_| {});
-        (written() - before < CALLS * BYTES as u64 / 5).then_some(())
-    });
+        let (before, made) = (written(), round());
+        (written() - before < bytes as u64 / 5).then_some(made)
+    })
+}
+
+fn bypass_the_log(dev: &Dev) {
+    let cluster = connect(dev);
+    until_it_bypasses_the_log(dev, CALLS as usize * BYTES, || run(&cluster, CALLS, |_| {}));
 }
 
 /// Runs calls until two workers have shared a round, twice: in the first, the links may not be up.
@@ -71,7 +74,7 @@ fn run_on_both_workers(dev: &Dev) {
     }
 }
 
-fn with_workers(workers: &str) -> Dev {
+pub(crate) fn with_workers(workers: &str) -> Dev {
     Dev::start(&["--coordinators", "1", "--workers", workers, "--slots", "1"])
 }
 

@@ -42,6 +42,7 @@ mod record;
 mod recover;
 mod remote_arrays;
 mod renewal;
+mod resident;
 mod results;
 mod running;
 mod scale;
@@ -149,6 +150,14 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         direct::coordinator_relays_task_data_for_an_unreachable_worker,
         direct::a_worker_that_reaches_only_the_leader_gets_its_arguments,
         direct::task_data_sent_directly_to_workers_survives_worker_and_leader_loss,
+        resident::values_and_arguments_of_executions_bypass_the_log,
+        resident::readers_agree_after_a_worker_and_the_leader_are_killed,
+        resident::values_outlast_the_draining_of_all_workers,
+        resident::value_that_has_lost_both_keepers_is_an_error_and_never_another_value,
+        resident::readers_need_no_link_to_a_keeper,
+        resident::values_can_be_read_after_the_connection_is_closed,
+        resident::call_that_is_not_submitted_yet_keeps_the_value_that_it_needs,
+        resident::pipeline_over_ten_times_the_stores_runs_in_level_space,
         results::large_results_are_downloaded_from_workers,
         results::long_results_survive_leader_loss,
         results::result_of_a_lost_worker_is_recomputed,
@@ -211,6 +220,7 @@ fn main() {
         laptop::AS_PROGRAM => return laptop::be_program(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),
+        resident::AS_LATE_READER => return resident::be_late_reader(),
         full::AS_EMBEDDED => return full::be_embedded(),
         memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
         memory::AS_PARENT => return memory::be_parent(),

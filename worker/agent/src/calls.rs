@@ -66,6 +66,8 @@ struct Call {
     sent: Option<u64>,
     /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
     unwanted_by: Option<String>,
+    /// Whether an answer about its outcome was dropped while it waited.
+    has_hidden_answer: bool,
 }
 
 impl Calls {
@@ -74,7 +76,14 @@ impl Calls {
         self.unsent.push(id);
         let number = self.made;
         self.made += 1;
-        let call = Call { number, child, executor, sent: None, unwanted_by: None };
+        let call = Call {
+            number,
+            child,
+            executor,
+            sent: None,
+            unwanted_by: None,
+            has_hidden_answer: false,
+        };
         if self.all.insert(id, call).is_none() {
             *self.by_task.entry(by).or_insert(0) += 1;
         }
@@ -225,9 +234,14 @@ impl Agent {
 
     /// Handles the leader's answer that a call is committed, or never can be.
     pub(crate) fn opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
-        let Some(Call { child, executor, unwanted_by, .. }) = self.calls.remove(call) else {
+        let Some(Call { child, executor, unwanted_by, has_hidden_answer, .. }) =
+            self.calls.remove(call)
+        else {
             return;
         };
+        if has_hidden_answer {
+            self.doubt();
+        }
         if let Some(owner) = unwanted_by {
             let (batch, tasks) = (child.batch, TaskRange::new(0, child.tasks));
             self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out);
@@ -353,8 +367,9 @@ impl Agent {
 
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
     pub(crate) fn give(&mut self, owner: Option<&str>, given: &Given, out: &mut Vec<AgentAction>) {
-        if self.calls.find(given.of.task.batch).is_some() {
+        if let Some(call) = self.calls.find(given.of.task.batch) {
             // This answer says "unknown task" and is about an earlier try of the same call. The inventory asks again.
+            call.has_hidden_answer = true;
             return;
         }
         let mut looks = self.looks.remove(&given.of).unwrap_or_default();

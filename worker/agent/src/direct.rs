@@ -99,10 +99,6 @@ impl Direct {
         all.map(|((attempt, _), delivery)| (*attempt, &delivery.owed))
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        self.links.values().all(|link| link.outcomes.is_empty())
-    }
-
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.links.values().filter_map(|link| link.awaited_until).min()
     }
@@ -141,7 +137,7 @@ impl Agent {
     /// The link to the client of a batch, if the batch may use one.
     fn link_of(&mut self, batch: BatchId) -> Option<&mut Link> {
         let shared = &self.batches.get(&batch).filter(|_| self.direct.is_allowed)?.shared;
-        if shared.kept || !shared.spec.policy.may_bypass_log() {
+        if !shared.spec.policy.may_bypass_log() {
             return None;
         }
         let client = JobClient { job: shared.job, owner: shared.owner.clone() };
@@ -197,7 +193,9 @@ impl Agent {
 
     /// Queues the long runs of values in `owed` for their client, and reports the rest: the leader reads errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, owed: Owed) {
-        let is_long = owed.segment.len() >= DIRECT_BYTES_MIN;
+        // Others than the client may read the outcomes of a kept batch.
+        let is_for_client = || self.batches.get(&owed.batch).is_some_and(|it| !it.shared.kept);
+        let is_long = owed.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
         let Some(link) = is_long.then(|| self.link_of(owed.batch)).flatten() else {
             return self.report(id, owed);
         };
@@ -221,9 +219,17 @@ impl Agent {
         }
     }
 
-    pub(crate) fn handle_client_event(&mut self, client: JobClient, event: ClientEvent) {
-        let link = self.direct.links.entry(client).or_default();
+    pub(crate) fn handle_client_event(
+        &mut self,
+        client: JobClient,
+        event: ClientEvent,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let link = self.direct.links.entry(client.clone()).or_default();
         match event {
+            ClientEvent::Received(ClientToWorker::Resident(request)) => {
+                self.serve_client(&client, request, out)
+            }
             ClientEvent::Up => {
                 (link.is_up, link.awaited_until) = (true, None);
                 link.arguments.values_mut().for_each(|asked| *asked = Asked::NotYet);

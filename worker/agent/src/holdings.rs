@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::memory::Grants;
 use super::{Agent, AgentAction};
+use crate::reports::Gathered;
 
 /// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
 const HELD_BYTES_MAX: usize = 1 << 20;
@@ -51,6 +52,8 @@ pub(crate) struct Attempt {
     /// The tasks of each stub whose arguments it still waits for.
     pub(crate) fetching: Vec<TaskRange>,
     pub(crate) threads: u16,
+    /// Number of slots that it is meant for.
+    pub(crate) width: u32,
     pub(crate) alone: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.
     pub(crate) chained: bool,
@@ -164,9 +167,13 @@ impl Agent {
         held
     }
 
-    /// All uncommitted outcomes with their attempts, whether they were reported or are being delivered.
+    /// All uncommitted outcomes with their attempts, whether they were reported, or are being gathered, delivered or copied.
     pub(crate) fn all_owed(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
-        self.owed.iter().map(|((id, _), owed)| (*id, owed)).chain(self.direct.delivering())
+        let reported = self.owed.iter().map(|((id, _), owed)| (*id, owed));
+        reported
+            .chain(self.gathered.values().flat_map(Gathered::parts))
+            .chain(self.direct.delivering())
+            .chain(self.residents.copies.waiting())
     }
 
     /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues their report.
@@ -186,7 +193,9 @@ impl Agent {
     pub(crate) fn owe(&mut self, id: AttemptId, owed: Owed) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.open.remove(owed.range);
-        self.deliver_or_report(id, owed);
+        if let Some(owed) = self.copy_first(id, owed) {
+            self.deliver_or_report(id, owed);
+        }
         self.forget_if_over(id);
     }
 

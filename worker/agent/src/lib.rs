@@ -21,15 +21,20 @@ mod direct;
 mod drain;
 mod executors;
 mod gpus;
+mod heartbeat;
 mod holdings;
 mod memory;
 mod orders;
 mod reports;
+mod resident;
 mod samples;
 mod schedule;
 mod starts;
 mod suspended;
 mod watches;
+
+use self::reports::Gathered;
+use self::resident::Residents;
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -48,10 +53,12 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::measured::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
+use allhands_common::wire::resident::{FromKeeper, ToKeeper};
 use allhands_common::wire::worker::{ChildCall, Ended, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
 
@@ -63,8 +70,9 @@ use memory::Memory;
 use samples::Untold;
 
 use allhands_common::hashed::HashMap;
-use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::sorted::SortedMap;
 pub use direct::{ClientEvent, JobClient};
+pub use resident::{KeeperEvent, PeerLink};
 pub use samples::{ExecutorSample, Sample};
 
 /// How long a worker without a leader keeps running its tasks.
@@ -105,6 +113,9 @@ pub enum AgentEvent {
     ProgramFailed(ProgramId, Cause),
     Executor(ExecutorId, ExecutorEvent),
     Client(JobClient, ClientEvent),
+    Keeper(WorkerId, KeeperEvent),
+    /// A request of another worker.
+    Peer(PeerLink, ToKeeper),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
     /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
@@ -201,6 +212,12 @@ pub enum AgentAction {
     Send(FromWorker),
     /// Send a request over a direct link.
     Direct { client: JobClient, message: WorkerToClient },
+    /// Open a link to a keeper of values, unless there is one; answer `Up` or `Down`.
+    DialKeeper { worker: WorkerId, address: Holder },
+    /// Send a request over that link.
+    AskKeeper { worker: WorkerId, message: ToKeeper },
+    /// Answer the request of another worker.
+    AnswerPeer { link: PeerLink, message: FromKeeper },
     /// Fetch this program into the store; answer `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
@@ -302,6 +319,8 @@ pub struct Agent {
     /// Number of the last processed message from the leader.
     processed: u64,
     heartbeats: u64,
+    /// The last heartbeat that must have the inventory.
+    doubts_until: u64,
     next_heartbeat: Instant,
     draining: bool,
     /// The last [`AgentEvent::Leaving`]. Each heartbeat repeats it.
@@ -327,6 +346,7 @@ pub struct Agent {
     owed: SortedMap<(AttemptId, u32), Owed>,
     owed_bytes: usize,
     direct: Direct,
+    residents: Residents,
     /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
@@ -341,8 +361,8 @@ pub struct Agent {
     next_balance: Option<Instant>,
     /// Reports that are not sent yet.
     reports: Vec<Ended>,
-    /// Those of them that [may wait](Self::may_wait) for the next message, by attempt and first task.
-    waiting_reports: SortedSet<(AttemptId, u32)>,
+    /// Outcomes that [may wait](Self::may_wait), and are joined before they are reported.
+    gathered: SortedMap<AttemptId, Gathered>,
     /// Descriptions of calls that wait for the next report.
     observations: Vec<(AttemptId, Observation)>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
@@ -362,6 +382,7 @@ impl Agent {
     pub fn new(config: AgentConfig, now: Instant) -> Self {
         Self {
             free: config.resources.clone(),
+            residents: Residents::new(config.resources.memory_bytes),
             config,
             memory: Memory::default(),
             untold: Untold::default(),
@@ -372,6 +393,7 @@ impl Agent {
             alone_since: Some(now),
             processed: 0,
             heartbeats: 0,
+            doubts_until: 0,
             next_heartbeat: now,
             draining: false,
             leaving: None,
@@ -394,7 +416,7 @@ impl Agent {
             failed_starts: SortedMap::new(),
             next_balance: None,
             reports: Vec::new(),
-            waiting_reports: SortedSet::new(),
+            gathered: SortedMap::new(),
             observations: Vec::new(),
             abandoned: Vec::new(),
         }
@@ -414,6 +436,7 @@ impl Agent {
         self.fire_timers(now, out);
         self.flush_links(now, out);
         self.resize(out);
+        self.flush_residents(now, out);
         self.schedule(now, out);
         self.drain_blocked(now, out);
         self.flush_calls(out);
@@ -424,7 +447,8 @@ impl Agent {
         self.flush_reports(is_sending, out);
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
-        if self.draining && self.attempts.is_empty() && self.owes_nothing() {
+        let has_drained = self.draining && self.attempts.is_empty() && self.owes_nothing();
+        if has_drained && !self.residents.are_needed() {
             out.push(AgentAction::Exit);
         }
     }
@@ -445,7 +469,9 @@ impl Agent {
             AgentEvent::Executor(executor, event) => {
                 self.handle_executor_event(now, executor, event, out)
             }
-            AgentEvent::Client(client, event) => self.handle_client_event(client, event),
+            AgentEvent::Client(client, event) => self.handle_client_event(client, event, out),
+            AgentEvent::Keeper(worker, event) => self.handle_keeper_event(now, worker, event, out),
+            AgentEvent::Peer(link, request) => self.serve_peer(link, request, out),
             AgentEvent::Drain => self.drain(out),
             AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
             AgentEvent::Disk(fault) => self.disk_fault = fault,
@@ -465,7 +491,7 @@ impl Agent {
         let links = self.direct.next_deadline();
         let starts = self.start_deadline();
         let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links, starts];
-        moments.into_iter().flatten().min()
+        moments.into_iter().flatten().chain(self.residents.fetcher.next_deadline()).min()
     }
 
     /// Whether the worker holds no task and owes no outcome.
@@ -480,7 +506,7 @@ impl Agent {
     }
 
     fn owes_nothing(&self) -> bool {
-        self.owed.is_empty() && self.direct.is_idle()
+        self.all_owed().next().is_none()
     }
 
     fn connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {
@@ -490,6 +516,7 @@ impl Agent {
         self.term = term;
         self.registered = false;
         self.may_send_measurements = false;
+        self.residents.begin_registration();
         let held = self.send_inventory(now, out);
         out.push(AgentAction::Send(FromWorker::Register(Registration {
             worker: self.config.worker,
@@ -512,10 +539,9 @@ impl Agent {
             self.repeat_calls(false);
             self.flush_calls(out);
             self.flush_reports(true, out);
-            let (number, processed) = (self.heartbeats, self.processed);
-            let held = self.send_inventory(now, out);
-            out.push(AgentAction::Send(FromWorker::Heartbeat { number, processed, held }));
+            self.send_heartbeat(now, out);
             self.send_measurements(now, out);
+            self.tell_batches(out);
             self.repeat_watches(false, out);
             self.repeat_looks(false, out);
         }

@@ -39,9 +39,10 @@ impl Agent {
                 self.alone_since = None;
                 (self.processed, self.heartbeats) = (0, 0);
                 self.next_heartbeat = now + Duration::from_millis(super::HEARTBEAT_MS);
+                self.report_gathered(|_, _| true);
                 // Unsent reports are covered by the owed outcomes or by the inventory.
                 self.reports.clear();
-                self.waiting_reports.clear();
+                self.doubt();
                 self.repeat_calls(true);
                 self.repeat_cancels(out);
                 self.repeat_watches(true, out);
@@ -57,6 +58,9 @@ impl Agent {
             ToWorker::Orders { term, number, orders }
                 if term == self.term && self.registered && number > self.processed =>
             {
+                if number > self.processed + 1 {
+                    self.doubt();
+                }
                 self.processed = number;
                 for order in orders {
                     self.carry_out(now, order, out);
@@ -67,11 +71,17 @@ impl Agent {
                 self.keep_jobs(&jobs);
                 self.memory.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
+                self.residents.copies.keep_jobs(&jobs);
             }
             ToWorker::TakeStacks(job) => self.take_stacks(job, out),
             ToWorker::Arguments(arguments) => self.take_arguments(arguments),
             ToWorker::AllowDirect => self.direct.is_allowed = true,
             ToWorker::NoLink { job } => self.direct.refused(job),
+            ToWorker::Reader(message) => self.hear_as_reader(now, message, out),
+            ToWorker::Partner(job, worker) => self.residents.copies.set_partner(now, job, worker),
+            ToWorker::WantValues(ids) => self.serve_leader(ids, out),
+            ToWorker::WantInventory => self.doubt(),
+            ToWorker::MayLeave => self.residents.may_leave = true,
             ToWorker::Registered { .. }
             | ToWorker::Orders { .. }
             | ToWorker::Leader { .. }
@@ -100,20 +110,27 @@ impl Agent {
                 let batch_state = Batch { shared, attempts, forgotten: false, task_ns, grants };
                 self.batches.insert(batch, batch_state);
             }
-            Order::Run(run) => self.take_run(now, run),
+            Order::Run(run) => self.take_run(now, run, out),
             Order::Retract { attempt, tasks } => self.give_back(attempt, tasks, out),
+            Order::Spread { attempt, slots } => self.spread(attempt, slots),
             Order::Cancel { attempt } => self.cancel(now, attempt, out),
             Order::Committed { attempt, range } => self.settle(attempt, range),
-            Order::Give { owner, given } => self.give(owner.as_deref(), &given, out),
+            Order::Give { owner, given } => self.supply_askers(owner, given, out),
             Order::NotYet { of } => {
                 let looks = self.looks.remove(&of).unwrap_or_default();
 
                 out.extend(looks.keys().map(|&executor| AgentAction::NotYet { executor, of }));
             }
             Order::Opened { batch, attempt } => self.opened((batch, attempt), out),
-            Order::Forget { batch } => self.forget_batch(batch),
+            Order::Forget { batch } => {
+                self.residents.shelf.remove(batch, TaskRange::new(0, u32::MAX));
+                self.forget_batch(batch);
+            }
+            Order::Fetched { batch, tasks } => {
+                tasks.into_iter().for_each(|tasks| self.residents.shelf.remove(batch, tasks));
+            }
             // The shell handles blobs.
-            Order::Keep { .. } | Order::LetGo { .. } | Order::Fetched { .. } => {}
+            Order::Keep { .. } | Order::LetGo { .. } => {}
         }
     }
 
@@ -127,7 +144,7 @@ impl Agent {
         }
     }
 
-    fn take_run(&mut self, now: Instant, run: Run) {
+    fn take_run(&mut self, now: Instant, run: Run, out: &mut Vec<AgentAction>) {
         let Run {
             attempt: id,
             batch,
@@ -181,6 +198,7 @@ impl Agent {
                 open,
                 arguments,
                 fetching: Vec::new(),
+                width: 1,
                 threads,
                 alone,
                 chained,
@@ -189,7 +207,7 @@ impl Agent {
                 had_long_grace: false,
                 wanted_back: 0,
                 task_ns,
-                given,
+                given: Vec::new(),
                 earlier,
                 ends,
                 since: now,
@@ -197,6 +215,21 @@ impl Agent {
         );
         self.waiting.push_back(Piece { attempt: id, range });
         self.fetch_arguments(id);
+        self.supply_attempt(id, given, out);
+    }
+
+    /// Cuts a new attempt into a piece for each of its slots.
+    fn spread(&mut self, id: AttemptId, slots: u32) {
+        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        attempt.width = slots.max(1);
+        let Some(Piece { mut range, .. }) = self.waiting.pop_back_if(|it| it.attempt == id) else {
+            return;
+        };
+        for left in (1..=attempt.width.min(range.len())).rev() {
+            let piece = TaskRange::new(range.start, range.start + range.len() / left);
+            self.waiting.push_back(Piece { attempt: id, range: piece });
+            range.start = piece.end;
+        }
     }
 
     /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
@@ -340,8 +373,10 @@ impl Agent {
         self.batches.clear();
         self.kills.clear();
         self.owed.clear();
+        self.gathered.clear();
         self.owed_bytes = 0;
         self.direct.drop_outcomes();
+        self.residents.copies.clear();
         self.calls = Calls::default();
         self.deferred.clear();
         out.extend(self.executors.keys().map(|executor| AgentAction::Kill { executor: *executor }));

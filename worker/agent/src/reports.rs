@@ -4,26 +4,95 @@
 use alloc::vec::Vec;
 
 use allhands_common::id::AttemptId;
-use allhands_common::limit::{BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, HEARTBEAT_MS, RANGE_MS};
+use allhands_common::limit::{
+    BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, HEARTBEAT_MS, RANGE_MS, SEGMENT_BYTES_TARGET,
+};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, Segment};
-use allhands_common::sorted::SortedSet;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::history::Observation;
-use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
+use allhands_common::wire::worker::FromWorker;
 
 use super::holdings::Owed;
 use super::{Agent, AgentAction, REPORT_ENDS_MAX};
+use crate::holdings::Attempt;
+
+/// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for up to this many heartbeats.
+const SPREAD_HEARTBEATS: u64 = 5;
+
+/// The outcomes of one attempt that wait to be joined.
+#[derive(Debug)]
+pub(crate) struct Gathered {
+    attempt: AttemptId,
+    /// By first task.
+    parts: SortedMap<u32, Owed>,
+    /// From this heartbeat on they go with any message.
+    due: u64,
+    /// The slots of the attempt.
+    width: u32,
+    /// A part that has run for so long is not joined, so that a slow task keeps its own time in the history.
+    slow_us: u64,
+}
+
+impl Gathered {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+        self.parts.values().map(|owed| (self.attempt, owed))
+    }
+
+    /// Its outcomes, with neighbours joined.
+    fn joined(self) -> Vec<Owed> {
+        let parts: Vec<Owed> = self.parts.into_iter().map(|(_, owed)| owed).collect();
+        let bytes_max = (DIRECT_BYTES_MIN * self.width as usize).min(SEGMENT_BYTES_TARGET);
+        let mut bytes = 0;
+        let neighbours = parts.chunk_by(|earlier, later| {
+            bytes += earlier.segment.len();
+            let may_join = earlier.range.end == later.range.start
+                && earlier.run_us.max(later.run_us) < self.slow_us
+                && bytes + later.segment.len() < bytes_max;
+            bytes *= usize::from(may_join);
+            may_join
+        });
+        neighbours
+            .flat_map(|all| join(all).map_or_else(|| all.to_vec(), |one| alloc::vec![one]))
+            .collect()
+    }
+}
+
+fn join(neighbours: &[Owed]) -> Option<Owed> {
+    let [first, .., last] = neighbours else { return None };
+    Some(Owed {
+        batch: first.batch,
+        range: TaskRange::new(first.range.start, last.range.end),
+        segment: Segment::concat(neighbours.iter().map(|owed| &owed.segment))?,
+        run_us: neighbours.iter().map(|owed| owed.run_us).sum(),
+        dependencies: neighbours.iter().flat_map(|owed| &owed.dependencies).copied().collect(),
+    })
+}
 
 impl Agent {
     /// Queues the report of outcomes.
     pub(crate) fn report(&mut self, id: AttemptId, owed: Owed) {
-        let may_wait = self.may_wait(id, &owed);
-        let owed = self.join_waiting(id, &owed).unwrap_or(owed);
-        if may_wait {
-            self.waiting_reports.insert((id, owed.range.start));
+        let waits = |attempt: &&Attempt| self.gathered.contains_key(&id) || self.may_wait(attempt);
+        let attempt = self.attempts.get(&id).filter(|it| waits(it) && has_only_short_values(&owed));
+        let Some(&Attempt { width, task_ns, .. }) = attempt else {
+            self.reports.push(owed.report(id));
+            return self.keep_owed(id, owed);
+        };
+        let (wait, usual_us) =
+            if width > 1 { (SPREAD_HEARTBEATS, task_ns.unwrap_or(0) / 1000) } else { (0, 0) };
+        let (due, slow_us) = (self.heartbeats + wait, 2 * usual_us.max(HEARTBEAT_MS * 1000));
+        let new = || Gathered { attempt: id, parts: SortedMap::new(), due, width, slow_us };
+        self.gathered.entry(id).or_insert_with(new).parts.insert(owed.range.start, owed);
+    }
+
+    /// Queues the reports of the gathered outcomes that are due, before those of later events.
+    pub(crate) fn report_gathered(&mut self, is_due: impl Fn(&Self, &Gathered) -> bool) {
+        let due = self.gathered.values().filter(|it| is_due(self, it)).map(|it| it.attempt);
+        for id in due.rev().collect::<Vec<_>>() {
+            let joined = self.gathered.remove(&id).map(Gathered::joined).unwrap_or_default();
+            self.reports.splice(..0, joined.iter().map(|owed| owed.report(id)));
+            joined.into_iter().for_each(|owed| self.keep_owed(id, owed));
         }
-        self.reports.push(owed.report(id));
-        self.keep_owed(id, owed);
     }
 
     /// Tells the leader what the history should keep. Only the first call of a range is urgent: it shows when the range began.
@@ -37,58 +106,32 @@ impl Agent {
         match &what {
             _ if !self.registered => {}
             Observation::Call { task, .. } if Some(task.index) != first => {
-                self.observations.push((id, what));
+                // A message for each slot is what spreading is to save.
+                if self.attempts.get(&id).is_none_or(|attempt| attempt.width == 1) {
+                    self.observations.push((id, what));
+                }
             }
             _ => out.push(AgentAction::Send(FromWorker::Observed(id, what))),
         }
     }
 
-    /// Whether outcomes may wait for the next message. Errors and results that tasks or a deadline wait for may not.
-    fn may_wait(&self, id: AttemptId, owed: &Owed) -> bool {
-        let Some(attempt) = self.attempts.get(&id) else { return false };
+    /// Whether the values of an attempt may wait for the next message. Those that tasks or a deadline wait for may not.
+    fn may_wait(&self, attempt: &Attempt) -> bool {
         let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
-        run_ns > RANGE_MS * 1_000_000
+        (run_ns > RANGE_MS * 1_000_000 || attempt.width > 1)
             && !attempt.open.is_empty()
             && attempt.ends.is_empty()
             && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.kept)
-            && has_only_short_values(owed)
     }
 
-    /// Takes back the attempt's last report, if it waits and `later` continues it. Returns the outcomes of both.
-    fn join_waiting(&mut self, id: AttemptId, later: &Owed) -> Option<Owed> {
-        self.waiting_reports.range((id, 0)..(id, later.range.start)).next()?;
-        let at = self.reports.iter().rposition(|report| report.attempt == id)?;
-        let key = (id, self.reports[at].range.start);
-        let earlier = self.owed.get(&key)?;
-        // A slow task keeps its own time in the history.
-        let is_quick = |owed: &Owed| owed.run_us < 2 * HEARTBEAT_MS * 1000;
-        let may_join = self.reports[at].range == earlier.range
-            && self.is_waiting(&self.reports[at])
-            && earlier.range.end == later.range.start
-            && is_quick(earlier)
-            && is_quick(later)
-            && earlier.segment.len() + later.segment.len() < DIRECT_BYTES_MIN
-            && has_only_short_values(later);
-        let joined = Owed {
-            segment: may_join.then(|| Segment::concat([&earlier.segment, &later.segment]))??,
-            batch: later.batch,
-            range: TaskRange::new(earlier.range.start, later.range.end),
-            run_us: earlier.run_us + later.run_us,
-            dependencies: [&earlier.dependencies[..], &later.dependencies].concat(),
-        };
-        self.reports.remove(at);
-        self.waiting_reports.remove(&key);
-        Some(joined)
-    }
-
-    fn is_waiting(&self, report: &Ended) -> bool {
-        matches!(report.how, RangeEnd::Ran { .. })
-            && self.waiting_reports.contains(&(report.attempt, report.range.start))
-    }
-
-    /// Sends all queued reports, or only those of attempts that have one which may not wait.
+    /// Sends the queued reports. Gathered outcomes go with another report of their attempt, at its end, or with `all`.
     pub(crate) fn flush_reports(&mut self, all: bool, out: &mut Vec<AgentAction>) {
-        let reports = self.take_due_reports(all);
+        self.report_gathered(|agent, Gathered { attempt, due, .. }| {
+            all && *due <= agent.heartbeats
+                || !agent.attempts.contains_key(attempt)
+                || agent.reports.iter().any(|it| it.attempt == *attempt)
+        });
+        let reports = core::mem::take(&mut self.reports);
         // These go first: the leader forgets an attempt with its last report.
         if all || !reports.is_empty() {
             let observations = self.observations.drain(..).filter(|_| self.registered);
@@ -113,17 +156,6 @@ impl Agent {
             ended.push(one);
         }
         out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
-    }
-
-    fn take_due_reports(&mut self, all: bool) -> Vec<Ended> {
-        if all || self.waiting_reports.is_empty() {
-            self.waiting_reports.clear();
-            return core::mem::take(&mut self.reports);
-        }
-        let urgent = self.reports.iter().filter(|report| !self.is_waiting(report));
-        let urgent: SortedSet<AttemptId> = urgent.map(|report| report.attempt).collect();
-        self.waiting_reports.retain(|(attempt, _)| !urgent.contains(attempt));
-        self.reports.extract_if(.., |report| urgent.contains(&report.attempt)).collect()
     }
 }
 

@@ -58,7 +58,8 @@ impl Agent {
         let is_fetching = self
             .attempts
             .get(&piece.attempt)
-            .is_some_and(|attempt_state| !attempt_state.fetching.is_empty());
+            .is_some_and(|attempt_state| !attempt_state.fetching.is_empty())
+            || self.residents.inputs.are_missing(piece.attempt);
         if !self.has_program(piece, out) || is_fetching || self.owed_bytes > OWED_BYTES_MAX {
             return false;
         }

@@ -17,9 +17,6 @@ use super::leader::{EmptySegments, Leader, TERM, World, platform};
 use crate::Arguments;
 use crate::measure::Line;
 
-/// Of each worker.
-const SLOTS: u32 = 2;
-
 /// The work for each slot.
 const WORK: Duration = Duration::from_secs(10);
 
@@ -31,23 +28,23 @@ const TICKS_PER_READ: u32 = 20;
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     for rep in 0..arguments.repeats {
         for task_ms in [1000, 100, 10] {
-            measure(arguments.workers, Duration::from_millis(task_ms), rep)?;
+            measure(arguments.workers, arguments.slots, Duration::from_millis(task_ms), rep)?;
         }
     }
     Ok(())
 }
 
-fn measure(workers: u32, task: Duration, rep: u32) -> anyhow::Result<()> {
+fn measure(workers: u32, slots: u32, task: Duration, rep: u32) -> anyhow::Result<()> {
     let mut leader = Leader::new(Fleet::default());
     for id in 0..workers {
-        leader.world.join(WorkerId(id.into()), task);
+        leader.world.join(WorkerId(id.into()), slots, task);
         // So their heartbeats are spread.
         if id % workers.div_ceil(250) == 0 {
             tick(&mut leader);
         }
     }
     tick(&mut leader);
-    let tasks = workers * SLOTS * WORK.div_duration_f64(task).round() as u32;
+    let tasks = workers * slots * WORK.div_duration_f64(task).round() as u32;
     let (begun, commands_before) = (leader.world.now, leader.applied_commands);
     leader.open_batch(tasks, None);
     let mut spent = Duration::ZERO;
@@ -62,7 +59,7 @@ fn measure(workers: u32, task: Duration, rep: u32) -> anyhow::Result<()> {
     line.workers = Some(workers);
     line.busy_ratio = Some(WORK.div_duration_f64(leader.world.now.since(begun)));
     line.per_range_us = Some(spent.as_secs_f64() * 1e6 / commands);
-    line.commands_per_slot_s = Some(commands / (WORK * workers * SLOTS).as_secs_f64());
+    line.commands_per_slot_s = Some(commands / (WORK * workers * slots).as_secs_f64());
     line.print()
 }
 
@@ -104,12 +101,12 @@ impl World for Fleet {
 }
 
 impl Fleet {
-    fn join(&mut self, worker: WorkerId, task: Duration) {
+    fn join(&mut self, worker: WorkerId, slots: u32, task: Duration) {
         let config = AgentConfig {
             worker,
             boot: BootId([1; 16]),
             name: format!("worker-{worker}"),
-            resources: Resources::cpus(SLOTS),
+            resources: Resources::cpus(slots),
             platform: platform(),
         };
         let agent = Agent::new(config, self.now);

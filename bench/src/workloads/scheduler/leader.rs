@@ -135,6 +135,10 @@ impl<W: World> Leader<W> {
                 Action::Deliver { last, .. } => self.over |= last,
                 Action::Tell { .. }
                 | Action::Give { .. }
+                | Action::WantValues { .. }
+                | Action::GiveValue { .. }
+                | Action::MayLeave { .. }
+                | Action::WantInventory { .. }
                 | Action::Holders { .. }
                 | Action::SourceChanged { .. }
                 | Action::PassOn { .. }

@@ -24,7 +24,10 @@ fn opened(round_trip_ms: Option<u64>) -> (Bench, BatchId) {
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
     if let Some(round_trip) = round_trip_ms.map(Duration::from_millis) {
-        bench.step(Event::Worker(LINK, WorkerEvent::Up { round_trip, is_relayed: false }));
+        bench.step(Event::Worker(
+            LINK,
+            WorkerEvent::Up { round_trip, is_relayed: false, worker: "worker-1".into() },
+        ));
     }
     (bench, batch)
 }

@@ -156,6 +156,7 @@ impl Model {
         self.core.handle(Instant(self.now), [event], &mut actions);
         for action in actions {
             match action {
+                Action::Value(..) => panic!("no value is resident here"),
                 Action::Send { peer, message } => {
                     if self.links[peer.0].up {
                         self.links[peer.0].to.push_back(message);
@@ -360,6 +361,7 @@ impl Model {
 
     fn lead(&mut self, message: FromClient) {
         match message {
+            FromClient::Reader(_) | FromClient::Dropped { .. } => panic!("no value is long here"),
             FromClient::Attach { batches, .. } => {
                 self.attached = true;
                 let task_count =

@@ -34,9 +34,9 @@ impl Direct {
 impl Shell {
     pub(super) fn take_direct(&mut self, link: WorkerLink, event: DirectEvent) {
         let event = match event {
-            DirectEvent::Up { out, round_trip, is_relayed } => {
+            DirectEvent::Up { worker, out, round_trip, is_relayed } => {
                 self.direct.out.insert(link, out);
-                WorkerEvent::Up { round_trip, is_relayed }
+                WorkerEvent::Up { worker, round_trip, is_relayed }
             }
             DirectEvent::Received(WorkerToClient::Printed(piece)) => {
                 return self.print(link, piece);

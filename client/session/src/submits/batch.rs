@@ -10,12 +10,16 @@ use allhands_calls::outbox::Called;
 use allhands_calls::outcomes::named;
 use allhands_calls::promise::named::NamedExecution;
 use allhands_calls::promise::{Outcome, Promise, Settled, error_text_of};
+use allhands_common::blob::Content;
 use allhands_common::end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::names::contents_of;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resident::Resident;
 use allhands_common::segment::{SAME, Segment, is_value};
+use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::unobserved::{Unobserved, root_of};
@@ -53,6 +57,10 @@ pub(super) struct Submitted {
     pub(super) early: RangeSet,
     /// The number of live counted promises.
     pub(super) alive: usize,
+    /// The same for each task.
+    alive_by_task: Vec<u32>,
+    /// The bytes that each task has left on workers, until its last promise is dropped.
+    long: BTreeMap<u32, u64>,
     /// Calls may join it.
     pub(super) is_open: bool,
     /// The loop was told that no execution of the batch is left.
@@ -80,7 +88,9 @@ pub(super) struct Committed {
 /// Outcomes that have arrived. Their promises are settled after the lock is released.
 #[derive(Debug, Default)]
 pub(super) struct Settlements {
-    settled: Vec<(Arc<Promise>, Settled)>,
+    pub(super) settled: Vec<(Arc<Promise>, Settled)>,
+    /// An event for each long value that has no promise left.
+    pub(super) dropped: Vec<Event>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     same: Vec<Arc<Promise>>,
     keep_alives: Vec<KeepAlive>,
@@ -146,6 +156,8 @@ impl Submitted {
             settled: RangeSet::new(),
             early: RangeSet::new(),
             alive: 0,
+            alive_by_task: Vec::new(),
+            long: BTreeMap::new(),
             is_open: true,
             is_released: false,
             is_over: false,
@@ -173,6 +185,26 @@ impl Submitted {
         self.promises.push_back(Arc::downgrade(promise));
         self.tasks += 1;
         self.alive += 1;
+        self.alive_by_task.push(1);
+    }
+
+    /// Counts a further promise of a task.
+    pub(super) fn add_promise(&mut self, index: u32) {
+        self.alive += 1;
+        self.alive_by_task.get_mut(index as usize).into_iter().for_each(|alive| *alive += 1);
+    }
+
+    /// Counts a promise as dropped. Returns the event that frees the task's long value, if that was the last one.
+    pub(super) fn remove_promise(&mut self, task: TaskId) -> Option<Event> {
+        self.alive -= 1;
+        let alive = self.alive_by_task.get_mut(task.index as usize)?;
+        *alive = alive.saturating_sub(1);
+        self.drop_if_unheld(task)
+    }
+
+    fn drop_if_unheld(&mut self, task: TaskId) -> Option<Event> {
+        self.alive_by_task.get(task.index as usize).filter(|alive| **alive == 0)?;
+        self.long.remove(&task.index).map(|bytes| Event::DropValue { task, bytes })
     }
 
     /// Records that the first `tasks` tasks are committed.
@@ -236,7 +268,7 @@ impl Submitted {
         id: BatchId,
         range: TaskRange,
         segment: &Segment,
-        arrays: &Arc<[Arc<Mapping>]>,
+        arrays: &[Arc<Mapping>],
     ) -> Settlements {
         self.ended += range.len();
         self.early.remove(range);
@@ -248,8 +280,14 @@ impl Submitted {
         let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
         self.arguments.finish(range);
         let mut came = Settlements::default();
+        let arrays: BTreeMap<_, _> = arrays.iter().map(|it| (it.content(), it)).collect();
         for (row, task) in (0u32..).zip(range.start..range.end) {
             came.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
+            let (bytes, arrays) = left_on_workers(segment, row, &arrays);
+            if bytes > 0 {
+                self.long.insert(task, bytes);
+                came.dropped.extend(self.drop_if_unheld(TaskId { batch: id, index: task }));
+            }
             let at = task.checked_sub(self.first).map(|at| at as usize);
             let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
             let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
@@ -269,7 +307,7 @@ impl Submitted {
                     let arguments =
                         of.map(|pending| (pending.arguments.clone(), task - pending.range.start));
                     let bytes = string_of(segment, string);
-                    let (codec, arrays) = (segment.codec(), arrays.clone());
+                    let codec = segment.codec();
                     let error = error_text_of(segment, row);
                     Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
                 }
@@ -299,6 +337,29 @@ impl Submitted {
     pub(super) fn promise(&self, of: Awaited) -> Option<Arc<Promise>> {
         let at = of.task.index.checked_sub(self.first)? as usize;
         self.promises.get(at).filter(|_| !of.follow)?.upgrade()
+    }
+}
+
+/// How many bytes the task of `row` has left on workers, and the `arrays` that its value needs. With those of the other rows, a
+/// short result would keep its neighbours' long ones alive.
+fn left_on_workers(
+    segment: &Segment,
+    row: u32,
+    arrays: &BTreeMap<Content, &Arc<Mapping>>,
+) -> (u64, Arc<[Arc<Mapping>]>) {
+    let mut strings = [&[][..]; 2];
+    match segment.row(row, &mut strings) {
+        Some((tag, 2)) => {
+            let contents = contents_of(tag, &strings);
+            // A file in place has another name in the outcome.
+            let in_place = arrays.values().filter(|it| it.is_in_place());
+            let own = contents.iter().filter_map(|content| arrays.get(content)).chain(in_place);
+            (contents.iter().map(|content| content.bytes()).sum(), own.copied().cloned().collect())
+        }
+        row => {
+            let resident = row.and_then(|(tag, _)| Resident::of(tag, strings[0]));
+            (resident.map_or(0, |it| it.bytes.into()), Arc::default())
+        }
     }
 }
 

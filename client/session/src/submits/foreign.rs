@@ -82,6 +82,11 @@ impl Session {
                 None => Settled::Ended(End::Unreadable("the data is damaged".into())),
             };
             for promise in promises.iter().filter_map(Weak::upgrade) {
+                if settled.resident().is_some() {
+                    let mut table = self.submits.table();
+                    table.expect_value(&promise, &settled, true);
+                    self.note_submits(table);
+                }
                 promise.settle(settled.clone());
             }
         }

@@ -131,6 +131,9 @@ impl Fake {
 
     async fn answer(&mut self, message: FromClient) {
         match message {
+            FromClient::Reader(_) | FromClient::Dropped { .. } => {
+                panic!("no value is resident here")
+            }
             FromClient::Attach { .. } => {
                 self.say(ToClient::Attached { term: Term(1), batches: Vec::new(), slots: 2 });
             }

@@ -55,6 +55,7 @@ pub fn note(promise: &Arc<Promise>) {
 
 /// Records that the argument at `place` depends on `promise`.
 pub fn add(promise: &Arc<Promise>, need: Need, place: u8) {
+    promise.is_passed.store(true, Ordering::Relaxed);
     NAMED.with_borrow_mut(|named| {
         named.push(NamedExecution { promise: Arc::clone(promise), need, place })
     });

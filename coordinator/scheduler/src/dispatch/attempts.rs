@@ -192,6 +192,8 @@ pub(super) struct Attempt {
     pub(super) chained: bool,
     /// Number of threads that share its tasks.
     pub(super) threads: u16,
+    /// Number of slots that it was spread over. If that is more than 1, `need` shrinks to a slot for each task that is left.
+    pub(super) width: u32,
     /// What it occupies on its worker while it runs.
     pub(super) need: Resources,
 }
@@ -235,6 +237,11 @@ impl Attempt {
         self.open.iter().chain(self.copied.iter())
     }
 
+    /// As how many long ranges it counts.
+    pub(super) const fn long(&self) -> u32 {
+        if self.short { 0 } else { self.width }
+    }
+
     /// Whether it occupies slots.
     pub(super) fn occupies(&self) -> bool {
         self.hold == Hold::All
@@ -263,20 +270,22 @@ impl AttemptHandler<'_> {
             Hold::AllButSlots if crate::planted("blocked_keeps_its_slot") => Hold::All,
             hold => hold,
         };
-        if attempt.hold == hold {
+        let left = (attempt.open.len() - attempt.blocked.len()).clamp(1, attempt.width);
+        let slots = if attempt.width > 1 { left } else { attempt.need.cpus };
+        if attempt.hold == hold && attempt.need.cpus == slots {
             return;
         }
         let (did, before) = (attempt.occupies(), attempt.held());
-        attempt.hold = hold;
+        (attempt.hold, attempt.need.cpus) = (hold, slots);
         let (does, after) = (attempt.occupies(), attempt.held());
-        let (batch, job, worker) = (attempt.batch, attempt.job, attempt.worker);
-        let long = i32::from(!attempt.short) * (i32::from(does) - i32::from(did));
+        let Attempt { batch, job, worker, width, .. } = **attempt;
+        let long = attempt.long().cast_signed() * (i32::from(does) - i32::from(did));
         self.workers.rehold(worker, &before, &after, long);
         if did && !does && is_shared(self.state) {
-            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.since));
+            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.since) * width);
         }
         if did != does {
-            self.task_handler().count_range(job, batch, does);
+            self.task_handler().count_range(job, batch, width, does);
         }
     }
 }

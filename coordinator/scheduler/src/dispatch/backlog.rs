@@ -16,7 +16,7 @@ use allhands_common::policy::Prefer;
 use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
-use allhands_common::time::ClusterTime;
+use allhands_common::time::{ClusterTime, Instant};
 
 use super::attempts::Attempts;
 use super::blobs::unfetched::Unfetched;
@@ -55,6 +55,10 @@ pub(super) struct Backlog {
 pub(super) struct ActiveBatch {
     /// Tasks that may be assigned now.
     pub(super) pending: RangeSet,
+    /// Unassigned tasks that use long values. They go first, so that those values can go before new ones are made.
+    pub(super) consumers: RangeSet,
+    /// Since when tasks have waited for a worker with their data, although another worker could take them.
+    pub(super) waits_since: Option<Instant>,
     /// Tasks that belong to an attempt.
     pub(super) held: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
@@ -89,6 +93,8 @@ impl ActiveBatch {
     fn of(batch: &Batch) -> Self {
         let mut active = Self {
             pending: batch.unfinished(TaskRange::new(0, batch.tasks)),
+            consumers: RangeSet::new(),
+            waits_since: None,
             held: RangeSet::new(),
             delayed: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -123,6 +129,7 @@ impl ActiveBatch {
 
     /// Marks tasks as belonging to an attempt, whatever their state was.
     pub(super) fn hold(&mut self, range: TaskRange) {
+        self.consumers.remove(range);
         self.pending.remove(range);
         self.deciding.remove(range);
         self.awaiting_cache.remove(range);
@@ -212,12 +219,14 @@ impl ActiveBatch {
         let one = TaskRange::new(index, index + 1);
         if self.pending.contains(index) {
             self.pending.remove(one);
+            self.consumers.remove(one);
             self.delayed.insert(index, until);
         }
     }
 
     /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts stay there.
     pub(super) fn end(&mut self, range: TaskRange) {
+        self.consumers.remove(range);
         self.pending.remove(range);
         self.awaiting_cache.remove(range);
         self.wait_no_more(range);
@@ -226,6 +235,10 @@ impl ActiveBatch {
         for times in [&mut self.delayed, &mut self.ready] {
             times.extract_if(range.start..range.end, |_, _| true).for_each(drop);
         }
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        self.ranges > 0
     }
 }
 
@@ -419,7 +432,12 @@ impl Backlog {
         };
         // Batches called by a task keep their order, because the task may wait for the first one.
         let running = if batch.depth() == 0 { active.ranges } else { 0 };
-        enough(&active.pending, fixed, batch).then_some(QueuePosition { running, ..place })
+        let consumes = Reverse(!active.consumers.is_empty());
+        enough(&active.pending, fixed, batch).then_some(QueuePosition {
+            running,
+            consumes,
+            ..place
+        })
     }
 }
 
@@ -595,7 +613,15 @@ fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
 fn untouched(batch: &Batch, class: ClassId) -> QueuePosition {
     let (priority, sequence) = (batch.spec.policy.priority, batch.sequence);
     let depth = Reverse(batch.depth());
-    QueuePosition { priority, class, job: batch.job, depth, running: 0, sequence }
+    QueuePosition {
+        priority,
+        class,
+        job: batch.job,
+        depth,
+        consumes: Reverse(false),
+        running: 0,
+        sequence,
+    }
 }
 
 /// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch sealed.

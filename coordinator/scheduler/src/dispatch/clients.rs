@@ -16,6 +16,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
+use allhands_common::wire::resident::FromReader;
 
 use super::timers::{Silence, Timers};
 use super::view::messages::MessageBudget;
@@ -360,6 +361,7 @@ impl Dispatcher {
             | FromClient::Alive
             | FromClient::Program(_)
             | FromClient::WantWorker
+            | FromClient::Reader(FromReader::WantAddress(_))
             | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
@@ -446,7 +448,14 @@ impl Dispatcher {
                 let failed = cancelled("the caller no longer needs the result".into());
                 Command::CancelTasks { batch, range, failed }
             }
+            FromClient::Dropped { batch, tasks } if mine(&batch) && state.allows_residents() => {
+                Command::DropValues { batch, tasks }
+            }
+            FromClient::Reader(FromReader::Want(ids)) => {
+                return self.values.want(state, (Asker::Session(session), Some(&owner)), ids, out);
+            }
             FromClient::Append { .. }
+            | FromClient::Dropped { .. }
             | FromClient::Seal { .. }
             | FromClient::Cancel { .. }
             | FromClient::CancelTasks { .. }

@@ -30,6 +30,10 @@ impl Dispatcher {
             | Effect::Drop { .. }
             | Effect::Publish { .. }
             | Effect::Trust { .. } => {}
+            Effect::Resident(resident) => self.values.add(&resident),
+            Effect::ValueLeft { task, place } => {
+                self.values.left(&mut self.workers, state, task, place)
+            }
             Effect::JobOver(summary) => {
                 self.affinities.forget(summary.job);
                 self.health.forget_job(summary.job);

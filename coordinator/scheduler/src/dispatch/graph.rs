@@ -396,6 +396,7 @@ impl TaskHandler<'_> {
                 if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
                     self.note_ready(id, *index);
                 }
+                self.note_consumer(task);
                 continue;
             }
             let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
@@ -406,6 +407,17 @@ impl TaskHandler<'_> {
                 Some(cause) => self.fail_dependant(task, cause),
                 None => self.look_for_cycle(task),
             }
+        }
+    }
+
+    /// Lets a task whose dependencies are met go first, if it uses long values.
+    fn note_consumer(&mut self, TaskId { batch: id, index }: TaskId) {
+        if let Some(batch) = self.state.batches.get(&id)
+            && self.state.long_inputs(batch, index).next().is_some()
+            && let Some(active) = self.backlog.activate(self.workers, self.state, id)
+            && active.pending.contains(index)
+        {
+            active.consumers.insert(TaskRange::new(index, index + 1));
         }
     }
 
@@ -459,6 +471,7 @@ impl TaskHandler<'_> {
                     .is_some_and(|active| active.dependency_met(task.index, self.state.applied))
                 {
                     self.note_ready(task.batch, task.index);
+                    self.note_consumer(task);
                     let one = TaskRange::new(task.index, task.index + 1);
                     self.records.became_ready(task.batch, one, self.records.now);
                 }
@@ -505,13 +518,17 @@ pub(super) fn unfilled(of: Awaited) -> Given {
     Given { of, first: 0, outcome: Bulk::default() }
 }
 
-/// Approximate size of a kept task's outcome, or of a segment.
+/// Approximate size of a kept task's outcome, or of a segment, as a task gets it: with its resident values.
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.segment_number().is_some() {
-        return state.outcome_segment_of(task).map_or(0, |all| all.bytes as usize);
+        return state
+            .outcome_segment_of(task)
+            .map_or(0, |all| all.bytes as usize + state.resident_bytes(task.batch, all.tasks));
     }
     let (end, _) = state.follow(task);
-    state.outcome_of(end).map_or(0, |outcome| (outcome.bytes / outcome.tasks.len().max(1)) as usize)
+    let share =
+        state.outcome_of(end).map_or(0, |outcome| outcome.bytes / outcome.tasks.len().max(1));
+    share as usize + state.resident_bytes(end.batch, TaskRange::new(end.index, end.index + 1))
 }
 
 /// The certificate name of the client that opened a task's job.

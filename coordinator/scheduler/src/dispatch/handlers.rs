@@ -11,6 +11,7 @@ use super::graph::Graph;
 use super::health::Health;
 use super::single_flight::SingleFlight;
 use super::timers::Timers;
+use super::values::Values;
 use super::view::messages::TaskMessages;
 use super::view::record::Records;
 use super::workers::Workers;
@@ -53,6 +54,7 @@ pub(super) struct AttemptHandler<'a> {
     pub(super) timers: &'a mut Timers,
     pub(super) blobs: &'a mut Blobs,
     pub(super) messages: &'a mut TaskMessages,
+    pub(super) values: &'a mut Values,
     pub(super) health: &'a mut Health,
 }
 
@@ -64,6 +66,7 @@ pub(super) struct Placer<'a> {
     pub(super) backlog: &'a Backlog,
     pub(super) attempts: &'a Attempts,
     pub(super) blobs: &'a Blobs,
+    pub(super) values: &'a Values,
     pub(super) graph: &'a Graph,
     pub(super) health: &'a Health,
     /// When this leader began.
@@ -118,6 +121,7 @@ impl Dispatcher {
             timers: &mut self.timers,
             blobs: &mut self.blobs,
             messages: &mut self.messages,
+            values: &mut self.values,
             health: &mut self.health,
         }
     }
@@ -133,6 +137,7 @@ impl Dispatcher {
             blobs,
             graph,
             health,
+            values: &self.values,
             began: self.timers.began(),
         }
     }

@@ -16,7 +16,8 @@
 //! The first worker of the ranking that passes all filters gets the range, unless a pin names another. That is usually the very
 //! first, so a range costs the same in a cluster of any size.
 //!
-//! [`shares`] says whose turn it is, [`size`] how long the range is, and [`limits`] when a task may begin. [`balance`] moves
+//! [`shares`] says whose turn it is, [`size`] how long the range is, [`spread`] how many slots share it,
+//! and [`limits`] when a task may begin. [`balance`] moves
 //! tasks afterwards, and [`unplaceable`] ends those that no worker can run.
 
 pub(super) mod affinity;
@@ -30,6 +31,7 @@ mod pump;
 pub(super) mod retries;
 pub(super) mod shares;
 pub(super) mod size;
+pub(super) mod spread;
 mod streaks;
 pub(super) mod threads;
 pub(super) mod unplaceable;

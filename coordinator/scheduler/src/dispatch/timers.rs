@@ -41,6 +41,8 @@ pub(super) enum Timer {
     Unheard,
     /// The caller that has reserved a cache key may have ended.
     Reservations,
+    /// A resident value may have lost a keeper.
+    Values,
     /// A worker's delayed orders are due.
     Orders(WorkerId),
     /// Only triggers a step, whose end sends or assigns whatever is due.
@@ -153,6 +155,7 @@ impl Dispatcher {
                 Timer::Reservations => {
                     self.single_flight.check_reservations(&mut self.timers, now, state)
                 }
+                Timer::Values => self.values.timer_fired(),
                 Timer::Orders(id) => self.workers.orders_due(id),
                 Timer::Send => {}
             }

@@ -23,6 +23,7 @@ use allhands_common::failure::Cause;
 use allhands_common::hashed::HashMap;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
 use allhands_common::program::{Platform, Program, ProgramId};
+use allhands_common::resident::Keeper;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
@@ -155,7 +156,7 @@ impl Worker {
     }
 
     /// Slots occupied, in thousandths of those there are.
-    fn load(&self) -> u32 {
+    pub(super) fn load(&self) -> u32 {
         let (held, total) = (u64::from(self.held.cpus), u64::from(self.total.cpus.max(1)));
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
     }
@@ -166,7 +167,7 @@ impl Worker {
     }
 
     /// Slots in which it could start a task at once.
-    const fn idle_slots(&self) -> u32 {
+    pub(super) const fn idle_slots(&self) -> u32 {
         if self.usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
     }
 
@@ -223,6 +224,16 @@ impl Workers {
         self.get(&id).is_some_and(|worker| worker.present)
     }
 
+    /// Whether the very process that keeps a value is present.
+    pub(super) fn is_there(&self, keeper: Keeper) -> bool {
+        self.get(&keeper.worker).is_some_and(|it| it.present && it.boot == keeper.boot)
+    }
+
+    /// Whether that process is known to have ended.
+    pub(super) fn has_restarted(&self, keeper: Keeper) -> bool {
+        self.get(&keeper.worker).is_some_and(|it| it.earlier.contains(&keeper.boot))
+    }
+
     /// See [`Worker::has_room`].
     pub(super) fn has_room(&self, id: WorkerId, need: &Resources, job: JobId, short: bool) -> bool {
         self.get(&id).is_some_and(|worker| worker.has_room(need, Some(job), short))
@@ -269,17 +280,11 @@ impl Workers {
         }
     }
 
-    /// Adds a new attempt that occupies `need`.
-    pub(super) fn assign(
-        &mut self,
-        id: WorkerId,
-        attempt: AttemptId,
-        need: &Resources,
-        short: bool,
-    ) {
+    /// Adds a new attempt that occupies `need`, and counts as `long` long ranges.
+    pub(super) fn assign(&mut self, id: WorkerId, attempt: AttemptId, need: &Resources, long: u32) {
         self.change(id, |worker| {
             worker.held.add(need);
-            worker.long += u32::from(!short);
+            worker.long += long;
             worker.attempts.insert(attempt);
         });
     }

@@ -24,6 +24,7 @@ use allhands_common::segment::{ERROR, FAILED, FORWARDED, SAME, Segment};
 use serde::{Deserialize, Serialize};
 
 use super::{Batch, CallKey, OutcomeSegment, Rare, State};
+use crate::Effect;
 
 /// Longest text of a root cause that dependants are told, in bytes.
 const MESSAGE_BYTES_MAX: usize = 400;
@@ -292,6 +293,7 @@ impl State {
                 let named =
                     batch_state.links_mut().dependencies.entry(dependency.index).or_default();
                 named.push((dependency.on, dependency.need));
+                self.values.iter_mut().for_each(|values| values.add_user(dependency.on));
             }
         }
     }
@@ -332,7 +334,13 @@ impl State {
     }
 
     /// Drops the dependencies and children of ended tasks. `by` selects the children that go on running.
-    pub(super) fn unlink(&mut self, batch: BatchId, ended: TaskRange, by: Callees) {
+    pub(super) fn unlink(
+        &mut self,
+        batch: BatchId,
+        ended: TaskRange,
+        by: Callees,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(batch_state) =
             self.batches.get_mut(&batch).filter(|batch_state| batch_state.links().is_some())
         else {
@@ -342,6 +350,7 @@ impl State {
         let dependencies = take_range(&mut links.dependencies, ended);
         take_range(&mut links.wanted, ended);
         for (on, _) in dependencies.into_iter().flatten() {
+            self.values.iter_mut().for_each(|values| values.remove_user(on, out));
             if !crate::planted("dependency_pins_for_ever") {
                 self.unpin(on.batch);
             }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use allhands_common::codec;
 use allhands_common::execution::Dependency;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{ERROR, FAILED, Segment, SegmentBuilder, is_value};
@@ -63,7 +63,9 @@ impl State {
                 self.break_cycles(batch, part);
                 self.pass_on_wanted(batch, part);
             }
-            self.unlink(batch, part, by);
+            let first = TaskId { batch, index: range.start };
+            self.note_values(first, part, &outcomes, dependencies, out);
+            self.unlink(batch, part, by, out);
         }
         if goes_on {
             self.need_outcomes(batch, range.start, &accepted, &outcomes, out);
@@ -239,7 +241,7 @@ impl State {
         self.count_stopped(batch);
         self.release_arrays(batch, out);
         // If the batch was stopped, its unfinished tasks may still have children.
-        self.unlink(batch, tasks, Callees::None);
+        self.unlink(batch, tasks, Callees::None, out);
         if done {
             self.loose.push(batch);
         }

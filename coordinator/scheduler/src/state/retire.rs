@@ -95,7 +95,8 @@ impl State {
     /// Takes a batch out of the state.
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
-        self.unlink(batch, TaskRange::new(0, tasks), Callees::None);
+        self.unlink(batch, TaskRange::new(0, tasks), Callees::None, out);
+        self.values.iter_mut().for_each(|values| values.forget(batch, out));
         self.release_arrays(batch, out);
         let Some(gone) = self.batches.remove(&batch) else { return };
         for (index, key) in gone.links().into_iter().flat_map(|links| links.keys.iter()) {

@@ -6,7 +6,10 @@ use allhands_common::codec::{self, DecodeError};
 
 use super::State;
 
-const VERSION: u8 = 13;
+const VERSION: u8 = 14;
+
+/// The version without long values. It is written until the protocol has them, so that the last release can read it.
+const WITHOUT_VALUES: u8 = 13;
 /// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the protocol, the
 /// clock and the summaries.
 const FIRST: u8 = 10;
@@ -40,8 +43,11 @@ impl State {
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = alloc::vec![0; 1 + DIGEST_BYTES];
         codec::encode(self, &mut bytes).expect("the state is plain data");
+        if let Some(values) = &self.values {
+            codec::encode(values, &mut bytes).expect("the state is plain data");
+        }
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
-        bytes[0] = VERSION;
+        bytes[0] = if self.values.is_some() { VERSION } else { WITHOUT_VALUES };
         bytes[1..1 + DIGEST_BYTES].copy_from_slice(digest.as_bytes());
         bytes
     }
@@ -54,7 +60,7 @@ impl State {
         let Some((head, body)) = bytes.split_at_checked(1 + DIGEST_BYTES) else {
             return Err(SnapshotError::Damaged);
         };
-        if ![VERSION, FIRST].contains(&head[0]) {
+        if ![VERSION, WITHOUT_VALUES, FIRST].contains(&head[0]) {
             return Err(SnapshotError::Version(head[0]));
         }
         if blake3::hash(body).as_bytes()[..] != head[1..] {
@@ -62,7 +68,9 @@ impl State {
         }
         let decoded = match head[0] {
             FIRST => codec::decode_snapshot(&[body, &MISSING].concat()),
-            _ => codec::decode_snapshot(body),
+            WITHOUT_VALUES => codec::decode_snapshot(body),
+            _ => codec::decode_snapshot(body)
+                .map(|(state, values)| Self { values: Some(values), ..state }),
         };
         let mut state: Self = decoded.map_err(SnapshotError::Decode)?;
         state.share_specs();

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use crate::cache::machine_ms;
 use crate::shell::Shell;
-use crate::shell::proposals::Oversized;
+use crate::shell::proposals::{Oversized, Urgency};
 
 impl Shell {
     pub(crate) fn act(&mut self, action: Action) {
@@ -37,8 +37,8 @@ impl Shell {
                 if let Command::Finish { at_ms, .. } = &mut command {
                     *at_ms = machine_ms();
                 }
-                let is_awaited = self.is_awaited(&command);
-                if let Err(oversized) = self.proposals.push(self.now(), command, is_awaited) {
+                let urgency = self.urgency(&command);
+                if let Err(oversized) = self.proposals.push(self.now(), command, urgency) {
                     self.refuse(oversized);
                 }
             }
@@ -55,7 +55,7 @@ impl Shell {
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
                 orders.iter_mut().for_each(|order| self.fill(order));
-                self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
+                self.send_orders(worker, ToWorker::Orders { term, number, orders });
             }
             Action::Holders { worker, blob, holders } => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
@@ -71,13 +71,26 @@ impl Shell {
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
                 let given = of.into_iter().map(|of| self.given(of, owner)).collect();
-                self.links.send_to_session(session, ToClient::Given(given));
+                self.send_given(session, given);
             }
             Action::Tell { session, message } => {
                 if let ToClient::JobAttached { job, more: false, .. } = message {
                     self.tell_outputs(session, job);
                 }
                 self.links.send_to_session(session, message);
+            }
+            Action::WantValues { worker, ids } => {
+                self.links.send_to_worker(worker, ToWorker::WantValues(ids))
+            }
+            Action::GiveValue { to, id, segment } => self.give_value(to, id, segment),
+            Action::MayLeave { worker } => {
+                if self.links.of_worker(worker).is_some_and(|it| self.allows_residents(it.version))
+                {
+                    self.links.send_to_worker(worker, ToWorker::MayLeave);
+                }
+            }
+            Action::WantInventory { worker } => {
+                self.links.send_to_worker(worker, ToWorker::WantInventory)
             }
             Action::LookUp { batch, range } => self.look_up(batch, range),
             Action::Share { of, with } => self.share(of, with),
@@ -96,6 +109,28 @@ impl Shell {
                 };
                 self.links.send_to_session(session, message);
             }
+        }
+    }
+
+    fn urgency(&mut self, command: &Command) -> Urgency {
+        let found_soon = &mut self.cache.found_soon;
+        let is_kept = |batch| self.state.batches.get(batch).map(|batch| batch.kept);
+        let goes_on = |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_running(batch));
+        match command {
+            Command::Acknowledge(_) | Command::DropValues { .. } => Urgency::Unawaited,
+            // The client will probably get cache hits before the commit.
+            Command::OpenBatch { batch, .. } if found_soon.remove(&(*batch, 0)) => {
+                Urgency::Unawaited
+            }
+            Command::Append { batch, first, .. } if found_soon.remove(&(*batch, *first)) => {
+                Urgency::Unawaited
+            }
+            Command::OpenBatch { sealed: false, kept: false, .. } => Urgency::Partial,
+            Command::Append { batch, .. } if is_kept(batch).is_none() => Urgency::Partial,
+            Command::Finish { batch, .. } if is_kept(batch) == Some(false) && goes_on(batch) => {
+                Urgency::Partial
+            }
+            _ => Urgency::Awaited,
         }
     }
 
@@ -151,7 +186,7 @@ impl Shell {
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
                     // The batch is still being opened. Stopping it informs its client, and that command is short.
                     let stop = Command::Stop { batch, rest: cancelled(reason) };
-                    _ = self.proposals.push(self.now(), stop, true);
+                    _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
                     return;
                 };
                 // Tells the client that the batch exists, so that it can cancel it.
@@ -177,7 +212,7 @@ impl Shell {
                 let failed = Failed { cause, worker, attempt, tries: 1 };
                 let fail = Command::Fail { batch, range, failed };
                 // It is short, so it fits.
-                _ = self.proposals.push(self.now(), fail, true);
+                _ = self.proposals.push(self.now(), fail, Urgency::Awaited);
             }
             other => {
                 let command: String = format!("{other:?}").chars().take(200).collect();
@@ -231,6 +266,7 @@ impl Shell {
             | Order::Keep { .. }
             | Order::LetGo { .. }
             | Order::NotYet { .. }
+            | Order::Spread { .. }
             | Order::Fetched { .. } => {}
         }
     }

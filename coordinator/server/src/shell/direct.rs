@@ -6,6 +6,7 @@ use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{Arguments, DIRECT_VERSION, WantArguments};
+use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::worker::ToWorker;
 
 use super::Shell;
@@ -18,10 +19,13 @@ impl Shell {
         self.state.protocol >= DIRECT_VERSION
     }
 
-    /// Tells a client that it may use direct links, if it may.
+    /// Tells a client that it may use direct links and resident values, if it may.
     pub(super) fn allow_client(&self, link: LinkId) {
         if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
+        }
+        if self.links.clients.get(&link).is_some_and(|it| self.allows_residents(it.version)) {
+            self.links.send_to_client(link, ToClient::Reader(ToReader::Allow));
         }
     }
 
@@ -29,6 +33,9 @@ impl Shell {
     pub(super) fn allow_worker(&self, worker: WorkerId) {
         if self.allows_direct() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
+        }
+        if self.links.of_worker(worker).is_some_and(|it| self.allows_residents(it.version)) {
+            self.links.send_to_worker(worker, ToWorker::Reader(ToReader::Allow));
         }
     }
 
@@ -39,7 +46,7 @@ impl Shell {
     }
 
     /// The address of a registered worker that accepts direct links.
-    fn dialable(&self, worker: WorkerId) -> Option<&Holder> {
+    pub(super) fn dialable(&self, worker: WorkerId) -> Option<&Holder> {
         self.links.of_worker(worker)?.holder.as_ref()
     }
 

@@ -9,6 +9,7 @@ use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::Report;
 use allhands_scheduler::{Command, Dispatcher};
 
+use super::proposals::Urgency;
 use crate::cache::machine_ms;
 use crate::shell::Shell;
 use crate::shell::reports::Reports;
@@ -60,7 +61,7 @@ impl Shell {
         if clock_ms.abs_diff(self.recording.clock_ms) > DRIFT_MS_MAX {
             self.recording.clock_ms = clock_ms;
             // It is short, so it fits.
-            _ = self.proposals.push(self.now(), Command::Clock { clock_ms }, false);
+            _ = self.proposals.push(self.now(), Command::Clock { clock_ms }, Urgency::Unawaited);
         }
     }
 

@@ -4,9 +4,13 @@ use std::sync::Arc;
 
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
+use allhands_scheduler::Asker as Reader;
 use allhands_scheduler::{Command, Event};
 
+use super::older::HeldBack;
+use super::proposals::Urgency;
 use super::{LinkEvent, Shell};
 use crate::asker::Asker;
 use crate::cache::{Request, Responder};
@@ -27,6 +31,7 @@ impl Shell {
                     owner,
                     version,
                     out,
+                    held_back: HeldBack::new(),
                     attach: None,
                     session: None,
                     term: None,
@@ -45,6 +50,7 @@ impl Shell {
                     node,
                     version,
                     out,
+                    held_back: HeldBack::new(),
                     holder: None,
                     held: Vec::new(),
                     register: None,
@@ -74,7 +80,11 @@ impl Shell {
             LinkEvent::Raise { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
                     // The command is short, and the request is repeated until it takes effect.
-                    _ = self.proposals.push(self.now(), Command::Raise { protocol }, true);
+                    _ = self.proposals.push(
+                        self.now(),
+                        Command::Raise { protocol },
+                        Urgency::Awaited,
+                    );
                 }
             }
             LinkEvent::Ask { asker: Asker::Operator(name), question, answer } => {
@@ -134,6 +144,9 @@ impl Shell {
             FromClient::Tree(to, received) => {
                 session.into_iter().for_each(|from| self.tell_workers(from, *to, received))
             }
+            FromClient::Reader(FromReader::WantAddress(of)) => {
+                session.into_iter().for_each(|it| self.tell_address(Reader::Session(it), *of))
+            }
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.want_worker(session))
             }
@@ -166,6 +179,8 @@ impl Shell {
             | FromClient::LetGo { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
+            | FromClient::Reader(FromReader::Want(_))
+            | FromClient::Dropped { .. }
             | FromClient::Lease(_) => {}
         }
         if let (Some(session), Some(_)) = (session, term) {
@@ -198,19 +213,22 @@ impl Shell {
             return self.register_worker(id);
         }
         let (Some(worker), Some(_)) = (link.worker, link.term) else { return };
-        if let FromWorker::WantProgram { program, piece } = message {
-            return self.serve_program(worker, program, piece);
+        match message {
+            FromWorker::WantProgram { program, piece } => {
+                self.serve_program(worker, program, piece)
+            }
+            FromWorker::WantArguments(wanted) => self.want_arguments(worker, wanted),
+            FromWorker::Tree(job, received) => self.tell_program(worker, job, received),
+            FromWorker::WantLink { job } => self.want_link(worker, job),
+            FromWorker::WantPartner(job) => {
+                self.links
+                    .send_to_worker(worker, ToWorker::Partner(job, self.partner(worker, job)));
+            }
+            FromWorker::Reader(FromReader::WantAddress(of)) => {
+                self.tell_address(Reader::Worker(worker), of)
+            }
+            message => self.events.push(Event::Worker { worker, message }),
         }
-        if let FromWorker::WantArguments(wanted) = message {
-            return self.want_arguments(worker, wanted);
-        }
-        if let FromWorker::Tree(job, received) = message {
-            return self.tell_program(worker, job, received);
-        }
-        if let FromWorker::WantLink { job } = message {
-            return self.want_link(worker, job);
-        }
-        self.events.push(Event::Worker { worker, message });
     }
 
     pub(super) fn register_worker(&mut self, id: LinkId) {

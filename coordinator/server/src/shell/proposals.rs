@@ -3,6 +3,7 @@
 //!
 //! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. Outcomes of long
 //! ranges do that too if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time.
+//! On slow disks a command also waits for the rest of its batch, which would otherwise wait for a second sync.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -58,6 +59,19 @@ const RUN_TIME_SHARE: u32 = 8;
 /// Timers are too coarse for a shorter wait.
 const SPACING_MIN: Duration = Duration::from_millis(2);
 
+/// Quicker commits cost less than waiting for more commands.
+const SLOW_COMMIT: Duration = Duration::from_millis(3);
+
+/// How soon a command must be proposed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// Somebody waits for its commit.
+    Awaited,
+    /// Likewise, but more of its batch is about to come. It waits at most as long as a commit takes.
+    Partial,
+    Unawaited,
+}
+
 /// Commands that wait for their entry.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
@@ -70,10 +84,12 @@ pub(crate) struct Proposals {
     due: Option<Instant>,
     /// When the last entry went to a replicated log.
     pub(super) replicated_at: Option<Instant>,
+    /// How long the quickest of the recent commits took.
+    commit_time: Duration,
 }
 
 impl Proposals {
-    /// Queues a command. `is_awaited` says that somebody waits for its commit.
+    /// Queues a command.
     ///
     /// # Errors
     /// Returns the command if it is too long for an entry.
@@ -81,15 +97,17 @@ impl Proposals {
         &mut self,
         now: Instant,
         mut command: Command,
-        is_awaited: bool,
+        urgency: Urgency,
     ) -> Result<(), Oversized> {
         let mut bytes = head_bytes(&command);
         command.each_bulk(&mut |bulk| bytes += bulk.bytes.len());
         if bytes > ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES {
             return Err(Oversized { command: Box::new(command), bytes });
         }
+        let lingers = urgency == Urgency::Partial && self.commit_time >= SLOW_COMMIT;
         let deferred = self.deferred_until(&command).filter(|until| *until > now);
-        self.awaited |= is_awaited && deferred.is_none();
+        let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_time));
+        self.awaited |= urgency != Urgency::Unawaited && deferred.is_none();
         self.due = self.due.into_iter().chain(deferred).chain([now + PATIENCE]).min();
         self.waiting.push_back((command, bytes));
         self.bytes += bytes;
@@ -102,6 +120,13 @@ impl Proposals {
         let run_us = task_us.saturating_mul(range.len());
         let spacing = Duration::from_micros((run_us / RUN_TIME_SHARE).into()).min(PATIENCE);
         self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
+    }
+
+    /// Notes that the last entry is committed.
+    pub(crate) fn committed(&mut self, now: Instant) {
+        let taken = self.replicated_at.map_or(Duration::ZERO, |at| now.since(at));
+        // One stall says nothing about the disks.
+        self.commit_time = taken.min(self.commit_time + SLOW_COMMIT / 4);
     }
 
     /// Marks the queued commands as awaited.
@@ -170,6 +195,7 @@ fn head_bytes(command: &Command) -> usize {
             COMMAND_BYTES + DEPENDENCY_BYTES * dependencies.len()
         }
         Command::Seal { .. }
+        | Command::StoreValue(_)
         | Command::Charge { .. }
         | Command::Start { .. }
         | Command::CloseSession { .. }
@@ -194,6 +220,7 @@ fn head_bytes(command: &Command) -> usize {
         | Command::CancelTasks { .. }
         | Command::CancelGroup { .. }
         | Command::Trust(_)
+        | Command::DropValues { .. }
         | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }
 }
@@ -273,16 +300,16 @@ mod tests {
     fn non_urgent_commands_wait_to_share_a_log_entry() {
         let mut proposals = Proposals::default();
         let acknowledge = Command::Acknowledge(vec![(BatchId([1; 16]), 1)]);
-        proposals.push(Instant(0), acknowledge, false).unwrap();
+        proposals.push(Instant(0), acknowledge, Urgency::Unawaited).unwrap();
         assert!(!proposals.pressing(Instant(0)));
         assert!(proposals.pressing(Instant(0) + PATIENCE));
-        proposals.push(Instant(0), append(1), true).unwrap();
+        proposals.push(Instant(0), append(1), Urgency::Awaited).unwrap();
         assert!(proposals.pressing(Instant(0)));
         assert_eq!(proposals.take(ClusterTime(0)).map(|entry| entry.commands.len()), Some(2));
         assert!(!proposals.pressing(Instant(u64::MAX)));
         proposals.hurry();
         assert!(!proposals.pressing(Instant(u64::MAX)), "there is nothing");
-        proposals.push(Instant(0), append(1), false).unwrap();
+        proposals.push(Instant(0), append(1), Urgency::Unawaited).unwrap();
         proposals.hurry();
         assert!(proposals.pressing(Instant(0)));
     }
@@ -302,7 +329,7 @@ mod tests {
                 is_held: true,
             };
             let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
-            proposals.push(Instant(now_us), finish, true).unwrap();
+            proposals.push(Instant(now_us), finish, Urgency::Awaited).unwrap();
             proposals.due().filter(|_| !proposals.pressing(Instant(now_us)))
         };
         assert_eq!(waits_until(1, 10_000), None);
@@ -312,13 +339,28 @@ mod tests {
     }
 
     #[test]
+    fn part_of_a_batch_waits_for_the_rest_only_if_commits_are_slow() {
+        let after = |commits_us: &[u64]| {
+            let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
+            commits_us.iter().for_each(|us| proposals.committed(Instant(*us)));
+            proposals.push(Instant(0), append(1), Urgency::Partial).unwrap();
+            proposals
+        };
+        assert!(after(&[500, 500, 900_000]).pressing(Instant(0)));
+        let mut slow = after(&[5_000; 10]);
+        assert!(!slow.pressing(Instant(4_999)) && slow.pressing(Instant(5_000)));
+        slow.push(Instant(1), append(1), Urgency::Awaited).unwrap();
+        assert!(slow.pressing(Instant(1)));
+    }
+
+    #[test]
     fn log_entries_stay_within_the_limits_on_bytes_and_commands() {
         let mut proposals = Proposals::default();
         for _ in 0..3 {
-            proposals.push(Instant(0), append(2 << 20), true).unwrap();
+            proposals.push(Instant(0), append(2 << 20), Urgency::Awaited).unwrap();
         }
         for _ in 0..ENTRY_COMMANDS_MAX + 1 {
-            proposals.push(Instant(0), append(0), true).unwrap();
+            proposals.push(Instant(0), append(0), Urgency::Awaited).unwrap();
         }
         let mut sizes = Vec::new();
         while let Some(entry) = proposals.take(ClusterTime(0)) {
@@ -353,13 +395,14 @@ mod tests {
         };
         let mut proposals = Proposals::default();
         for _ in 0..3 {
-            proposals.push(Instant(0), open(1 << 20, 1 << 20), true).unwrap();
+            proposals.push(Instant(0), open(1 << 20, 1 << 20), Urgency::Awaited).unwrap();
         }
         while let Some(entry) = proposals.take(ClusterTime(0)) {
             assert_eq!(entry.commands.len(), 1);
             assert!(encode(entry).unwrap().len() <= ENTRY_BYTES_MAX);
         }
-        let refused = proposals.push(Instant(0), open(3 << 20, 1 << 20), true).unwrap_err();
+        let refused =
+            proposals.push(Instant(0), open(3 << 20, 1 << 20), Urgency::Awaited).unwrap_err();
         assert!(refused.bytes > 4 << 20);
         assert!(!proposals.pressing(Instant(u64::MAX)));
     }

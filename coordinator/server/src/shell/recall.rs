@@ -17,6 +17,7 @@ use allhands_scheduler::{Command, Event, OutcomeSegment};
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::proposals::Urgency;
 use crate::cache::{Answer, LookedUp, Owner, Request, Responder, Rows, machine_ms};
 use crate::shell::Shell;
 
@@ -87,18 +88,6 @@ impl Shell {
             client,
             all_hits,
         });
-    }
-
-    /// Whether somebody waits for a command's commit. A client that will probably get cache hits does not.
-    pub(crate) fn is_awaited(&mut self, command: &Command) -> bool {
-        match command {
-            Command::Acknowledge(_) => false,
-            Command::OpenBatch { batch, .. } => !self.cache.found_soon.remove(&(*batch, 0)),
-            Command::Append { batch, first, .. } => {
-                !self.cache.found_soon.remove(&(*batch, *first))
-            }
-            _ => true,
-        }
     }
 
     /// Queues a cache lookup. It starts as soon as there is room for its hits.
@@ -388,7 +377,7 @@ impl Shell {
 
     /// Proposes a command on behalf of the cache.
     fn recall(&mut self, command: Command) {
-        if self.proposals.push(self.now(), command, true).is_err() {
+        if self.proposals.push(self.now(), command, Urgency::Awaited).is_err() {
             tracing::error!("cannot deliver a cached result: it is too large for a Raft log entry");
         }
     }

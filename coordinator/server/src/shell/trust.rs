@@ -24,6 +24,7 @@ use allhands_scheduler::{Command, Entry};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::proposals::Urgency;
 use crate::cache::machine_ms;
 use crate::peers::named;
 use crate::shell::{Shell, proposals};
@@ -228,7 +229,7 @@ impl Shell {
 
     fn propose_trust(&mut self, change: Change, waiter: TrustWaiter) {
         let command = Command::Trust(change.clone());
-        match self.proposals.push(self.now(), command, true) {
+        match self.proposals.push(self.now(), command, Urgency::Awaited) {
             Ok(()) => self.trust_waiters.push((change, waiter)),
             // The command is short, so this does not happen. The requester would ask again.
             Err(_) => drop(waiter),

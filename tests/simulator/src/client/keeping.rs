@@ -6,9 +6,11 @@ use std::rc::Rc;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
+use allhands_common::resident::ValueId;
 use allhands_common::resources::Resources;
 use allhands_common::segment::Segment;
 use allhands_protocol::Event;
+use bytes::Bytes;
 
 use super::{Batch, Client};
 use crate::Violation;
@@ -70,7 +72,10 @@ impl World {
     /// Lets a client leave once it has all outcomes. A client with graphs may first check for leaks.
     pub(super) fn leave_if_done(&mut self, number: usize) -> Result<(), Violation> {
         let client = &self.clients[number];
-        if client.unfinished().next().is_none() && client.awaiting.is_empty() {
+        if client.unfinished().next().is_none()
+            && client.awaiting.is_empty()
+            && client.fetching.is_empty()
+        {
             let until = self.now.max(self.climate.faults_end) + STAYS;
             // Outcomes that name one another stay until their job ends. So may those of cycles.
             let goes = client.opens.is_none() && !self.oracle.truths.wild;
@@ -91,7 +96,7 @@ impl World {
     /// Releases kept batches: all of them at the end, or each as soon as no further task will name it.
     pub(super) fn drop_kept(&mut self, number: usize, events: &mut Vec<Event>) {
         let client = &self.clients[number];
-        if !client.awaiting.is_empty() {
+        if !client.awaiting.is_empty() || !client.fetching.is_empty() {
             return;
         }
         let all_over = client.unfinished().next().is_none();
@@ -105,6 +110,19 @@ impl World {
         };
         let gone: Vec<usize> =
             client.batches.iter().enumerate().filter(drop).map(|(at, _)| at).collect();
+        let is_unnamed = |at: &usize| {
+            let batch = &client.batches[*at];
+            !self.oracle.truths.wild
+                && batch.drops_early
+                && self.oracle.is_whole(batch.id)
+                && named_no_more(*at)
+        };
+        for at in (0..client.batches.len()).filter(is_unnamed).collect::<Vec<_>>() {
+            for id in self.clients[number].batches[at].residents.drain(..) {
+                self.stats.count("values dropped before their batch");
+                events.push(Event::DropValue { task: id.task, bytes: 1 << 20 });
+            }
+        }
         for at in gone {
             let batch = &mut self.clients[number].batches[at];
             batch.dropped = true;
@@ -129,6 +147,26 @@ impl World {
         })
     }
 
+    /// Checks a resident value that a client has fetched.
+    pub(super) fn client_has_value(
+        &mut self,
+        number: usize,
+        id: ValueId,
+        value: &Result<Bytes, String>,
+    ) -> Result<(), Violation> {
+        self.clients[number].fetching.remove(&id);
+        self.stats.count("values fetched by clients");
+        // The values of a session go when its lease expires.
+        let has_expired =
+            value.is_err() && self.newest().state.job_by_batch(&id.task.batch).is_none();
+        match value.as_ref().ok() == self.oracle.copied.get(&id) || has_expired {
+            true => Ok(()),
+            false => {
+                Err(Violation { rule: "every reader gets the same value", what: format!("{id:?}") })
+            }
+        }
+    }
+
     /// Checks outcomes that a client has awaited.
     pub(super) fn client_is_given(
         &mut self,
@@ -138,7 +176,7 @@ impl World {
         for Given { of, outcome, .. } in given {
             let Some(sure) = self.clients[number].awaiting.remove(&of) else { continue };
             let by = format!("client {number}");
-            self.oracle.check_given(of, &outcome.bytes, sure, &by)?;
+            self.oracle.check_given(of, &self.oracle.copied.complete(&outcome.bytes), sure, &by)?;
             self.stats.count("outcomes awaited by clients");
         }
         Ok(())

@@ -42,7 +42,10 @@ impl Running {
         let number = self.execution.0.to_le_bytes();
         let value = match self.made {
             Made::Nothing => padding(self.batch).to_vec(),
-            Made::Value(value, _) => value.to_le_bytes().to_vec(),
+            Made::Value(value, _) => {
+                let task = TaskId { batch: self.batch, index: self.index };
+                [&value.to_le_bytes(), crate::resident::padding(task)].concat()
+            }
             Made::Forward(_) => vec![0; 8],
         };
         let whole = [&number[..], &value].concat();

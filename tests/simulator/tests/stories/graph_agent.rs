@@ -13,6 +13,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::worker::{
     ChildCall, Ended, FromWorker, Order, RangeEnd, Run, Shared, ToWorker,
 };
@@ -581,4 +582,30 @@ fn tasks_see_disjoint_gpus() {
         worker.step(Instant(0), AgentEvent::Executor(stopped.unwrap(), died()));
     }
     assert_eq!(worker.gpus.last().unwrap(), &[0, 1]);
+}
+
+#[test]
+fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
+    let mut worker = TestWorker::new(1);
+    register(&mut worker, 1);
+    let tell = |worker: &mut TestWorker, seconds: u64, message| {
+        worker.sent.clear();
+        worker.step(Instant(seconds * 1_000_000), AgentEvent::Leader(message));
+    };
+    tell(&mut worker, 0, ToWorker::Reader(ToReader::Allow));
+    order(&mut worker, 1, 1, vec![shared(0, Policy::default())]);
+    for index in 0..20 {
+        let (number, returned) = (u64::from(index), range(index + 1, index + 1));
+        order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
+        let (attempt, on) = (attempt(number), vec![of(task(1, 0))]);
+        hear(&mut worker, ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None });
+        hear(&mut worker, ExecutorEvent::Finished { attempt });
+    }
+    (1..20).for_each(|seconds| tell(&mut worker, seconds, ToWorker::Reader(ToReader::Allow)));
+    let is_short = |it: &_| matches!(it, FromWorker::Pulse { running, .. } if running.is_empty());
+    assert!(worker.sent.iter().any(is_short), "{:?}", worker.sent);
+
+    tell(&mut worker, 20, ToWorker::WantInventory);
+    let is_whole = |it: &_| matches!(it, FromWorker::Heartbeat { held, .. } if held.len() == 20);
+    assert!(worker.sent.iter().any(is_whole), "{:?}", worker.sent);
 }

@@ -23,7 +23,10 @@ fn stored(tasks: u32, bytes: u64) -> Bytes {
 }
 
 fn fetched(leader: &mut Leader, tasks: TaskRange) -> Vec<allhands_scheduler::Action> {
-    leader.client(FromClient::Fetched { batch: batch(0), tasks: vec![tasks] })
+    let mut actions = leader.client(FromClient::Fetched { batch: batch(0), tasks: vec![tasks] });
+    // The order waits a moment for company.
+    actions.extend(leader.wait(5));
+    actions
 }
 
 /// Who is told that what was fetched.

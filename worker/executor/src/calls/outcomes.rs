@@ -10,10 +10,10 @@ use std::time::Instant;
 use allhands_calls::arrays::mapping;
 use allhands_calls::promise::once::Waiter;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Home, Long, Promise, Settled, outcome_of};
-use allhands_common::blob::BlobRef;
+use allhands_calls::promise::{Home, Long, Promise, Reference, Settled, outcome_of};
+
 use allhands_common::execution::{Awaited, Given};
-use allhands_common::id::BatchId;
+use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
 
 use super::{TURN, Worker, prefetch};
@@ -32,7 +32,7 @@ impl Home for Worker {
         unask(promise);
     }
 
-    fn let_go(&self, _: BatchId) {}
+    fn let_go(&self, _: TaskId) {}
 
     fn cancel(&self, promise: &Promise) -> bool {
         let task = promise.of().task;
@@ -40,7 +40,12 @@ impl Home for Worker {
         true
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
+    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
+        // The worker puts resident values into the outcomes that it gives.
+        let reference = match reference {
+            Reference::Blob(blob) => blob,
+            Reference::Resident(resident) => return promise.put_long(Err(resident.lost())),
+        };
         let lent = mapping::lend(reference).map(Long::Lent);
         promise.put_long(lent.map_err(|cause| cause.to_string()));
     }
@@ -49,6 +54,9 @@ impl Home for Worker {
 /// Arranges for `promise` to be settled when its outcome arrives.
 fn ask(promise: &Arc<Promise>) {
     let (by, of) = (Arc::as_ptr(promise).addr(), promise.of());
+    if let Some(outcome) = tasks::given_ahead(of.task).as_ref().and_then(outcome_of) {
+        return promise.settle(Settled::Outcome(outcome));
+    }
     let promise: Weak<Promise> = Arc::downgrade(promise);
     let told = move |given: &Given| {
         let outcome = outcome_of(&given.outcome.bytes);

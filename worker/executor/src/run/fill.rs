@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
-use allhands_common::execution::{Filling, Given, StandIn};
+use allhands_common::execution::{Awaited, Filling, Given, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
@@ -18,7 +18,7 @@ use crate::program::{self, CallStatus, Codec};
 /// The outcomes from which a load's arguments are built, by task.
 pub(super) struct GivenOutcomes {
     /// Outcomes sent with the load.
-    given: BTreeMap<TaskId, Segment>,
+    given: BTreeMap<Awaited, Segment>,
     /// In a chain, the outcome of the previous task.
     last: Mutex<Option<(TaskId, Segment)>>,
 }
@@ -43,7 +43,7 @@ impl GivenOutcomes {
     pub(super) fn new(given: Vec<Given>) -> Self {
         let parsed = given.into_iter().filter_map(|given| {
             let segment = Segment::parse(given.outcome.bytes).ok()?;
-            Some((given.of.task, segment)).filter(|(_, segment)| segment.tasks() == 1)
+            Some((given.of, segment)).filter(|(_, segment)| segment.tasks() == 1)
         });
         Self { given: parsed.collect(), last: Mutex::default() }
     }
@@ -65,8 +65,13 @@ impl GivenOutcomes {
         last.is_some()
     }
 
+    /// The outcome of an execution whose end the tasks have waited for. It has a value, so there is nothing to follow.
+    pub(super) fn ahead(&self, task: TaskId) -> Option<Bytes> {
+        self.given.get(&Awaited { task, follow: false }).map(|outcome| outcome.bytes().clone())
+    }
+
     fn find(&self, task: TaskId) -> Option<Segment> {
-        if let Some(segment) = self.given.get(&task) {
+        if let Some(segment) = self.given.get(&Awaited { task, follow: true }) {
             return Some(segment.clone());
         }
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);

@@ -21,6 +21,7 @@ use allhands_common::wire::executor::{Begun, FromExecutor};
 use allhands_common::wire::note::{Level, Line, PRINTED};
 use allhands_os::cell::{Running, monotonic_us};
 use allhands_os::own_threads;
+use bytes::Bytes;
 use calls::CALLS_MAX;
 
 use super::lanes::ActiveLoad;
@@ -299,6 +300,11 @@ pub fn job() -> Option<JobId> {
 /// Whether a cancellation of `task` has been received.
 fn was_cancelled(task: Begun) -> bool {
     EXECUTOR.get().is_some_and(|executor| executor.waiters.was_cancelled(task))
+}
+
+/// The outcome of `task`, if it has come with the load of this thread's task.
+pub fn given_ahead(task: TaskId) -> Option<Bytes> {
+    Handle::named()?.seat.active.load.given().ahead(task)
 }
 
 /// Registers a callback for an outcome. The outcome arrives only while a task of this process waits for it.

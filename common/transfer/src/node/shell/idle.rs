@@ -33,6 +33,8 @@ struct Connected {
     connections: Vec<Connection>,
     /// How many more sweeps spare them.
     sweeps_left: u32,
+    /// What they had received at the last sweep. Direct links use them too, and this loop does not see those.
+    frames: u64,
 }
 
 impl Sweeper {
@@ -56,7 +58,9 @@ impl Shell {
     /// Ends this node's unused links. The side that ends its link last closes the connection.
     pub(super) fn close_idle_connections(&mut self) {
         let mut peers = std::mem::take(&mut self.sweeper.peers);
-        peers.retain(|peer, Connected { connections, sweeps_left }| {
+        peers.retain(|peer, Connected { connections, sweeps_left, frames }| {
+            let received = connections.iter().map(Connection::frames_received).sum();
+            let is_quiet = std::mem::replace(frames, received) == received;
             if *sweeps_left > 0 {
                 *sweeps_left -= 1;
             } else if !self.exchange.fetches_from(*peer) {
@@ -64,7 +68,7 @@ impl Shell {
                     asking.task.abort();
                     self.asking_ended(*peer, asking.link, &HolderLinkError::Idle);
                 }
-                if !self.askers.contains_key(peer) {
+                if is_quiet && !self.askers.contains_key(peer) {
                     connections.iter().for_each(|one| one.close(CloseCode::Done, "idle"));
                 }
             }

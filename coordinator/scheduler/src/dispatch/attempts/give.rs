@@ -3,9 +3,9 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Earlier};
+use allhands_common::execution::{Awaited, Earlier, Need};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::limit::{BUNDLE_BYTES_MAX, SEGMENT_BYTES_MAX};
+use allhands_common::limit::{BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, SEGMENT_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
@@ -21,11 +21,12 @@ use crate::dispatch::graph::{outcome_bytes, unfilled};
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::limits::ends_in;
 use crate::dispatch::place::size::Cost;
+use crate::dispatch::place::spread;
 use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::view::history::queued_for;
 use crate::dispatch::view::observed::SpanPlacement;
 use crate::dispatch::workers::Worker;
-use crate::state::Batch;
+use crate::state::{Batch, Fate};
 use crate::{Action, Command, State};
 
 /// Maximum bytes of arguments in one range.
@@ -39,6 +40,9 @@ const RUN_BYTES: usize = 4 * 120;
 
 /// Weighted overhead of an outcome that is sent with a range.
 const GIVEN_BYTES: usize = 4 * 30;
+
+/// Maximum bytes of the outcomes that a range is given, unless its first task takes more.
+const GIVEN_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
 /// Maximum number of failed calls that a range is told of. Further ones count as answered.
 const FAILED_CALLS_MAX: usize = 4096;
@@ -60,15 +64,25 @@ impl AttemptHandler<'_> {
             return;
         };
         let learned = self.backlog.learned(self.state, batch);
+        let (cost, wanted) =
+            (self.backlog.cost(self.state, id, batch), slots / self.config.ranges_max);
+        let width =
+            self.workers.get(&worker).map_or(1, |it| spread::width(batch, cost, it, wanted));
         let maps = self.blobs.needs.has(id);
         let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-        let sizing = Sizing { learned, slots, threads, idle_threads, maps };
+        let sizing = Sizing { learned, slots, threads, idle_threads, maps, width };
         let cut = cut(self.state, id, batch, active, sizing, within);
         let Some(Cut { range, chained }) = cut else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
         active.pending.remove(range);
+        for index in active.consumers.intersection(range).flat_map(|it| it.start..it.end) {
+            self.state
+                .long_inputs(batch, index)
+                .for_each(|(task, value)| self.values.note_use(worker, task, value));
+        }
+        active.consumers.remove(range);
         let mut short = short;
         if chained {
             active.wait_no_more(range);
@@ -77,7 +91,9 @@ impl AttemptHandler<'_> {
         }
         active.held.insert(range);
         self.blobs.needs_given(worker, id, range);
-        let need = occupied(policy, &total);
+        let width = if chained { 1 } else { width.min(range.len()) };
+        let mut need = occupied(policy, &total);
+        need.cpus *= width;
         let attempt = self.attempts.new_id();
         if let Some(active) = self.backlog.get_mut(&id) {
             active.attempts.insert(attempt);
@@ -104,6 +120,7 @@ impl AttemptHandler<'_> {
                 short,
                 chained,
                 threads,
+                width,
                 need: need.clone(),
             }),
         );
@@ -111,10 +128,13 @@ impl AttemptHandler<'_> {
             SpanPlacement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
         let origin = Origin { batch: id, attempt, worker };
         self.records.assigned(origin, batch, range, placement, 0);
-        self.workers.assign(worker, attempt, &need, short);
-        self.task_handler().count_range(batch.job, id, true);
+        self.workers.assign(worker, attempt, &need, if short { 0 } else { width });
+        self.task_handler().count_range(batch.job, id, width, true);
         if policy.idempotent || crate::planted("run_before_commit") {
             self.send_run(attempt, range);
+            if width > 1 {
+                self.workers.order(worker, Order::Spread { attempt, slots: width });
+            }
         } else {
             out.push(Action::Propose(Command::Start { batch: id, attempt, worker, range }));
         }
@@ -157,9 +177,9 @@ impl AttemptHandler<'_> {
         let mut bytes = arguments.sum::<usize>() + RUN_BYTES;
         // Values passed within a chain are already on the worker.
         let is_there = |task: &TaskId| chained && task.batch == id && range.contains(task.index);
-        let given = taken(batch, range).filter(|task| !is_there(task));
+        let given = given_to(self.state, batch, range).filter(|of| !is_there(&of.task));
         // An outcome that several tasks take is sent once.
-        let given: SortedSet<Awaited> = given.map(|task| Awaited { task, follow: true }).collect();
+        let given: SortedSet<Awaited> = given.collect();
         bytes +=
             given.iter().map(|of| GIVEN_BYTES + outcome_bytes(self.state, of.task)).sum::<usize>();
         let earlier = earlier_of(self.state, batch, range);
@@ -223,8 +243,9 @@ fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     }
     let callers = batch.links().into_iter().flat_map(|links| links.children.range(places.clone()));
     let called = callers.flat_map(|(index, called)| called.iter().map(|id| (*index, *id)));
-    let in_vain =
-        |(_, id): &(u32, BatchId)| state.batches.get(id).is_some_and(Batch::may_be_called_anew);
+    let in_vain = |(_, id): &(u32, BatchId)| {
+        state.batches.get(id).is_some_and(Batch::may_be_called_anew) || state.has_lost_values(*id)
+    };
     for (index, id) in called.filter(in_vain).take(FAILED_CALLS_MAX) {
         earlier.entry(index).or_default().1.push(id);
     }
@@ -235,21 +256,38 @@ fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     retried.collect()
 }
 
-/// The tasks whose values those of `range` take.
-fn taken(batch: &Batch, range: TaskRange) -> impl Iterator<Item = TaskId> + '_ {
+/// The outcomes that go with the tasks of `range`: those that they take, and the values of executions whose end they have
+/// waited for. A task would otherwise block to read such a value.
+fn given_to<'a>(
+    state: &'a State,
+    batch: &'a Batch,
+    range: TaskRange,
+) -> impl Iterator<Item = Awaited> + 'a {
     let links = batch.links().into_iter();
     let named = links.flat_map(move |links| links.dependencies.range(range.start..range.end));
-    let takes = named.flat_map(|(_, named)| named).filter(|(_, need)| need.takes());
-    takes.map(|(task, _)| *task)
+    named.flat_map(move |(_, named)| {
+        let mut bytes = 0;
+        named.iter().filter_map(move |&(task, need)| {
+            let is_ahead = need == Need::End && state.fate(task) == Fate::Value && {
+                bytes += GIVEN_BYTES + outcome_bytes(state, task);
+                bytes <= GIVEN_BYTES_MAX
+            };
+            (need.takes() || is_ahead).then_some(Awaited { task, follow: need.takes() })
+        })
+    })
 }
 
-/// The end of `range` that keeps the outcomes taken by its tasks within `most` bytes.
-fn end_within_given(state: &State, batch: &Batch, range: TaskRange, most: u64) -> u32 {
-    let mut bytes = 0;
+/// The end of `range` that keeps the outcomes that go with it within their limit.
+fn end_within_given(state: &State, batch: &Batch, range: TaskRange) -> u32 {
+    let (mut bytes, mut long) = (0, SortedSet::new());
     for index in range.start..range.end {
-        let takes = taken(batch, TaskRange::new(index, index + 1));
-        bytes += takes.map(|task| outcome_bytes(state, task) as u64).sum::<u64>();
-        if bytes > most && index > range.start {
+        for of in given_to(state, batch, TaskRange::new(index, index + 1)) {
+            // Only long ones are worth the search for repeats.
+            let more = outcome_bytes(state, of.task);
+            bytes +=
+                if more < DIRECT_BYTES_MIN || long.insert(of) { GIVEN_BYTES + more } else { 0 };
+        }
+        if bytes > GIVEN_BYTES_MAX && index > range.start {
             return index;
         }
     }
@@ -289,6 +327,8 @@ struct Sizing {
     idle_threads: u32,
     /// Whether the tasks map blobs.
     maps: bool,
+    /// Slots that share the range.
+    width: u32,
 }
 
 /// Cuts the next range of a batch.
@@ -300,7 +340,7 @@ fn cut(
     sizing: Sizing,
     within: TaskRange,
 ) -> Option<Cut> {
-    let Sizing { learned, slots, threads, idle_threads, maps } = sizing;
+    let Sizing { learned, slots, threads, idle_threads, maps, width } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
@@ -325,7 +365,7 @@ fn cut(
                 true => active.cost.range_tasks(pending.len(), slots, learned),
                 false => active.cost.streamed_range_tasks(unfinished(), slots, learned),
             };
-            tasks.saturating_mul(lanes)
+            tasks.saturating_mul(lanes * width)
         }
     };
     let mut range = TaskRange::new(first.start, first.end.min(first.start.saturating_add(tasks)));
@@ -341,7 +381,7 @@ fn cut(
     let most = if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
     range.end = range.end.min(end_within_bytes(batch, range, most));
     if batch.links().is_some_and(|links| !links.dependencies.is_empty()) {
-        range.end = end_within_given(state, batch, range, most);
+        range.end = end_within_given(state, batch, range);
     }
     let chained = range.end > first.end;
     Some(Cut { range, chained })

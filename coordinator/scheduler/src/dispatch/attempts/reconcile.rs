@@ -68,6 +68,19 @@ impl AttemptHandler<'_> {
         }
     }
 
+    /// Handles an attempt that runs, according to a heartbeat without an inventory.
+    pub(in crate::dispatch) fn pulse(&mut self, worker: WorkerId, id: AttemptId) {
+        match self.attempts.by_id.get_mut(&id).filter(|attempt| attempt.worker == worker) {
+            Some(attempt) => {
+                if !core::mem::replace(&mut attempt.running, true) {
+                    self.records.runs(id);
+                }
+                self.stop_called_off(id);
+            }
+            None => self.workers.order(worker, Order::Cancel { attempt: id }),
+        }
+    }
+
     /// Takes an attempt's set of blocked tasks from the inventory.
     fn take_blocked(&mut self, worker: WorkerId, held: &Held) {
         let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
@@ -221,6 +234,7 @@ impl AttemptHandler<'_> {
                 // The worker knows whether it is a chain, and returns a chain only as a whole.
                 chained: false,
                 threads: threads(policy, roster),
+                width: 1,
                 need,
             };
             let placement = SpanPlacement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };

@@ -117,8 +117,14 @@ impl TaskHandler<'_> {
 
     /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
     /// crossed.
-    pub(in crate::dispatch) fn count_range(&mut self, job: JobId, id: BatchId, more: bool) {
-        self.backlog.queues.count(job, more);
+    pub(in crate::dispatch) fn count_range(
+        &mut self,
+        job: JobId,
+        id: BatchId,
+        width: u32,
+        more: bool,
+    ) {
+        self.backlog.queues.count(job, width, more);
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
         let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };

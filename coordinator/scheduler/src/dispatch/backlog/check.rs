@@ -80,7 +80,7 @@ impl Backlog {
         let (mut ranges, mut jobs) = (SortedMap::new(), SortedMap::new());
         for attempt in attempts.all().values().filter(|attempt| attempt.occupies()) {
             *ranges.entry(attempt.batch).or_insert(0) += 1;
-            *jobs.entry(attempt.job).or_insert(0) += 1;
+            *jobs.entry(attempt.job).or_insert(0) += attempt.width;
         }
         for (id, active) in self.iter() {
             let count = ranges.get(id).copied().unwrap_or(0);

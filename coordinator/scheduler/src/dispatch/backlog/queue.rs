@@ -18,9 +18,10 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
-    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to the batch with fewer ranges
-    /// `running`, then to the lower `sequence`.
+    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a batch that `consumes` long
+    /// values, then to the one with fewer ranges `running`, then to the lower `sequence`.
     pub(in crate::dispatch) depth: Reverse<u32>,
+    pub(in crate::dispatch) consumes: Reverse<bool>,
     pub(in crate::dispatch) running: u32,
     pub(in crate::dispatch) sequence: u32,
 }
@@ -28,8 +29,8 @@ pub(in crate::dispatch) struct QueuePosition {
 /// Batches of one priority and class, by job.
 type Line = SortedMap<JobId, BTreeSet<Waiting>>;
 
-/// The sort key of a batch within its job: depth, assigned ranges, age.
-type Waiting = (Reverse<u32>, u32, u32, BatchId);
+/// The sort key of a batch within its job: depth, consumers, assigned ranges, age.
+type Waiting = (Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
 
 /// All queued batches.
 #[derive(Debug, Default)]
@@ -46,14 +47,14 @@ impl Queues {
             .or_default()
             .entry(place.job)
             .or_default()
-            .insert((place.depth, place.running, place.sequence, batch));
+            .insert((place.depth, place.consumes, place.running, place.sequence, batch));
     }
 
     pub(in crate::dispatch) fn remove(&mut self, place: QueuePosition, batch: BatchId) {
         let key = (Reverse(place.priority), place.class);
         let Some(line) = self.lines.get_mut(&key) else { return };
         let Some(batches) = line.get_mut(&place.job) else { return };
-        batches.remove(&(place.depth, place.running, place.sequence, batch));
+        batches.remove(&(place.depth, place.consumes, place.running, place.sequence, batch));
         if batches.is_empty() {
             line.remove(&place.job);
             if line.is_empty() {
@@ -67,7 +68,13 @@ impl Queues {
             .get(&(Reverse(place.priority), place.class))
             .and_then(|line| line.get(&place.job))
             .is_some_and(|batches| {
-                batches.contains(&(place.depth, place.running, place.sequence, batch))
+                batches.contains(&(
+                    place.depth,
+                    place.consumes,
+                    place.running,
+                    place.sequence,
+                    batch,
+                ))
             })
     }
 
@@ -103,7 +110,7 @@ impl Queues {
     pub(super) fn forget_untouched(&mut self, job: JobId, sequence: u32, batch: BatchId) {
         self.lines.retain(|_, line| {
             if let Some(batches) = line.get_mut(&job) {
-                batches.remove(&(Reverse(0), 0, sequence, batch));
+                batches.remove(&(Reverse(0), Reverse(false), 0, sequence, batch));
                 if batches.is_empty() {
                     line.remove(&job);
                 }
@@ -120,10 +127,10 @@ impl Queues {
         });
     }
 
-    /// Counts one range of a job more or fewer.
-    pub(in crate::dispatch) fn count(&mut self, job: JobId, more: bool) {
+    /// Counts one range of a job more or fewer, once for each slot that it is spread over.
+    pub(in crate::dispatch) fn count(&mut self, job: JobId, width: u32, more: bool) {
         let running = self.running.entry(job).or_insert(0);
-        *running = if more { *running + 1 } else { running.saturating_sub(1) };
+        *running = if more { *running + width } else { running.saturating_sub(width) };
         if *running == 0 {
             self.running.remove(&job);
         }

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use allhands_common::id::{BatchId, BlobId, SessionId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
-use allhands_common::time::Instant;
+
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
 
@@ -38,8 +38,6 @@ struct BatchNeeds {
     session: SessionId,
     /// By their first task; they do not overlap.
     runs: SortedMap<u32, Run>,
-    /// Since when tasks have waited for a worker with their data, although another worker could take them.
-    waits_since: Option<Instant>,
     /// The task at which the next scan starts, if the last one was cut short.
     look_from: u32,
 }
@@ -122,8 +120,7 @@ impl Needs {
             return;
         }
         self.runs_of.insert(session, runs_of + runs.len());
-        let new =
-            || BatchNeeds { session, runs: SortedMap::new(), waits_since: None, look_from: 0 };
+        let new = || BatchNeeds { session, runs: SortedMap::new(), look_from: 0 };
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 
@@ -176,17 +173,6 @@ impl Needs {
         *count -= runs;
         if *count == 0 {
             self.runs_of.remove(&session);
-        }
-    }
-
-    /// Since when tasks of a batch have waited for a worker with their data.
-    pub(in crate::dispatch) fn waits_since(&self, batch: BatchId) -> Option<Instant> {
-        self.batches.get(&batch)?.waits_since
-    }
-
-    pub(in crate::dispatch) fn set_waits_since(&mut self, batch: BatchId, since: Option<Instant>) {
-        if let Some(wanted) = self.batches.get_mut(&batch) {
-            wanted.waits_since = since;
         }
     }
 

@@ -79,8 +79,9 @@ impl Dispatcher {
         for (id, tasks) in asked {
             if let Some((batch, since)) = self.attempts.move_deferred(id)
                 && since.is_some()
+                && let Some(active) = self.backlog.get_mut(&batch)
             {
-                self.blobs.needs.set_waits_since(batch, since.take());
+                active.waits_since = since.take();
             }
             self.attempts.retract(&mut self.workers, now, id, tasks);
         }

@@ -1,4 +1,4 @@
-//! Ranks by data: tasks that map blobs go to a worker that has the bytes, unless waiting for it costs more than moving them.
+//! Ranks by data: tasks that map blobs or use long values go to a worker that has the bytes, unless waiting for it costs more than moving them.
 //!
 //! The least loaded worker with room (`roomy`) gets a task unless another worker, the *holder*, has more of its data. In
 //! that case the task goes to:
@@ -15,10 +15,11 @@
 //! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
 //! A partial holder without observations, as after a change of leader, is assumed to have half.
 
+use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::blob::CHUNK_BYTES;
-use allhands_common::id::{AttemptId, BatchId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
 use allhands_common::policy::Prefer;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
@@ -30,7 +31,9 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempt;
 use crate::dispatch::blobs::needs::MappedChunks;
 use crate::dispatch::handlers::Placer;
+use crate::dispatch::workers::Worker;
 use crate::dispatch::workers::classes::Class;
+use crate::state::LongValue;
 
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
@@ -47,6 +50,15 @@ const HOLDERS_LOOKED_AT_MAX: usize = 8;
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
 const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
 
+/// Maximum number of long values that count for one task.
+const VALUES_LOOKED_AT_MAX: usize = 32;
+
+/// What the tasks of one piece need.
+struct Data<'a> {
+    chunks: &'a [MappedChunks],
+    values: Vec<(TaskId, &'a LongValue)>,
+}
+
 impl Dispatcher {
     /// `roomy`, or a worker that has more of the data of the batch's next tasks.
     pub(super) fn near_data(
@@ -57,7 +69,8 @@ impl Dispatcher {
         roomy: WorkerId,
     ) -> Choice {
         let id = candidate.batch;
-        if !self.blobs.needs.has(id) {
+        let has_consumers = self.backlog.get(&id).is_some_and(|it| !it.consumers.is_empty());
+        if !has_consumers && !self.blobs.needs.has(id) {
             return Ok((roomy, ANY));
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
@@ -73,15 +86,29 @@ impl Dispatcher {
         if let Some(index) = looked_to {
             self.blobs.needs.set_look_from(id, index);
         }
-        let waits = matches!(choice, Err(Wait(Some(_))));
-        let since = self.blobs.needs.waits_since(id).unwrap_or(now);
-        self.blobs.needs.set_waits_since(id, waits.then_some(since));
+        if let Some(active) = self.backlog.get_mut(&id) {
+            let waits = matches!(choice, Err(Wait(Some(_))));
+            active.waits_since = waits.then_some(active.waits_since.unwrap_or(now));
+        }
         choice
     }
 }
 
 impl Placer<'_> {
-    /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
+    /// Splits `range` into pieces whose tasks need the same data. Each consumer of long values is a piece.
+    fn pieces(&self, id: BatchId, range: TaskRange) -> impl Iterator<Item = (TaskRange, Data<'_>)> {
+        let (active, mut rest) = (self.backlog.get(&id), range);
+        core::iter::from_fn(move || {
+            let (mut piece, chunks) = self.blobs.needs.pieces(id, rest).next()?;
+            let consumer = active.and_then(|active| active.consumers.intersection(piece).next());
+            piece.end = consumer.map_or(piece.end, |it| it.start.max(piece.start + 1));
+            rest.start = piece.end;
+            let inputs = self.state.long_inputs(self.state.batches.get(&id)?, piece.start);
+            Some((piece, Data { chunks, values: inputs.take(VALUES_LOOKED_AT_MAX).collect() }))
+        })
+    }
+
+    /// Scans the pending tasks, consumers first. Returns the choice, and the task at which the scan was cut short, if it was.
     fn look(
         &self,
         candidate: Candidate,
@@ -96,15 +123,18 @@ impl Placer<'_> {
             .workers
             .get(&roomy)
             .is_some_and(|worker_state| worker_state.is_idle_for(&class.need, Some(job)));
-        let since = self.blobs.needs.waits_since(id);
+        let since = active.waits_since;
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
         let (mut moved, mut late_at, mut looked_to) = (None, None, None);
-        let ranges = self.blobs.needs.in_turn(id, &active.pending);
+        // A range of fixed length cannot be cut around its consumers.
+        let consumers = active.consumers.iter().take_while(|_| fixed.is_none());
+        let consumers = consumers.flat_map(|range| active.pending.intersection(range));
+        let ranges = consumers.chain(self.blobs.needs.in_turn(id, &active.pending));
         let pieces = ranges.flat_map(|range| {
-            self.blobs.needs.pieces(id, range).map(move |(piece, parts)| (piece, parts, range.end))
+            self.pieces(id, range).map(move |(piece, data)| (piece, data, range.end))
         });
-        for (number, (piece, parts, end)) in pieces.enumerate() {
+        for (number, (piece, ref data, end)) in pieces.enumerate() {
             if number == PIECES_LOOKED_AT_MAX {
                 looked_to = Some(piece.start);
                 break;
@@ -117,17 +147,17 @@ impl Placer<'_> {
             let Some(start) = begins else { continue };
             let all = TaskRange::new(start, end);
             let give = |worker| {
-                let alike = || self.extend(class, id, piece, parts, all, worker);
+                let alike = || self.extend(class, id, piece, data, all, worker);
                 (Ok((worker, if fixed.is_some() { all } else { alike() })), None)
             };
-            let holder = self.holder(class, roomy, parts);
+            let holder = self.holder(class, roomy, data);
             let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != roomy) else {
                 return give(roomy);
             };
             if worker_state.is_idle_for(&class.need, Some(job)) {
                 return give(holder);
             }
-            let travels = self.lacks(roomy, parts) - self.lacks(holder, parts);
+            let travels = self.lacks(roomy, data) - self.lacks(holder, data);
             let travel = travel_time(travels);
             let is_late = since.is_some_and(|since| since + travel <= self.now);
             let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
@@ -146,13 +176,17 @@ impl Placer<'_> {
         }
     }
 
-    /// The worker with most of a task's chunks. `roomy` wins ties.
-    fn holder(&self, class: &Class, roomy: WorkerId, parts: &[MappedChunks]) -> WorkerId {
-        let (mut best, mut lacking) = (roomy, self.lacks(roomy, parts));
+    /// The worker with most of a task's data. `roomy` wins ties.
+    fn holder(&self, class: &Class, roomy: WorkerId, data: &Data<'_>) -> WorkerId {
+        let (mut best, mut lacking) = (roomy, self.lacks(roomy, data));
         let least_loaded = class.below(u32::MAX).take(HOLDERS_LOOKED_AT_MAX);
-        let holders = parts.iter().flat_map(|part| self.blobs.holders(part.blob, part.chunks));
+        let holders =
+            data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
+        let holders =
+            holders.chain(data.chunks.iter().flat_map(|it| self.blobs.holders(it.blob, it.chunks)));
         for worker in least_loaded.chain(holders.take(HOLDERS_LOOKED_AT_MAX)) {
-            if lacking == 0 {
+            // A resident value has two holders, and the first may be busy.
+            if lacking == 0 && (best == roomy || data.values.is_empty()) {
                 break;
             }
             if worker != best
@@ -161,8 +195,10 @@ impl Placer<'_> {
                     .get(&worker)
                     .is_some_and(|worker_state| is_able(class, worker_state))
             {
-                let lacks = self.lacks(worker, parts);
-                if lacks < lacking {
+                let lacks = self.lacks(worker, data);
+                let load = |id| self.workers.get(&id).map(Worker::load);
+                if lacks < lacking || lacks == lacking && best != roomy && load(worker) < load(best)
+                {
                     (best, lacking) = (worker, lacks);
                 }
             }
@@ -176,26 +212,29 @@ impl Placer<'_> {
         class: &Class,
         id: BatchId,
         piece: TaskRange,
-        parts: &[MappedChunks],
+        data: &Data<'_>,
         all: TaskRange,
         worker: WorkerId,
     ) -> TaskRange {
-        let has_all = self.lacks(worker, parts) == 0;
-        let behind = self.blobs.needs.pieces(id, TaskRange::new(piece.end, all.end));
-        let alike = behind.take(PIECES_OF_RANGE_MAX).take_while(|(_, parts)| {
-            let lacks_none = self.lacks(worker, parts) == 0;
-            has_all == lacks_none && (has_all || self.holder(class, worker, parts) == worker)
+        let has_all = self.lacks(worker, data) == 0;
+        let behind = self.pieces(id, TaskRange::new(piece.end, all.end));
+        let alike = behind.take(PIECES_OF_RANGE_MAX).take_while(|(_, data)| {
+            let lacks_none = self.lacks(worker, data) == 0;
+            has_all == lacks_none && (has_all || self.holder(class, worker, data) == worker)
         });
         TaskRange::new(piece.start, alike.last().map_or(piece.end, |(last, _)| last.end))
     }
 
-    /// Number of chunks that would have to be sent to a worker.
-    fn lacks(&self, worker: WorkerId, parts: &[MappedChunks]) -> u32 {
+    /// Bytes that would have to be sent to a worker.
+    fn lacks(&self, worker: WorkerId, data: &Data<'_>) -> u64 {
         let lacks = |part: &MappedChunks| {
             let has = self.blobs.has(worker, &part.blob, part.chunks);
-            part.chunks.len().saturating_sub(has)
+            u64::from(part.chunks.len().saturating_sub(has)) * u64::from(CHUNK_BYTES)
         };
-        parts.iter().map(lacks).fold(0, u32::saturating_add)
+        let values =
+            data.values.iter().filter(|(task, value)| !self.values.has(worker, *task, value));
+        let values = values.map(|(_, value)| value.bytes);
+        data.chunks.iter().map(lacks).chain(values).fold(0, u64::saturating_add)
     }
 
     /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
@@ -210,18 +249,19 @@ impl Placer<'_> {
             let batch = self.state.batches.get(&attempt.batch)?;
             let task_ns = self.backlog.cost(self.state, attempt.batch, batch).task_ns?;
             let all_ns = task_ns.saturating_mul(attempt.open.len().into());
-            sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(attempt.need.cpus.into()));
+            let slots_each = attempt.need.cpus.div_ceil(attempt.width);
+            sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(slots_each.into()));
         }
         Some(Duration::from_nanos(sum_ns / u64::from(worker.total.cpus.max(1))))
     }
 
     /// How much longer `other` would fetch the data of an attempt's last task than the attempt's own worker.
     pub(super) fn extra_travel(&self, attempt: &Attempt, other: WorkerId) -> Duration {
-        let last = attempt.open.iter().next_back().filter(|_| self.blobs.needs.has(attempt.batch));
+        let last = attempt.open.iter().next_back();
         let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
-        let piece = last.and_then(|last| self.blobs.needs.pieces(attempt.batch, last).next());
-        travel_time(piece.map_or(0, |(_, parts)| {
-            self.lacks(other, parts).saturating_sub(self.lacks(attempt.worker, parts))
+        let piece = last.and_then(|last| self.pieces(attempt.batch, last).next());
+        travel_time(piece.as_ref().map_or(0, |(_, data)| {
+            self.lacks(other, data).saturating_sub(self.lacks(attempt.worker, data))
         }))
     }
 
@@ -261,9 +301,8 @@ fn whole_range(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
     (is_whole && start < piece.end).then_some(start)
 }
 
-/// How long chunks are expected to travel.
-fn travel_time(chunks: u32) -> Duration {
-    let bytes = u128::from(chunks) * u128::from(CHUNK_BYTES);
-    let ns = bytes * 1_000_000_000 / u128::from(MOVED_BYTES_PER_S);
+/// How long bytes are expected to travel.
+fn travel_time(bytes: u64) -> Duration {
+    let ns = u128::from(bytes) * 1_000_000_000 / u128::from(MOVED_BYTES_PER_S);
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }

@@ -22,7 +22,7 @@ impl Workers {
         }
     }
 
-    /// Notes the batches of which a registering worker keeps results, or has tasks that may still store some.
+    /// Notes the batches of which a worker keeps results, or has tasks that may still store some.
     pub(super) fn note_brought(
         &mut self,
         state: &State,

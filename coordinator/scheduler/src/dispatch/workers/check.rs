@@ -24,7 +24,7 @@ impl Workers {
                 return broken("a range occupies a slot unless all of it waits", what);
             }
             let long = long.entry(attempt.worker).or_insert(0);
-            *long += u32::from(attempt.occupies() && !attempt.short);
+            *long += u32::from(attempt.occupies()) * attempt.long();
             sums.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held());
         }
         for (id, worker) in self.iter() {

@@ -6,7 +6,8 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::WorkerId;
 use allhands_common::time::Instant;
 use allhands_common::wire::measured::Measurement;
-use allhands_common::wire::worker::FromWorker;
+use allhands_common::wire::resident::FromReader;
+use allhands_common::wire::worker::{FromWorker, Held};
 
 use crate::dispatch::attempts::call_off;
 use crate::dispatch::clients::refusal;
@@ -23,6 +24,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         if let FromWorker::Register(registration) = message {
+            self.values.registered(id);
             return self.register(now, state, registration, out);
         }
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
@@ -34,7 +36,14 @@ impl Dispatcher {
             | FromWorker::WantProgram { .. }
             | FromWorker::Tree(..)
             | FromWorker::WantLink { .. }
+            | FromWorker::WantPartner(_)
+            | FromWorker::Reader(FromReader::WantAddress(_))
             | FromWorker::WantArguments(_) => {}
+            FromWorker::Reader(FromReader::Want(ids)) => {
+                self.values.want(state, (Asker::Worker(id), None), ids, out)
+            }
+            FromWorker::Value(value) => self.values.received(id, value, out),
+            FromWorker::Holds(batches) => self.workers.note_brought(state, id, &batches, &[]),
             FromWorker::WantBlob { blob, pass_on } => {
                 if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
                     && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)
@@ -47,25 +56,18 @@ impl Dispatcher {
                 self.blob_handler().blobs_changed(id, &come, &gone, out)
             }
             FromWorker::Heartbeat { number, processed, held } => {
-                if number <= worker.heartbeat {
-                    return;
+                if self.take_beat(now, id, number, processed) {
+                    self.take_inventory(now, state, id, processed, &held, out);
                 }
-                worker.heartbeat = number;
-                let lags = processed < worker.sent_before;
-                worker.sent_before = worker.sent;
-                self.workers.forget_starting(id);
-                // This comes first, so that tasks that still wait for a sent outcome are answered again.
-                self.workers.forget_given(id, processed);
-                if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
-                    self.take_back(now, state, id, &held, out);
-                }
-                self.attempt_handler(now, state).reconcile(id, processed, &held, out);
-                self.attempt_handler(now, state).stop_all_called_off(id);
-                self.workers.forget_refusals(now, id);
-                self.forget_disk(id);
-                if lags {
-                    // The last message may have been lost. An empty one reveals the gap.
-                    self.workers.mark_for_flush(id);
+            }
+            FromWorker::Pulse { .. } if worker.given_up => {
+                out.push(Action::WantInventory { worker: id })
+            }
+            FromWorker::Pulse { number, processed, running } => {
+                if self.take_beat(now, id, number, processed) {
+                    running
+                        .into_iter()
+                        .for_each(|it| self.attempt_handler(now, state).pulse(id, it));
                 }
             }
             FromWorker::Measured(measurements) => {
@@ -138,6 +140,45 @@ impl Dispatcher {
                 self.workers.leaving.clear();
                 self.blob_handler().keepers_changed(id);
             }
+        }
+    }
+
+    /// Does what every heartbeat needs. Returns `false` for one that was overtaken.
+    fn take_beat(&mut self, now: Instant, id: WorkerId, number: u64, processed: u64) -> bool {
+        let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.heartbeat)
+        else {
+            return false;
+        };
+        worker.heartbeat = number;
+        if processed < core::mem::replace(&mut worker.sent_before, worker.sent) {
+            // The last message may have been lost. An empty one reveals the gap.
+            self.workers.mark_for_flush(id);
+        }
+        self.workers.forget_starting(id);
+        // This precedes the inventory, so that tasks that still wait for a sent outcome are answered again.
+        self.workers.forget_given(id, processed);
+        self.workers.forget_refusals(now, id);
+        self.forget_disk(id);
+        true
+    }
+
+    fn take_inventory(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        processed: u64,
+        held: &[Held],
+        out: &mut Vec<Action>,
+    ) {
+        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
+            self.take_back(now, state, id, held, out);
+        }
+        self.attempt_handler(now, state).reconcile(id, processed, held, out);
+        self.attempt_handler(now, state).stop_all_called_off(id);
+        let has_drained = held.is_empty() && self.workers.is_draining(id);
+        if has_drained && state.allows_residents() && !self.values.is_keeper(&self.workers, id) {
+            out.push(Action::MayLeave { worker: id });
         }
     }
 }

@@ -74,8 +74,12 @@ impl Workers {
             if !worker.present {
                 continue;
             }
-            let idle =
-                |order: &Order| matches!(order, Order::Committed { .. } | Order::Forget { .. });
+            let idle = |order: &Order| {
+                matches!(
+                    order,
+                    Order::Committed { .. } | Order::Forget { .. } | Order::Fetched { .. }
+                )
+            };
             let patient = !worker.orders.is_empty()
                 && worker.orders.len() < IDLE_ORDERS_MAX
                 && worker.orders.iter().all(idle);

@@ -21,6 +21,7 @@ use crate::durability::Durability;
 use crate::segments::Segments;
 use crate::shell::Log;
 use crate::shell::links::{ConnectedClient, ConnectedWorker};
+use crate::shell::older::HeldBack;
 
 const BYTES: &[u8] = b"#!/bin/sh\n";
 pub(crate) const CLIENT: SessionId = SessionId([1; 16]);
@@ -93,6 +94,7 @@ fn rig_in(dir: TempDir) -> Rig {
         let all_hits = Arc::default();
         let (attach, term) = (None, None);
         let link = ConnectedClient {
+            held_back: HeldBack::new(),
             owner,
             version: 0,
             out,
@@ -117,7 +119,9 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let (out, heard) = unbounded_channel();
     let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
     let (held, register, term) = (Vec::new(), None, None);
-    let link = ConnectedWorker { node, version: 0, out, holder, held, register, worker, term };
+    let held_back = HeldBack::new();
+    let link =
+        ConnectedWorker { node, held_back, version: 0, out, holder, held, register, worker, term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered.insert(id, LinkId(100 + id.0));
     heard

@@ -1,0 +1,115 @@
+//! When a program fetches the [resident values](allhands_common::resident) of its executions.
+//!
+//! A value is fetched as soon as its task has ended, unless the execution was passed to another call. Then it is fetched only if
+//! it is read, so the stages of a pipeline do not travel to the program.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, Weak};
+use std::time::Duration;
+
+use allhands_calls::promise::{Long, Promise, Settled};
+use allhands_common::id::TaskId;
+use allhands_common::resident::{Resident, ValueId};
+use allhands_protocol::Event;
+use bytes::Bytes;
+
+use super::Table;
+use crate::Session;
+
+/// A session that ends waits for unread values as long as one arrives within this time.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// The resident values that promises lack, by task.
+#[derive(Debug, Default)]
+pub(super) struct Unfetched(BTreeMap<TaskId, Missing>);
+
+#[derive(Debug)]
+struct Missing {
+    value: Resident,
+    promises: Vec<Weak<Promise>>,
+    /// Whether a caller waits for it.
+    is_read: bool,
+}
+
+impl Unfetched {
+    pub(super) fn take_all(&mut self) -> Vec<Weak<Promise>> {
+        std::mem::take(&mut self.0).into_values().flat_map(|missing| missing.promises).collect()
+    }
+}
+
+impl Table {
+    /// Lists a promise that is about to be settled, if that is with a resident value.
+    pub(super) fn expect_value(
+        &mut self,
+        promise: &Arc<Promise>,
+        settled: &Settled,
+        is_wanted: bool,
+    ) {
+        let Some(value) = settled.resident() else { return };
+        let new = || Missing { value, promises: Vec::new(), is_read: false };
+        self.unfetched
+            .0
+            .entry(value.id.task)
+            .or_insert_with(new)
+            .promises
+            .push(Arc::downgrade(promise));
+        if is_wanted {
+            self.events.push(Event::WantValue { value, is_urgent: false });
+        }
+    }
+
+    /// Stops fetching a value that nobody reads, after an execution of `task` was passed on or dropped.
+    pub(super) fn leave_value(&mut self, task: TaskId) {
+        let Some(missing) = self.unfetched.0.get_mut(&task) else { return };
+        missing.promises.retain(|promise| promise.strong_count() > 0);
+        if !missing.is_read {
+            self.events.push(Event::UnwantValue(missing.value.id));
+        }
+        if missing.promises.is_empty() {
+            self.unfetched.0.remove(&task);
+        }
+    }
+}
+
+impl Session {
+    /// Fetches a value before others, because a caller waits for it.
+    pub(crate) fn hurry_value(&self, value: Resident) {
+        let mut table = self.submits.table();
+        if let Some(missing) = table.unfetched.0.get_mut(&value.id.task) {
+            missing.is_read = true;
+            table.events.push(Event::WantValue { value, is_urgent: true });
+            self.note_submits(table);
+        }
+    }
+
+    pub(crate) fn value_came(&self, id: ValueId, value: Result<Bytes, String>) {
+        let mut table = self.submits.table();
+        let Some(missing) = table.unfetched.0.get(&id.task) else { return };
+        // The keepers may be back by the time that somebody reads it.
+        if value.is_err() && !missing.is_read {
+            return;
+        }
+        let missing = table.unfetched.0.remove(&id.task);
+        drop(table);
+        for promise in missing.iter().flat_map(|it| &it.promises).filter_map(Weak::upgrade) {
+            promise.put_long(value.clone().map(Long::Bytes));
+        }
+        self.submits.ended.notify_all();
+    }
+
+    /// Fetches the values of all executions that are still held, so that they can be read after the session's end.
+    pub(crate) fn fetch_unread(&self) {
+        let all: Vec<_> = self.submits.table().unfetched.0.values().map(|it| it.value).collect();
+        all.iter().for_each(|value| self.hurry_value(*value));
+        let mut table = self.submits.table();
+        for value in all.iter().rev() {
+            let is_missing = |table: &mut Table| table.unfetched.0.contains_key(&value.id.task);
+            let waited = self.submits.ended.wait_timeout_while(table, SILENCE_MAX, is_missing);
+            let waited = waited.unwrap_or_else(PoisonError::into_inner);
+            if waited.1.timed_out() {
+                return;
+            }
+            table = waited.0;
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! *Resident* values: long values of executions that stay in the memory of two workers, their *keepers*.
+//!
+//! The outcome in the log has the tag [`RESIDENT`], and says where the value is. Readers [fetch] it from a keeper. The worker
+//! that has made it reports the outcome only after another has a copy, so the loss of one worker loses no committed value.
+
+pub mod fetch;
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::codec;
+use crate::failure::{Cause, Failed};
+use crate::id::{AttemptId, BootId, TaskId, WorkerId};
+use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
+
+/// Names a value. Another attempt of the same task may have made other bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ValueId {
+    pub task: TaskId,
+    pub attempt: AttemptId,
+}
+
+/// The process of a worker that keeps a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Keeper {
+    pub worker: WorkerId,
+    pub boot: BootId,
+}
+
+/// The string of a [`RESIDENT`] outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resident {
+    pub id: ValueId,
+    pub bytes: u32,
+    /// The worker that has made the value, then the one with the copy.
+    pub keepers: [Keeper; 2],
+}
+
+impl Resident {
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut string = Vec::new();
+        // Encoding plain numbers cannot fail.
+        _ = codec::encode(self, &mut string);
+        string
+    }
+
+    /// Reads an outcome. Returns `None` for one of another kind.
+    pub fn of(tag: u16, string: &[u8]) -> Option<Self> {
+        (tag == RESIDENT).then(|| codec::decode(string).ok())?
+    }
+
+    /// The resident values among the outcomes of a segment.
+    pub fn all(outcomes: &Bytes) -> Vec<Self> {
+        let Ok(segment) = Segment::parse(outcomes.clone()) else { return Vec::new() };
+        let runs = segment.runs().filter(|(tag, _)| *tag == RESIDENT);
+        let rows = runs.flat_map(|(_, rows)| rows.start..rows.end);
+        rows.filter_map(|row| Self::of(RESIDENT, segment.value(row)?.1)).collect()
+    }
+
+    /// What a reader is told if nobody has the value.
+    pub fn lost(&self) -> String {
+        let (task, [one, other]) = (self.id.task, self.keepers.map(|keeper| keeper.worker));
+        format!(
+            "the result of execution {task} is gone: its program has ended or dropped the \
+             execution, or the two workers that kept it ({one} and {other}) were lost together. \
+             To get a new result, call the task again"
+        )
+    }
+}
+
+/// Copies `outcomes`, with each resident value in place of its reference. One that `find` lacks becomes an error.
+pub fn complete(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
+    rewrite(outcomes, |_, tag, string| {
+        let resident = Resident::of(tag, string)?;
+        Some(find(&resident.id).map_or_else(|| (ERROR, failure(&resident)), |value| (DONE, value)))
+    })
+}
+
+fn failure(lost: &Resident) -> Bytes {
+    let cause = Cause::ResultLost { message: lost.lost() };
+    let mut string = Vec::new();
+    // Encoding strings and numbers cannot fail.
+    _ = codec::encode(&Failed { cause, worker: None, attempt: None, tries: 1 }, &mut string);
+    string.into()
+}
+
+/// Copies `outcomes`, with the tag and the string that `replace(row, tag, string)` returns for a row. Damaged ones stay as they are.
+pub fn rewrite(
+    outcomes: &Bytes,
+    replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, Bytes)>,
+) -> Bytes {
+    let rewritten = || {
+        let segment = Segment::parse(outcomes.clone()).ok()?;
+        let mut builder = SegmentBuilder::new(segment.codec());
+        for row in 0..segment.tasks() {
+            let mut strings = [&[][..]; ARITY_MAX];
+            let (tag, arity) = segment.row(row, &mut strings)?;
+            match (replace(row, tag, strings[0]), segment.tasks()) {
+                // The usual case needs one copy at most.
+                (None, 1) => return None,
+                (Some((tag, string)), 1) => {
+                    return Some(SegmentBuilder::repeated(segment.codec(), tag, &[&string], 1));
+                }
+                (Some((tag, string)), _) => builder.push(tag, [&string[..]].into_iter()),
+                (None, _) => builder.push(tag, strings[..arity].iter().copied()),
+            }
+        }
+        Some(builder.finish())
+    };
+    rewritten().unwrap_or_else(|| outcomes.clone())
+}

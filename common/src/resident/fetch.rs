@@ -1,0 +1,302 @@
+//! Decides whom a worker or a program asks for a resident value: one keeper, then the other, and at last the leader.
+//!
+//! The leader always answers, so no reader depends on a link to a keeper.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::{Resident, ValueId};
+use crate::id::WorkerId;
+use crate::time::Instant;
+use crate::wire::resident::Value;
+
+/// Most bytes that are asked for at a time. They fill a line of 1 Gbit/s and 60 ms.
+const ASKED_BYTES_MAX: usize = 8 << 20;
+
+/// How long work waits for a new link, which may have to find its way through the relay.
+const DIAL_PATIENCE: Duration = Duration::from_secs(3);
+
+/// How long a keeper that owes answers may be silent. A dead one is noticed sooner, by its link.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// How often a worker that was out of reach is dialled again. Nothing waits for that.
+const REDIAL_EVERY: Duration = Duration::from_secs(5);
+
+/// A message that the owner of a [`Fetcher`] must send.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    /// Ask the leader for a worker's address, and dial it.
+    Link(WorkerId),
+    Keeper(WorkerId, Vec<ValueId>),
+    Leader(Vec<ValueId>),
+}
+
+/// Whether a worker can be asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    Now,
+    Soon,
+    No,
+}
+
+/// The values that a reader waits for, and its links to keepers.
+#[derive(Debug, Default)]
+pub struct Fetcher {
+    /// Values for which there is no room yet.
+    queued: BTreeMap<ValueId, Resident>,
+    /// Their order. It may list some that have left `queued`.
+    order: VecDeque<ValueId>,
+    fetches: BTreeMap<ValueId, Fetch>,
+    fetching_bytes: usize,
+    /// The fetches whose source was not asked yet.
+    unasked: Vec<ValueId>,
+    links: BTreeMap<WorkerId, Link>,
+    /// When each link that is being dialled, or owes answers, is given up.
+    deadlines: BTreeMap<WorkerId, Instant>,
+}
+
+#[derive(Debug)]
+struct Fetch {
+    value: Resident,
+    /// How many keepers have failed it.
+    failures: usize,
+    is_asked: bool,
+}
+
+impl Fetch {
+    /// `None` stands for the leader.
+    fn source(&self) -> Option<WorkerId> {
+        self.value.keepers.get(self.failures).map(|keeper| keeper.worker)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Link {
+    Dialling,
+    Up { owed: usize },
+    Down { redial: Instant },
+}
+
+impl Fetcher {
+    /// Starts to fetch a value. An urgent one overtakes those that wait for room.
+    pub fn want(&mut self, value: Resident, is_urgent: bool) {
+        if !self.fetches.contains_key(&value.id) {
+            self.queued.insert(value.id, value);
+            match is_urgent {
+                true => self.order.push_front(value.id),
+                false => self.order.push_back(value.id),
+            }
+        }
+    }
+
+    /// Drops a value, unless it is on its way.
+    pub fn unwant(&mut self, id: &ValueId) {
+        self.queued.remove(id);
+    }
+
+    /// Drops all fetches, and returns their values.
+    pub fn give_up(&mut self) -> Vec<Resident> {
+        let fetching = core::mem::take(&mut self.fetches).into_values().map(|fetch| fetch.value);
+        self.fetching_bytes = 0;
+        fetching.chain(core::mem::take(&mut self.queued).into_values()).collect()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.fetches.is_empty() && self.queued.is_empty()
+    }
+
+    /// When [`Self::poll`] must be called at the latest.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.values().min().copied()
+    }
+
+    /// Appends the requests that are due to `out`.
+    pub fn poll(&mut self, now: Instant, out: &mut Vec<Request>) {
+        while let Some((&worker, _)) = self.deadlines.iter().find(|(_, at)| **at <= now) {
+            self.links.insert(worker, Link::Dialling);
+            self.link_down(now, worker);
+        }
+        while self.fetching_bytes < ASKED_BYTES_MAX
+            && let Some(id) = self.order.pop_front()
+        {
+            if let Some(value) = self.queued.remove(&id) {
+                self.fetching_bytes += value.bytes as usize;
+                self.fetches.insert(id, Fetch { value, failures: 0, is_asked: false });
+                self.unasked.push(id);
+            }
+        }
+        let mut asked = BTreeMap::<Option<WorkerId>, Vec<ValueId>>::new();
+        for id in core::mem::take(&mut self.unasked) {
+            let Some(mut fetch) = self.fetches.remove(&id) else { continue };
+            let reach = loop {
+                match fetch.source().map_or(Reach::Now, |worker| self.reach(now, worker, out)) {
+                    Reach::No => fetch.failures += 1,
+                    reach => break reach,
+                }
+            };
+            fetch.is_asked = reach == Reach::Now;
+            match fetch.is_asked {
+                true => asked.entry(fetch.source()).or_default().push(id),
+                false => self.unasked.push(id),
+            }
+            self.fetches.insert(id, fetch);
+        }
+        for (source, ids) in asked {
+            out.push(match source {
+                Some(worker) => {
+                    self.expect_answers(now, worker, ids.len());
+                    Request::Keeper(worker, ids)
+                }
+                None => Request::Leader(ids),
+            });
+        }
+    }
+
+    /// Whether a worker can be asked. Has it dialled if that is due.
+    pub fn reach(&mut self, now: Instant, worker: WorkerId, out: &mut Vec<Request>) -> Reach {
+        match self.links.get_mut(&worker) {
+            Some(Link::Up { .. }) => Reach::Now,
+            Some(Link::Dialling) => Reach::Soon,
+            Some(Link::Down { redial }) => {
+                if *redial <= now {
+                    *redial = now + REDIAL_EVERY;
+                    out.push(Request::Link(worker));
+                }
+                Reach::No
+            }
+            None => {
+                self.links.insert(worker, Link::Dialling);
+                self.deadlines.insert(worker, now + DIAL_PATIENCE);
+                out.push(Request::Link(worker));
+                Reach::Soon
+            }
+        }
+    }
+
+    pub fn is_up(&self, worker: WorkerId) -> bool {
+        matches!(self.links.get(&worker), Some(Link::Up { .. }))
+    }
+
+    pub fn link_up(&mut self, worker: WorkerId) {
+        if !self.is_up(worker) {
+            self.links.insert(worker, Link::Up { owed: 0 });
+            self.deadlines.remove(&worker);
+        }
+    }
+
+    /// Notes that a link has ended, or cannot be opened.
+    pub fn link_down(&mut self, now: Instant, worker: WorkerId) {
+        match self.links.get(&worker) {
+            // Idle links are closed, which says nothing about the worker.
+            Some(Link::Up { owed: 0 }) | None => self.links.remove(&worker),
+            Some(_) => self.links.insert(worker, Link::Down { redial: now + REDIAL_EVERY }),
+        };
+        self.deadlines.remove(&worker);
+        self.ask_again(Some(worker));
+    }
+
+    /// Repeats the requests that an earlier leader has not answered.
+    pub fn leader_changed(&mut self) {
+        self.ask_again(None);
+    }
+
+    fn ask_again(&mut self, source: Option<WorkerId>) {
+        for (id, fetch) in &mut self.fetches {
+            if fetch.source() == source && core::mem::take(&mut fetch.is_asked) {
+                self.unasked.push(*id);
+            }
+        }
+    }
+
+    /// Notes that a worker owes so many more answers.
+    pub fn expect_answers(&mut self, now: Instant, worker: WorkerId, answers: usize) {
+        if let Some(Link::Up { owed }) = self.links.get_mut(&worker) {
+            *owed += answers;
+            self.deadlines.entry(worker).or_insert(now + SILENCE_MAX);
+        }
+    }
+
+    /// Notes one of those answers.
+    pub fn heard(&mut self, now: Instant, worker: WorkerId) {
+        if let Some(Link::Up { owed }) = self.links.get_mut(&worker) {
+            *owed = owed.saturating_sub(1);
+            match owed {
+                0 => self.deadlines.remove(&worker),
+                _ => self.deadlines.insert(worker, now + SILENCE_MAX),
+            };
+        }
+    }
+
+    /// Takes the answer of a keeper, or of the leader. Returns the value whose fetch it ends: with its bytes, or for good without.
+    pub fn answered(&mut self, from: Option<WorkerId>, answer: &Value) -> Option<Resident> {
+        let fetch = self.fetches.get_mut(&answer.id)?;
+        if answer.bytes().is_none() && from.is_some() {
+            if fetch.source() == from && core::mem::take(&mut fetch.is_asked) {
+                fetch.failures += 1;
+                self.unasked.push(answer.id);
+            }
+            return None;
+        }
+        self.fetching_bytes -= fetch.value.bytes as usize;
+        self.fetches.remove(&answer.id).map(|fetch| fetch.value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::id::{AttemptId, BatchId, BootId, TaskId};
+    use crate::resident::Keeper;
+
+    const KEEPERS: [WorkerId; 2] = [WorkerId(1), WorkerId(2)];
+    const START: Instant = Instant(0);
+
+    fn value(index: u32) -> Resident {
+        let task = TaskId { batch: BatchId([1; 16]), index };
+        let keepers = KEEPERS.map(|worker| Keeper { worker, boot: BootId([0; 16]) });
+        Resident { id: ValueId { task, attempt: AttemptId::default() }, bytes: 1 << 20, keepers }
+    }
+
+    fn poll(fetcher: &mut Fetcher, now: Instant) -> Vec<Request> {
+        let mut out = Vec::new();
+        fetcher.poll(now, &mut out);
+        out
+    }
+
+    #[test]
+    fn leader_is_asked_after_an_unreachable_keeper_and_a_silent_one() {
+        let (mut fetcher, id) = (Fetcher::default(), value(0).id);
+        fetcher.want(value(0), false);
+        fetcher.link_up(KEEPERS[1]);
+        assert_eq!(poll(&mut fetcher, START), [Request::Link(KEEPERS[0])]);
+        let now = fetcher.next_deadline().unwrap();
+        assert_eq!(poll(&mut fetcher, now), [Request::Keeper(KEEPERS[1], vec![id])]);
+        let now = fetcher.next_deadline().unwrap();
+        assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
+        fetcher.leader_changed();
+        assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
+
+        let missing = Value::new(id, None);
+        assert_eq!(fetcher.answered(Some(KEEPERS[1]), &missing), None, "only the leader knows");
+        assert_eq!(fetcher.answered(None, &missing), Some(value(0)));
+        assert!(fetcher.is_idle());
+    }
+
+    #[test]
+    fn urgent_value_overtakes_those_that_wait_for_room() {
+        let mut fetcher = Fetcher::default();
+        fetcher.link_up(KEEPERS[0]);
+        (0..20).for_each(|index| fetcher.want(value(index), false));
+        let first = (0..8).map(|index| value(index).id).collect();
+        assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], first)]);
+        fetcher.want(value(19), true);
+        assert_eq!(poll(&mut fetcher, START), []);
+        fetcher.answered(Some(KEEPERS[0]), &Value::new(value(0).id, Some(Bytes::from("x"))));
+        assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], vec![value(19).id])]);
+    }
+}

@@ -1,0 +1,78 @@
+//! Messages about [resident values](crate::resident), from [`RESIDENT_VERSION`](crate::frame::RESIDENT_VERSION) on.
+//!
+//! A *reader* is a worker or a program that needs such a value. It asks a keeper over a [direct link](super::direct).
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::bulk::{Bulk, Carries};
+use crate::id::{BootId, WorkerId};
+use crate::resident::ValueId;
+use crate::wire::data::Holder;
+
+/// A value, or the answer that the sender does not have it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Value {
+    pub id: ValueId,
+    /// Empty if it is missing. No resident value is.
+    bulk: Bulk,
+}
+
+impl Value {
+    pub fn new(id: ValueId, bytes: Option<Bytes>) -> Self {
+        Self { id, bulk: bytes.unwrap_or_default().into() }
+    }
+
+    pub fn bytes(&self) -> Option<Bytes> {
+        (!self.bulk.bytes.is_empty()).then(|| self.bulk.bytes.clone())
+    }
+}
+
+/// A request to a keeper.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum ToKeeper {
+    /// Answered by a [`FromKeeper::Value`] for each.
+    Want(Vec<ValueId>),
+    /// A worker asks for a copy to be kept, of a value of this identity. Answered by [`FromKeeper::Kept`].
+    Keep { owner: String, value: Value },
+}
+
+/// A keeper's answer.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum FromKeeper {
+    Value(Value),
+    /// Names the process that keeps the copy, unless it declines.
+    Kept {
+        id: ValueId,
+        by: Option<BootId>,
+    },
+}
+
+/// A reader's request to the leader.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum FromReader {
+    /// Answered by [`ToReader::Address`].
+    WantAddress(WorkerId),
+    /// No keeper has delivered these values. Answered by a [`ToReader::Value`] for each, and repeated to a new leader.
+    Want(Vec<ValueId>),
+}
+
+/// The leader's message to a reader.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum ToReader {
+    /// The log accepts resident values, and this leader knows the messages about them.
+    Allow,
+    /// `None` if the worker is gone, or accepts no link.
+    Address(WorkerId, Option<Holder>),
+    /// If the bytes are missing, the value is lost.
+    Value(Value),
+}
+
+impl Carries for Value {
+    fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
+        visit(&mut self.bulk);
+    }
+}

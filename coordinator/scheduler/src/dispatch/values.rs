@@ -1,0 +1,258 @@
+//! The leader's care of long values. It passes none of their bytes while all is well.
+//!
+//! There is one remedy for everything that can go wrong with a [resident](allhands_common::resident) value: a keeper sends it to
+//! the leader, and the log stores it. That happens when the other keeper is gone, when either drains, and when a reader
+//! reaches neither.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::id::{TaskId, WorkerId};
+use allhands_common::limit::HEARTBEAT_MS;
+use allhands_common::range::TaskRange;
+use allhands_common::resident::{Keeper, Resident, ValueId};
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::time::Instant;
+use allhands_common::wire::resident::Value;
+use allhands_common::wire::worker::Order;
+
+use super::timers::{Timer, Timers};
+use super::workers::Workers;
+use crate::action::{Action, Asker};
+use crate::command::Command;
+use crate::state::{LongValue, Place, State};
+
+/// Most bytes on their way from keepers into the log: what its entries in flight hold.
+const STORING_BYTES_MAX: usize = 16 << 20;
+
+/// How long readers wait while both keepers of a value are away. They may only be cut off from the leader.
+const AWAY_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Values {
+    /// The resident values, by their keepers. A worker seldom changes its partner, so there are few pairs.
+    pairs: BTreeMap<[Keeper; 2], Pair>,
+    /// The keeper that was asked for each value that is to be stored, and the value's length.
+    storing: BTreeMap<TaskId, (Keeper, u32)>,
+    /// Keepers that have answered without the value.
+    lacking: BTreeSet<(TaskId, Keeper)>,
+    /// Who waits for a value to be stored.
+    readers: BTreeMap<ValueId, SortedSet<Asker>>,
+    /// The workers that have fetched a long value for their tasks.
+    fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
+    /// Whether [`Self::tend`] may find something to do.
+    is_due: bool,
+    has_timer: bool,
+}
+
+#[derive(Debug, Default)]
+struct Pair {
+    tasks: BTreeSet<TaskId>,
+    /// Since when both keepers have been away.
+    away_since: Option<Instant>,
+}
+
+/// The value of a task, while it is resident.
+fn resident(state: &State, task: TaskId) -> Option<Resident> {
+    match state.long_value(task)?.place {
+        Place::Resident(resident) => Some(resident),
+        Place::Stored(..) | Place::Blobs(_) => None,
+    }
+}
+
+impl Values {
+    pub(super) fn resume(state: &State) -> Self {
+        let mut values = Self::default();
+        for place in state.places() {
+            if let Place::Resident(resident) = place {
+                values.add(resident);
+            }
+        }
+        values
+    }
+
+    pub(super) fn add(&mut self, resident: &Resident) {
+        self.pairs.entry(resident.keepers).or_default().tasks.insert(resident.id.task);
+    }
+
+    /// Has workers drop a value that is no longer needed at `place`.
+    pub(super) fn left(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        task: TaskId,
+        place: Place,
+    ) {
+        if let Place::Resident(Resident { keepers, .. }) = place {
+            if let Some(pair) = self.pairs.get_mut(&keepers)
+                && pair.tasks.remove(&task)
+                && pair.tasks.is_empty()
+            {
+                self.pairs.remove(&keepers);
+            }
+            keepers.into_iter().for_each(|keeper| _ = self.lacking.remove(&(task, keeper)));
+            self.is_due |= self.storing.remove(&task).is_some() || !self.readers.is_empty();
+        }
+        let others = self.fetched_by.remove(&task).unwrap_or_default();
+        // One order does it for all values of a forgotten batch.
+        if state.batches.contains_key(&task.batch) {
+            for worker in place.workers().chain(others) {
+                let tasks = alloc::vec![TaskRange::new(task.index, task.index + 1)];
+                workers.order(worker, Order::Fetched { batch: task.batch, tasks });
+            }
+        }
+    }
+
+    /// The workers that have the long value of `task`, or soon will.
+    pub(super) fn holders(
+        &self,
+        task: TaskId,
+        value: &LongValue,
+    ) -> impl Iterator<Item = WorkerId> {
+        value.place.workers().chain(self.fetched_by.get(&task).into_iter().flatten().copied())
+    }
+
+    pub(super) fn has(&self, worker: WorkerId, task: TaskId, value: &LongValue) -> bool {
+        value.place.workers().any(|it| it == worker)
+            || self.fetched_by.get(&task).is_some_and(|all| all.contains(&worker))
+    }
+
+    /// Notes that a worker is given a task that needs this value.
+    pub(super) fn note_use(&mut self, worker: WorkerId, task: TaskId, value: &LongValue) {
+        if !self.has(worker, task, value) {
+            self.fetched_by.entry(task).or_default().insert(worker);
+        }
+    }
+
+    /// Whether a worker keeps a value that is not stored.
+    pub(super) fn is_keeper(&self, workers: &Workers, worker: WorkerId) -> bool {
+        self.pairs.iter().any(|(keepers, pair)| {
+            let mut own = keepers.iter().filter(|it| it.worker == worker && workers.is_there(**it));
+            own.any(|it| pair.tasks.iter().any(|task| !self.lacking.contains(&(*task, *it))))
+        })
+    }
+
+    /// Handles a reader that has reached no keeper. With `owner`, it gets only the values of that identity.
+    pub(super) fn want(
+        &mut self,
+        state: &State,
+        (to, owner): (Asker, Option<&str>),
+        ids: Vec<ValueId>,
+        out: &mut Vec<Action>,
+    ) {
+        for id in ids {
+            let job = state.job_by_batch(&id.task.batch);
+            match job.is_some_and(|job| owner.is_none_or(|owner| owner == job.owner)) {
+                true => _ = self.readers.entry(id).or_default().insert(to),
+                false => out.push(Action::GiveValue { to, id, segment: None }),
+            }
+        }
+        self.is_due = true;
+    }
+
+    /// Handles a keeper's answer.
+    pub(super) fn received(&mut self, worker: WorkerId, value: Value, out: &mut Vec<Action>) {
+        let task = value.id.task;
+        let Some(&(keeper, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
+        else {
+            return;
+        };
+        if value.bytes().is_some() {
+            return out.push(Action::Propose(Command::StoreValue(value)));
+        }
+        self.lacking.insert((task, keeper));
+        self.storing.remove(&task);
+        self.is_due = true;
+    }
+
+    /// Forgets what a worker was asked over an earlier connection.
+    pub(super) fn registered(&mut self, worker: WorkerId) {
+        self.storing.retain(|_, (keeper, _)| keeper.worker != worker);
+    }
+
+    pub(super) const fn timer_fired(&mut self) {
+        (self.is_due, self.has_timer) = (true, false);
+    }
+
+    /// Ends a step: answers readers, and asks keepers for the values that are to be stored.
+    pub(super) fn tend(
+        &mut self,
+        workers: &Workers,
+        timers: &mut Timers,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        if !self.pairs.is_empty() && !core::mem::replace(&mut self.has_timer, true) {
+            timers.set(now + Duration::from_millis(HEARTBEAT_MS), Timer::Values);
+        }
+        if !core::mem::take(&mut self.is_due) {
+            return;
+        }
+        for (keepers, Pair { away_since, .. }) in &mut self.pairs {
+            let is_away = !keepers.iter().any(|keeper| workers.is_there(*keeper));
+            *away_since = is_away.then(|| away_since.unwrap_or(now));
+        }
+        self.answer_readers(workers, now, state, out);
+        self.ask_keepers(workers, state, out);
+    }
+
+    fn answer_readers(
+        &mut self,
+        workers: &Workers,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        let may_come = |Resident { id, keepers, .. }: Resident| {
+            let away_since = self.pairs.get(&keepers).and_then(|pair| pair.away_since);
+            let lacks = |keeper: &Keeper| self.lacking.contains(&(id.task, *keeper));
+            let may_return =
+                !keepers.iter().any(lacks) && away_since.is_none_or(|since| now < since + AWAY_MAX);
+            keepers.iter().any(|keeper| match workers.is_there(*keeper) {
+                true => !lacks(keeper),
+                false => may_return && !workers.has_restarted(*keeper),
+            })
+        };
+        self.readers.retain(|&id, readers| {
+            let segment = match state.long_value(id.task).map(|value| value.place) {
+                Some(Place::Resident(it)) if it.id == id && may_come(it) => return true,
+                Some(Place::Stored(stored, segment)) if stored == id => Some(segment),
+                Some(_) | None => None,
+            };
+            out.extend(readers.iter().map(|&to| Action::GiveValue { to, id, segment }));
+            false
+        });
+    }
+
+    fn ask_keepers(&mut self, workers: &Workers, state: &State, out: &mut Vec<Action>) {
+        self.storing.retain(|_, (keeper, _)| workers.is_there(*keeper));
+        let mut storing_bytes: usize =
+            self.storing.values().map(|(_, bytes)| *bytes as usize).sum();
+        let stays = |it: &Keeper| workers.is_there(*it) && !workers.is_draining(it.worker);
+        let at_risk = self.pairs.iter().filter(|(keepers, pair)| {
+            pair.away_since.is_none()
+                && !keepers.iter().all(stays)
+                && !crate::planted("last_copy_not_stored")
+        });
+        let wanted = self.readers.keys().map(|id| &id.task);
+        let mut asked = SortedMap::<WorkerId, Vec<ValueId>>::new();
+        for &task in wanted.chain(at_risk.flat_map(|(_, pair)| &pair.tasks)) {
+            if storing_bytes >= STORING_BYTES_MAX {
+                break;
+            }
+            let has_it =
+                |it: &Keeper| workers.is_there(*it) && !self.lacking.contains(&(task, *it));
+            if !self.storing.contains_key(&task)
+                && let Some(Resident { id, bytes, keepers }) = resident(state, task)
+                && let Some(keeper) = keepers.into_iter().find(has_it)
+            {
+                storing_bytes += bytes as usize;
+                self.storing.insert(task, (keeper, bytes));
+                asked.entry(keeper.worker).or_default().push(id);
+            }
+        }
+        out.extend(asked.into_iter().map(|(worker, ids)| Action::WantValues { worker, ids }));
+    }
+}

@@ -1,0 +1,260 @@
+//! The long values of executions: where each is, and who still uses it.
+//!
+//! A batch stays as long as any of its tasks is named, but a long value goes with its own last user: the program's handle, or an
+//! unfinished task. So a pipeline needs room only for the values that are under way.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::ops::Range;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::execution::Dependency;
+use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
+use allhands_common::names::Names;
+use allhands_common::range::TaskRange;
+use allhands_common::resident::{Resident, ValueId};
+use allhands_common::segment::{RESIDENT, STORED, Segment};
+use allhands_common::time::ClusterTime;
+use allhands_common::wire::resident::Value;
+use serde::{Deserialize, Serialize};
+
+use super::{Batch, State};
+use crate::Effect;
+
+/// The part of the state that exists from [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(super) struct Values {
+    /// When it began. Outcomes may name the tasks of older batches without its knowledge.
+    since: ClusterTime,
+    long: BTreeMap<TaskId, LongValue>,
+    /// How often unfinished tasks and [`LongValue::inputs`] name each task.
+    users: BTreeMap<TaskId, u32>,
+    /// The tasks that outcomes name. Their values stay as long as their batch.
+    returned: BTreeSet<TaskId>,
+}
+
+/// An outcome whose bytes are not in its segment.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LongValue {
+    pub bytes: u64,
+    pub place: Place,
+    /// Whether the program has dropped its handles.
+    is_dropped: bool,
+    /// Until then it may have to compute lost blobs again, from the values of these tasks.
+    inputs: Vec<TaskId>,
+}
+
+/// Where the bytes of a [`LongValue`] are.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Place {
+    Resident(Resident),
+    /// It was resident, and the coordinators have stored it since.
+    Stored(ValueId, SegmentId),
+    /// In blobs that this worker has made: a stored result, or arrays.
+    Blobs(WorkerId),
+}
+
+impl Place {
+    /// The workers that the log knows to have the bytes.
+    pub fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
+        let workers = match self {
+            Self::Resident(resident) => resident.keepers.map(|keeper| Some(keeper.worker)),
+            Self::Stored(..) => [None; 2],
+            Self::Blobs(worker) => [Some(*worker), None],
+        };
+        workers.into_iter().flatten()
+    }
+}
+
+/// The rows of a segment whose outcomes have long values, with the length and the place of each.
+pub(crate) fn long_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, Place)> {
+    let residents = outcomes.runs().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
+    let rows = residents.chain(outcomes.naming()).flat_map(|rows| rows.start..rows.end);
+    rows.filter_map(|row| {
+        let (tag, string) = outcomes.value(row)?;
+        if let Some(resident) = Resident::of(tag, string) {
+            return Some((row, resident.bytes.into(), Place::Resident(resident)));
+        }
+        let names = Names::read(outcomes.names(row)?).ok()?;
+        let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
+        let arrays = names.contents.iter().filter(|(_, made)| *made).map(|(it, _)| it.bytes());
+        Some((row, arrays.chain(stored).reduce(u64::saturating_add)?, Place::Blobs(names.worker?)))
+    })
+}
+
+fn ids(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
+    TaskId { batch, index: tasks.start }..TaskId { batch, index: tasks.end.max(tasks.start) }
+}
+
+impl Values {
+    pub(super) fn add_user(&mut self, of: TaskId) {
+        *self.users.entry(of).or_default() += 1;
+    }
+
+    pub(super) fn remove_user(&mut self, of: TaskId, out: &mut Vec<Effect>) {
+        let Some(users) = self.users.get_mut(&of) else { return };
+        *users -= 1;
+        if *users == 0 {
+            self.users.remove(&of);
+            self.remove_if_unused(of, out);
+        }
+    }
+
+    fn remove_if_unused(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+        let is_dropped = self.long.get(&task).is_some_and(|value| value.is_dropped);
+        let is_used =
+            self.users.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
+        if is_dropped && !is_used && !self.returned.contains(&task) {
+            self.remove(task, out);
+        }
+    }
+
+    /// Recurses only once, because a dropped value has no inputs.
+    fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+        let Some(LongValue { place, inputs, .. }) = self.long.remove(&task) else { return };
+        if let Place::Stored(_, segment) = place {
+            out.push(Effect::Drop { segment });
+        }
+        out.push(Effect::ValueLeft { task, place });
+        inputs.into_iter().for_each(|input| self.remove_user(input, out));
+    }
+
+    fn among(&self, batch: BatchId, tasks: TaskRange) -> Vec<TaskId> {
+        self.long.range(ids(batch, tasks)).map(|(task, _)| *task).collect()
+    }
+
+    /// Removes the values of a batch that leaves the state.
+    pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
+        let all = TaskRange::new(0, u32::MAX);
+        self.among(batch, all).into_iter().for_each(|task| self.remove(task, out));
+        self.returned.extract_if(ids(batch, all), |_| true).for_each(drop);
+    }
+}
+
+impl State {
+    /// Whether outcomes may be resident.
+    pub const fn allows_residents(&self) -> bool {
+        self.values.is_some()
+    }
+
+    fn has_long_values(&self) -> bool {
+        self.values.as_ref().is_some_and(|values| !values.long.is_empty())
+    }
+
+    pub fn long_value(&self, task: TaskId) -> Option<&LongValue> {
+        self.values.as_ref()?.long.get(&task)
+    }
+
+    /// Where all long values are.
+    pub fn places(&self) -> impl Iterator<Item = &Place> {
+        self.values.iter().flat_map(|values| values.long.values()).map(|value| &value.place)
+    }
+
+    /// The long values of the tasks that a task waits for, with those tasks.
+    pub fn long_inputs<'a>(
+        &'a self,
+        batch: &'a Batch,
+        index: u32,
+    ) -> impl Iterator<Item = (TaskId, &'a LongValue)> {
+        let links = batch.links().filter(|_| self.has_long_values());
+        let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
+        let inputs = named.filter(|(_, need)| need.waits()).map(|(on, _)| self.follow(*on).0);
+        inputs.filter_map(|task| Some((task, self.long_value(task)?)))
+    }
+
+    fn long_values_of(&self, batch: BatchId, tasks: TaskRange) -> impl Iterator<Item = &LongValue> {
+        self.values
+            .iter()
+            .flat_map(move |values| values.long.range(ids(batch, tasks)))
+            .map(|(_, value)| value)
+    }
+
+    /// The bytes for which the `RESIDENT` outcomes of these tasks stand.
+    pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
+        let residents =
+            self.long_values_of(batch, tasks).filter(|it| !matches!(it.place, Place::Blobs(_)));
+        residents.map(|value| value.bytes as usize).sum()
+    }
+
+    /// Whether both keepers of some value of a batch have left the roster.
+    pub fn has_lost_values(&self, batch: BatchId) -> bool {
+        self.long_values_of(batch, TaskRange::new(0, u32::MAX)).any(|value| match value.place {
+            Place::Resident(Resident { keepers, .. }) => keepers.iter().all(|keeper| {
+                self.workers.get(&keeper.worker).is_none_or(|worker| worker.boot != keeper.boot)
+            }),
+            Place::Stored(..) | Place::Blobs(_) => false,
+        })
+    }
+
+    /// Begins to track values, and counts the users that exist.
+    pub(super) fn begin_values(&mut self) {
+        let mut values = Values { since: self.at, ..Values::default() };
+        let links = self.batches.values().filter_map(Batch::links);
+        let named = links.flat_map(|links| links.dependencies.values()).flatten();
+        named.for_each(|(on, _)| values.add_user(*on));
+        self.values = Some(values);
+    }
+
+    /// Records the long values of the tasks `accepted`, and the executions that they have returned. `first` is the task of row 0.
+    pub(super) fn note_values(
+        &mut self,
+        first: TaskId,
+        accepted: TaskRange,
+        outcomes: &Segment,
+        named: &[Dependency],
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(values) = &mut self.values else { return };
+        let returned = named.iter().filter(|it| !it.need.takes() && accepted.contains(it.index));
+        let is_of_program =
+            |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
+        values.returned.extend(returned.map(|it| it.on).filter(is_of_program));
+        let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.kept) else { return };
+        for (row, bytes, place) in long_values(outcomes) {
+            let task = TaskId { index: first.index + row, ..first };
+            let mut inputs = Vec::new();
+            match place {
+                _ if !accepted.contains(task.index) => continue,
+                Place::Resident(resident) if resident.id.task != task => continue,
+                Place::Resident(resident) => out.push(Effect::Resident(resident)),
+                Place::Blobs(_) | Place::Stored(..) => {
+                    let named = batch.links().and_then(|links| links.dependencies.get(&task.index));
+                    inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
+                }
+            }
+            inputs.iter().for_each(|input| values.add_user(*input));
+            values.long.insert(task, LongValue { bytes, place, is_dropped: false, inputs });
+        }
+    }
+
+    /// Notes that the program has no handle on these tasks any more.
+    pub(super) fn drop_values(&mut self, id: BatchId, tasks: &[TaskRange], out: &mut Vec<Effect>) {
+        let (Some(values), Some(batch)) = (&mut self.values, self.batches.get(&id)) else { return };
+        // A later program, or a later equal call, may still ask for them.
+        let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
+        if is_detached || batch.spec.policy.equal_calls.is_some() || batch.opened < values.since {
+            return;
+        }
+        for task in tasks.iter().flat_map(|tasks| values.among(id, *tasks)).collect::<Vec<_>>() {
+            let Some(value) = values.long.get_mut(&task) else { continue };
+            value.is_dropped = true;
+            core::mem::take(&mut value.inputs)
+                .into_iter()
+                .for_each(|it| values.remove_user(it, out));
+            values.remove_if_unused(task, out);
+        }
+    }
+
+    /// Stores a resident value, which then needs no keeper.
+    pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
+        let (task, segment) = (value.id.task, self.next_segment);
+        if let Some(long) = self.values.as_mut().and_then(|values| values.long.get_mut(&task))
+            && matches!(long.place, Place::Resident(resident) if resident.id == value.id)
+            && let Some(bytes) = value.bytes()
+        {
+            let place = core::mem::replace(&mut long.place, Place::Stored(value.id, segment));
+            self.next_segment.0 += 1;
+            out.extend([Effect::Keep { segment, bytes }, Effect::ValueLeft { task, place }]);
+        }
+    }
+}

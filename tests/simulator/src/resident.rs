@@ -1,0 +1,224 @@
+//! Resident values: the links between workers, the leader's shell, and the rule that a value outlives one of its keepers.
+
+use std::collections::BTreeMap;
+
+use allhands_agent::{AgentEvent, KeeperEvent, PeerLink};
+use allhands_common::id::{BatchId, BootId, JobId, TaskId, Term, WorkerId};
+use allhands_common::resident::{Keeper, Resident, ValueId, complete};
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::resident::{FromKeeper, ToKeeper, ToReader};
+use allhands_common::wire::worker::ToWorker;
+use allhands_scheduler::Asker;
+use allhands_scheduler::{Fate, Place};
+use bytes::Bytes;
+
+use crate::Violation;
+use crate::climate::SECOND;
+use crate::direct::{BREAKS, UNREACHABLE, holder};
+use crate::oracle::broken;
+use crate::world::{Happening, World};
+
+/// After faults have ended, a value that has lost a keeper is stored within this time. A pause may last for 12 s of it.
+const STORED_WITHIN: u64 = 18 * SECOND;
+
+/// The zeros that follow the random part of the value of a task of a graph.
+pub(crate) fn padding(TaskId { batch: BatchId(batch), index }: TaskId) -> &'static [u8] {
+    static ZEROS: [u8; 100_000] = [0; _];
+    match (u32::from(batch[14]) + index / 2) % 8 {
+        0 => &ZEROS,
+        1..=3 => &ZEROS[..9_000],
+        _ => &[],
+    }
+}
+
+/// The bytes of every value that a worker has sent to a partner.
+#[derive(Debug, Default)]
+pub(crate) struct Copied(BTreeMap<ValueId, (Bytes, [Keeper; 2])>);
+
+impl Copied {
+    /// The outcomes that every reader must see in place of these.
+    pub(crate) fn complete(&self, outcomes: &Bytes) -> Bytes {
+        match Resident::all(outcomes).is_empty() {
+            true => outcomes.clone(),
+            false => complete(outcomes, |id| self.get(id).cloned()),
+        }
+    }
+
+    pub(crate) fn get(&self, id: &ValueId) -> Option<&Bytes> {
+        self.0.get(id).map(|(bytes, _)| bytes)
+    }
+}
+
+/// A link from a worker to a keeper.
+#[derive(Debug)]
+pub(crate) struct KeeperLink {
+    /// The dialler, then the keeper.
+    ends: [Keeper; 2],
+    is_broken: bool,
+    /// Whether the dialler has noticed that.
+    is_over: bool,
+    /// When the last event at each end happens.
+    last: [u64; 2],
+}
+
+fn number_of(worker: WorkerId) -> usize {
+    worker.0 as usize - 1
+}
+
+impl World {
+    fn process(&self, number: usize) -> Keeper {
+        let worker = &self.workers[number];
+        Keeper { worker: worker.id, boot: boot(worker.id, worker.start) }
+    }
+
+    fn is_alive(&self, keeper: Keeper) -> bool {
+        let number = number_of(keeper.worker);
+        self.workers[number].agent.is_some() && self.process(number) == keeper
+    }
+
+    pub(crate) fn tell_reader(&mut self, term: Term, to: Asker, message: ToReader) {
+        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.allows_residents() {
+            match to {
+                Asker::Worker(id) => self.send_worker(term, id, ToWorker::Reader(message)),
+                Asker::Session(id) => self.send_client(term, id, ToClient::Reader(message)),
+            }
+        }
+    }
+
+    pub(crate) fn tell_address(&mut self, term: Term, to: Asker, of: WorkerId) {
+        self.tell_reader(term, to, ToReader::Address(of, Some(holder(number_of(of)))));
+    }
+
+    pub(crate) fn tell_partner(&mut self, term: Term, number: usize, job: JobId) {
+        let leader = &self.leaders[term.0 as usize - 1];
+        let jobs = &self.replicas[leader.replica].state.jobs;
+        let is_attached = jobs.get(&job).is_some_and(|job| job.detached.is_none());
+        let others = self.workers[number + 1..].iter().chain(&self.workers[..number]);
+        let partner = others.map(|it| it.id).find(|id| is_attached && leader.dispatcher.stays(*id));
+        self.send_worker(term, self.workers[number].id, ToWorker::Partner(job, partner));
+    }
+
+    fn link_to(&self, number: usize, keeper: WorkerId) -> Option<usize> {
+        let is_it = |it: &KeeperLink| {
+            !it.is_over && it.ends[0] == self.process(number) && it.ends[1].worker == keeper
+        };
+        self.keeper_links.iter().rposition(is_it)
+    }
+
+    pub(crate) fn dial_keeper(&mut self, number: usize, keeper: WorkerId) {
+        let id = self.link_to(number, keeper).unwrap_or_else(|| {
+            let ends = [self.process(number), self.process(number_of(keeper))];
+            let last = [self.now + self.rng.skewed(100..SECOND); 2];
+            self.keeper_links.push(KeeperLink { ends, is_broken: false, is_over: false, last });
+            self.keeper_links.len() - 1
+        });
+        if !self.is_alive(self.keeper_links[id].ends[1]) || self.rng.chance(UNREACHABLE) {
+            self.break_keeper_link(id);
+        }
+        self.send_between(id, AgentEvent::Keeper(keeper, KeeperEvent::Up));
+    }
+
+    pub(crate) fn ask_keeper(&mut self, number: usize, keeper: WorkerId, message: ToKeeper) {
+        let Some(id) = self.link_to(number, keeper) else { return };
+        if let ToKeeper::Keep { value, .. } = &message {
+            let ends = self.keeper_links[id].ends;
+            self.oracle.copied.0.insert(value.id, (value.bytes().unwrap_or_default(), ends));
+        }
+        self.send_between(id, AgentEvent::Peer(PeerLink(id as u64), message));
+    }
+
+    pub(crate) fn answer_peer(&mut self, number: usize, link: PeerLink, message: FromKeeper) {
+        self.stats.count(match message {
+            FromKeeper::Kept { .. } => "values copied to partners",
+            FromKeeper::Value(_) => "values fetched by workers",
+        });
+        let event = AgentEvent::Keeper(self.workers[number].id, KeeperEvent::Received(message));
+        self.send_between(link.0 as usize, event);
+    }
+
+    fn send_between(&mut self, id: usize, event: AgentEvent) {
+        if self.now < self.climate.faults_end && self.rng.chance(BREAKS) {
+            self.break_keeper_link(id);
+        }
+        if !self.keeper_links[id].is_broken {
+            self.plan_between(id, event);
+        }
+    }
+
+    fn plan_between(&mut self, id: usize, event: AgentEvent) {
+        let soonest = self.now + self.rng.skewed(20..self.climate.delay_max);
+        let last = &mut self.keeper_links[id].last[end_of(&event)];
+        *last = (*last + 1).max(soonest);
+        let at = *last;
+        self.plan(at, Happening::BetweenWorkers(id, Box::new(event)));
+    }
+
+    fn break_keeper_link(&mut self, id: usize) {
+        let link = &mut self.keeper_links[id];
+        if !std::mem::replace(&mut link.is_broken, true) {
+            let down = AgentEvent::Keeper(link.ends[1].worker, KeeperEvent::Down);
+            self.plan_between(id, down);
+        }
+    }
+
+    /// Breaks the links to a worker whose process has ended.
+    pub(crate) fn break_links_to_keeper(&mut self, number: usize) {
+        for id in 0..self.keeper_links.len() {
+            if self.keeper_links[id].ends[1] == self.process(number) {
+                self.break_keeper_link(id);
+            }
+        }
+    }
+
+    pub(crate) fn between_workers(
+        &mut self,
+        id: usize,
+        event: AgentEvent,
+    ) -> Result<(), Violation> {
+        let link = &mut self.keeper_links[id];
+        link.is_over |= matches!(event, AgentEvent::Keeper(_, KeeperEvent::Down));
+        let to = link.ends[end_of(&event)];
+        if self.is_alive(to) { self.work(number_of(to.worker), event) } else { Ok(()) }
+    }
+
+    /// Whether a value may be lost with this worker, because its other keeper is gone or leaves. No promise covers that.
+    pub(crate) fn has_last_copy(&self, number: usize) -> bool {
+        let (own, state) = (self.process(number), &self.newest().state);
+        let goes = |it: &Keeper| {
+            !self.is_alive(*it) || *it != own && self.workers[number_of(it.worker)].arrays.leaves
+        };
+        self.oracle.copied.0.iter().any(|(id, (_, keepers))| {
+            let is_resident =
+                matches!(state.long_value(id.task).map(|it| it.place), Some(Place::Resident(_)));
+            keepers.contains(&own)
+                && keepers.iter().any(goes)
+                && (is_resident || state.fate(id.task) == Fate::Unfinished)
+        })
+    }
+
+    /// Checks that no value is left with a single keeper.
+    pub(crate) fn check_keepers(&mut self) -> Result<(), Violation> {
+        let is_single = |place: &&Place| matches!(place, Place::Resident(it) if !it.keepers.iter().all(|it| self.is_alive(*it)));
+        let single = self.newest().state.places().find(is_single).copied();
+        let since = self.single_since.unwrap_or(self.now).max(self.climate.faults_end);
+        self.single_since = single.map(|_| since);
+        match single.filter(|_| self.now > since + STORED_WITHIN) {
+            Some(place) => {
+                Err(broken("a value has two keepers, or is stored", format!("{place:?}")))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// The boot id of a worker's process.
+pub(crate) fn boot(worker: WorkerId, start: u32) -> BootId {
+    let mut boot = [0; 16];
+    boot[0] = worker.0 as u8;
+    boot[1..5].copy_from_slice(&start.to_le_bytes());
+    BootId(boot)
+}
+
+fn end_of(event: &AgentEvent) -> usize {
+    matches!(event, AgentEvent::Peer(..)).into()
+}

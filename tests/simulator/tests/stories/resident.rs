@@ -1,0 +1,81 @@
+//! What the leader does about values that stay on workers.
+
+use allhands_common::frame::RESIDENT_VERSION;
+use allhands_common::id::{BootId, WorkerId};
+use allhands_common::policy::Policy;
+use allhands_common::resident::{Keeper, Resident, ValueId};
+use allhands_common::resources::Resources;
+use allhands_common::segment::{RESIDENT, SegmentBuilder};
+use allhands_common::wire::client::FromClient;
+use allhands_common::wire::resident::Value;
+use allhands_common::wire::worker::FromWorker;
+use allhands_scheduler::{Action, Command, Place, State};
+
+use crate::support::*;
+
+fn cluster(workers: u64) -> Leader {
+    let mut leader = Leader::with_workers(workers, 1);
+    leader.apply(vec![Command::Raise { protocol: RESIDENT_VERSION }]);
+    leader
+}
+
+fn first_value() -> ValueId {
+    ValueId { task: task(0, 0), attempt: attempt(0) }
+}
+
+/// Reports that the first task has left a megabyte with these workers.
+fn make(leader: &mut Leader, keepers: [u8; 2]) -> Vec<Action> {
+    let keepers = keepers.map(|id| Keeper { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
+    let resident = Resident { id: first_value(), bytes: 1_000_000, keepers };
+    let segment = SegmentBuilder::repeated(0, RESIDENT, &[&resident.to_bytes()], 1);
+    leader.tell(1, attempt(0), task(0, 0), ran(segment, range(0, 1)))
+}
+
+fn with_value(keepers: [u8; 2]) -> Leader {
+    let mut leader = cluster(8);
+    assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);
+    make(&mut leader, keepers);
+    leader
+}
+
+#[test]
+fn task_goes_to_a_worker_that_has_its_input() {
+    let given = runs(&with_value([5, 7]).kept(1, 1, &[value(0, task(0, 0))]));
+    assert!(matches!(given[..], [(5 | 7, ..)]), "{given:?}");
+}
+
+#[test]
+fn consumer_runs_before_producers_that_were_submitted_earlier() {
+    let mut leader = cluster(1);
+    let mut given =
+        runs(&leader.keep(0, 100, true, &[], Policy { batch_size: Some(1), ..Policy::default() }));
+    leader.kept(1, 1, &[value(0, task(0, 0))]);
+    given.extend(runs(&make(&mut leader, [1, 1])));
+    let (worker, attempt, second) = given[1];
+    let next = full_runs(&leader.done(worker, attempt, task(0, second.start)));
+    let is_given = given[1..].iter().any(|(.., tasks)| tasks.start == 0);
+    assert!(is_given || next.iter().any(|(_, run)| run.batch == batch(1)), "{next:?}");
+}
+
+#[test]
+fn value_goes_when_its_handle_is_dropped_and_its_last_user_has_ended() {
+    let mut leader = with_value([1, 2]);
+    let (worker, attempt, _) = runs(&leader.kept(1, 1, &[value(0, task(0, 0))]))[0];
+    leader.client(FromClient::Dropped { batch: batch(0), tasks: vec![range(0, 1)] });
+    assert_eq!(leader.state.places().count(), 1);
+    assert_eq!(State::from_snapshot(&leader.state.to_snapshot()).unwrap(), leader.state);
+    leader.done(worker, attempt, task(1, 0));
+    assert_eq!(leader.state.places().count(), 0);
+}
+
+#[test]
+fn new_leader_has_the_last_copy_of_a_value_stored() {
+    let mut leader = with_value([1, 2]).succeed();
+    let mut actions = leader.register(2, Resources::cpus(1), Vec::new());
+    actions.extend(leader.live(&[2], 5_000));
+    let asked = Action::WantValues { worker: WorkerId(2), ids: vec![first_value()] };
+    assert!(actions.contains(&asked), "{actions:?}");
+    leader.worker(2, FromWorker::Value(Value::new(first_value(), Some("bytes".into()))));
+    let Some(Place::Stored(_, segment)) = leader.state.places().next() else { panic!() };
+    assert_eq!(leader.segments[segment], "bytes");
+}

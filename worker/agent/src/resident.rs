@@ -1,0 +1,205 @@
+//! A worker's part in [resident values](allhands_common::resident).
+//!
+//! | job | where |
+//! |---|---|
+//! | keeping values, within a share of the memory | [`shelf`] |
+//! | getting a new value a second keeper before its outcome is reported | [`copies`] |
+//! | fetching the values that tasks here need | [`inputs`] |
+//!
+//! This file routes the messages. Executors know nothing of all this: they return and receive plain outcomes.
+
+mod copies;
+mod inputs;
+mod shelf;
+
+use alloc::vec::Vec;
+
+use allhands_common::id::WorkerId;
+use allhands_common::limit::WORKER_RESULTS_MAX;
+use allhands_common::resident::ValueId;
+use allhands_common::resident::fetch::{Fetcher, Request};
+use allhands_common::time::Instant;
+use allhands_common::wire::direct::WorkerToClient;
+use allhands_common::wire::resident::{FromKeeper, FromReader, ToKeeper, ToReader, Value};
+use allhands_common::wire::worker::FromWorker;
+
+use self::copies::Copies;
+use self::inputs::Inputs;
+use self::shelf::Shelf;
+use crate::{Agent, AgentAction, JobClient};
+
+/// Identifies a link that another worker has opened to this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerLink(pub u64);
+
+/// An event on the link that this worker has opened to a keeper.
+#[derive(Debug, Clone, PartialEq)]
+pub enum KeeperEvent {
+    Up,
+    Received(FromKeeper),
+    /// The link has ended, or could not be opened.
+    Down,
+}
+
+#[derive(Debug)]
+pub(crate) struct Residents {
+    /// Whether the leader of this registration has allowed them.
+    is_allowed: bool,
+    /// Whether a leader has said that nobody needs the values of this draining worker.
+    pub(crate) may_leave: bool,
+    pub(crate) shelf: Shelf,
+    pub(crate) copies: Copies,
+    pub(crate) inputs: Inputs,
+    pub(crate) fetcher: Fetcher,
+}
+
+impl Residents {
+    pub(crate) fn new(memory_bytes: u64) -> Self {
+        let (copies, inputs, fetcher) = Default::default();
+        let shelf = Shelf::new(memory_bytes);
+        Self { is_allowed: false, may_leave: false, shelf, copies, inputs, fetcher }
+    }
+
+    /// Forgets what the last leader has said.
+    pub(crate) fn begin_registration(&mut self) {
+        self.is_allowed = false;
+        self.copies.forget_partners();
+    }
+
+    /// Whether a worker that has drained must stay for its values.
+    pub(crate) fn are_needed(&self) -> bool {
+        !self.may_leave && self.shelf.keeps_any()
+    }
+}
+
+impl Agent {
+    /// The bytes of resident values that this worker has in memory.
+    pub const fn resident_bytes(&self) -> usize {
+        self.residents.shelf.bytes()
+    }
+
+    /// Whether there is a leader that knows the messages of this protocol.
+    pub(crate) const fn may_ask_leader(&self) -> bool {
+        self.registered && self.residents.is_allowed
+    }
+
+    pub(crate) fn hear_as_reader(
+        &mut self,
+        now: Instant,
+        message: ToReader,
+        out: &mut Vec<AgentAction>,
+    ) {
+        match message {
+            ToReader::Allow => {
+                self.residents.is_allowed = true;
+                self.residents.fetcher.leader_changed();
+                self.residents.shelf.leader_changed();
+            }
+            ToReader::Address(worker, _) if self.residents.fetcher.is_up(worker) => {}
+            ToReader::Address(worker, Some(address)) => {
+                out.push(AgentAction::DialKeeper { worker, address });
+            }
+            ToReader::Address(worker, None) => self.residents.fetcher.link_down(now, worker),
+            ToReader::Value(value) => self.take_input(None, &value, out),
+        }
+    }
+
+    pub(crate) fn handle_keeper_event(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        event: KeeperEvent,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let Residents { fetcher, copies, .. } = &mut self.residents;
+        match event {
+            KeeperEvent::Up => fetcher.link_up(worker),
+            KeeperEvent::Down => {
+                fetcher.link_down(now, worker);
+                copies.give_up_on(worker);
+            }
+            KeeperEvent::Received(answer) => {
+                fetcher.heard(now, worker);
+                match answer {
+                    FromKeeper::Value(value) => self.take_input(Some(worker), &value, out),
+                    FromKeeper::Kept { id, by } => copies.answered(now, worker, id, by),
+                }
+            }
+        }
+    }
+
+    /// Answers another worker.
+    pub(crate) fn serve_peer(
+        &mut self,
+        link: PeerLink,
+        request: ToKeeper,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let answer = |message| AgentAction::AnswerPeer { link, message };
+        match request {
+            ToKeeper::Want(ids) => {
+                out.extend(self.values(ids, None).map(FromKeeper::Value).map(answer))
+            }
+            ToKeeper::Keep { owner, value } => {
+                // The leader of an earlier term may not know the batch, and would have it forgotten.
+                let may_keep = !self.draining && value.id.attempt.term <= self.term;
+                let shelf = &mut self.residents.shelf;
+                let bytes = value.bytes().filter(|bytes| may_keep && shelf.has_room(bytes.len()));
+                let by = bytes.map(|bytes| {
+                    shelf.keep(value.id, &owner, bytes);
+                    self.config.boot
+                });
+                out.push(answer(FromKeeper::Kept { id: value.id, by }));
+            }
+        }
+    }
+
+    /// Answers a program, which gets only the values of its own identity.
+    pub(crate) fn serve_client(
+        &self,
+        client: &JobClient,
+        request: ToKeeper,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let ToKeeper::Want(ids) = request else { return };
+        out.extend(self.values(ids, Some(&client.owner)).map(|value| AgentAction::Direct {
+            client: client.clone(),
+            message: WorkerToClient::Resident(FromKeeper::Value(value)),
+        }));
+    }
+
+    pub(crate) fn serve_leader(&self, ids: Vec<ValueId>, out: &mut Vec<AgentAction>) {
+        out.extend(self.values(ids, None).map(FromWorker::Value).map(AgentAction::Send));
+    }
+
+    fn values(&self, ids: Vec<ValueId>, owner: Option<&str>) -> impl Iterator<Item = Value> {
+        ids.into_iter().map(move |id| Value::new(id, self.residents.shelf.kept(&id, owner)))
+    }
+
+    /// Sends the requests and the copies that are due.
+    pub(crate) fn flush_residents(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let mut requests = Vec::new();
+        self.residents.fetcher.poll(now, &mut requests);
+        self.flush_copies(now, &mut requests, out);
+        let to_leader = |message| {
+            self.may_ask_leader().then_some(AgentAction::Send(FromWorker::Reader(message)))
+        };
+        out.extend(requests.into_iter().filter_map(|request| match request {
+            Request::Link(worker) => to_leader(FromReader::WantAddress(worker)),
+            Request::Leader(ids) => to_leader(FromReader::Want(ids)),
+            Request::Keeper(worker, ids) => {
+                Some(AgentAction::AskKeeper { worker, message: ToKeeper::Want(ids) })
+            }
+        }));
+    }
+
+    /// Tells the leader of which further batches values are here, so that it has them dropped with their batch.
+    pub(crate) fn tell_batches(&mut self, out: &mut Vec<AgentAction>) {
+        if self.may_ask_leader() {
+            let batches = self.residents.shelf.take_untold();
+            let messages =
+                batches.chunks(WORKER_RESULTS_MAX).map(|some| FromWorker::Holds(some.to_vec()));
+            out.extend(messages.map(AgentAction::Send));
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Copies the long values of executions to another worker, the *partner*, and then reports where they are.
+//!
+//! A value that gets no second keeper, for whatever reason, is reported whole and goes through the log.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::id::{AttemptId, BootId, JobId, TaskId, WorkerId};
+use allhands_common::limit::DIRECT_BYTES_MIN;
+use allhands_common::resident::fetch::{Reach, Request};
+use allhands_common::resident::{Keeper, Resident, ValueId, rewrite};
+use allhands_common::segment::{DONE, RESIDENT, Segment};
+use allhands_common::sorted::SortedMap;
+use allhands_common::time::Instant;
+use allhands_common::wire::resident::{ToKeeper, Value};
+use allhands_common::wire::worker::FromWorker;
+use bytes::Bytes;
+
+use crate::holdings::Owed;
+use crate::{Agent, AgentAction, JobClient};
+
+/// How long values go through the log before the leader is asked for a partner again.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+/// The outcomes that wait for copies, by job.
+#[derive(Debug, Default)]
+pub(crate) struct Copies(SortedMap<JobClient, Queue>);
+
+/// Outcomes are reported in order, because the leader rejects those of a chain without the earlier ones.
+#[derive(Debug, Default)]
+struct Queue {
+    partner: Partner,
+    waiting: VecDeque<Waiting>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Partner {
+    #[default]
+    Unknown,
+    Asked,
+    Is(WorkerId),
+    NoneUntil(Instant),
+}
+
+#[derive(Debug)]
+struct Waiting {
+    attempt: AttemptId,
+    owed: Owed,
+    /// Its long values, and the keeper of each one's copy, once there is one.
+    values: SortedMap<ValueId, (Bytes, Option<Keeper>)>,
+    sent_to: Option<WorkerId>,
+    unanswered: usize,
+}
+
+impl Copies {
+    /// The outcomes that are not reported yet, with their attempts.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+        self.0.values().flat_map(|queue| &queue.waiting).map(|one| (one.attempt, &one.owed))
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Forgets the partners of all other jobs.
+    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+        self.0.retain(|of, queue| !queue.waiting.is_empty() || jobs.contains(&of.job));
+    }
+
+    pub(super) fn forget_partners(&mut self) {
+        self.0.values_mut().for_each(|queue| queue.partner = Partner::Unknown);
+    }
+
+    pub(crate) fn set_partner(&mut self, now: Instant, job: JobId, worker: Option<WorkerId>) {
+        for (_, queue) in self.0.iter_mut().filter(|(of, _)| of.job == job) {
+            queue.partner = worker.map_or(Partner::NoneUntil(now + ASK_EVERY), Partner::Is);
+        }
+    }
+
+    /// Takes a partner's answer.
+    pub(super) fn answered(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        id: ValueId,
+        by: Option<BootId>,
+    ) {
+        for Queue { partner, waiting } in self.0.values_mut() {
+            for one in waiting.iter_mut().filter(|one| one.sent_to == Some(worker)) {
+                if let Some((_, keeper)) = one.values.get_mut(&id) {
+                    *keeper = by.map(|boot| Keeper { worker, boot });
+                    one.unanswered = one.unanswered.saturating_sub(1);
+                    if by.is_none() {
+                        *partner = Partner::NoneUntil(now + ASK_EVERY);
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Stops waiting for the answers of a partner.
+    pub(super) fn give_up_on(&mut self, worker: WorkerId) {
+        let all = self.0.values_mut().flat_map(|queue| &mut queue.waiting);
+        all.filter(|one| one.sent_to == Some(worker)).for_each(|one| one.unanswered = 0);
+    }
+}
+
+impl Agent {
+    /// Queues outcomes that have values to copy, or that must not overtake such. Returns any others.
+    pub(crate) fn copy_first(&mut self, attempt: AttemptId, owed: Owed) -> Option<Owed> {
+        let shared = self.batches.get(&owed.batch).map(|batch| &batch.shared);
+        let Some(shared) = shared.filter(|it| it.kept && it.spec.policy.may_bypass_log()) else {
+            return Some(owed);
+        };
+        let may_copy = self.residents.is_allowed && owed.segment.len() >= DIRECT_BYTES_MIN;
+        let values = if may_copy { long_values(attempt, &owed) } else { SortedMap::new() };
+        let copies = &mut self.residents.copies;
+        if values.is_empty() && copies.waiting().all(|(earlier, _)| earlier != attempt) {
+            return Some(owed);
+        }
+        let of = JobClient { job: shared.job, owner: shared.owner.clone() };
+        let waiting = Waiting { attempt, owed, unanswered: values.len(), values, sent_to: None };
+        copies.0.entry(of).or_default().waiting.push_back(waiting);
+        None
+    }
+
+    /// Sends new values to their partners, and reports the outcomes that have nothing more to wait for.
+    pub(super) fn flush_copies(
+        &mut self,
+        now: Instant,
+        requests: &mut Vec<Request>,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let mut all = core::mem::take(&mut self.residents.copies);
+        for (of, Queue { partner, waiting }) in all.0.iter_mut() {
+            let mut ahead_bytes = 0;
+            for one in waiting.iter_mut().filter(|one| one.unanswered > 0) {
+                ahead_bytes += one.owed.segment.len();
+                let has_room = !self.draining && self.residents.shelf.has_room(ahead_bytes);
+                let reach = match one.sent_to {
+                    Some(worker) if self.residents.fetcher.is_up(worker) => continue,
+                    None if has_room => self.reach_partner(now, of.job, partner, requests, out),
+                    Some(_) | None => Reach::No,
+                };
+                match (reach, *partner) {
+                    (Reach::Now, Partner::Is(worker)) => {
+                        self.send_copies(now, worker, &of.owner, one, out)
+                    }
+                    (Reach::No, _) => one.unanswered = 0,
+                    (Reach::Now | Reach::Soon, _) => {}
+                }
+            }
+            while let Some(one) = waiting.pop_front_if(|one| one.unanswered == 0) {
+                self.report_copied(&of.owner, one);
+            }
+        }
+        self.residents.copies = all;
+    }
+
+    fn reach_partner(
+        &mut self,
+        now: Instant,
+        job: JobId,
+        partner: &mut Partner,
+        requests: &mut Vec<Request>,
+        out: &mut Vec<AgentAction>,
+    ) -> Reach {
+        match *partner {
+            Partner::Is(worker) => {
+                let reach = self.residents.fetcher.reach(now, worker, requests);
+                if reach == Reach::No {
+                    *partner = Partner::NoneUntil(now + ASK_EVERY);
+                }
+                reach
+            }
+            Partner::NoneUntil(until) if now < until => Reach::No,
+            _ if !self.may_ask_leader() => Reach::No,
+            Partner::Asked => Reach::Soon,
+            Partner::Unknown | Partner::NoneUntil(_) => {
+                *partner = Partner::Asked;
+                out.push(AgentAction::Send(FromWorker::WantPartner(job)));
+                Reach::Soon
+            }
+        }
+    }
+
+    fn send_copies(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        owner: &str,
+        one: &mut Waiting,
+        out: &mut Vec<AgentAction>,
+    ) {
+        one.sent_to = Some(worker);
+        self.residents.fetcher.expect_answers(now, worker, one.values.len());
+        for (id, (bytes, _)) in &one.values {
+            let value = Value::new(*id, Some(bytes.clone()));
+            let message = ToKeeper::Keep { owner: owner.into(), value };
+            out.push(AgentAction::AskKeeper { worker, message });
+        }
+    }
+
+    /// Reports outcomes, with references in place of the values that have a copy.
+    fn report_copied(
+        &mut self,
+        owner: &str,
+        Waiting { attempt, mut owed, mut values, .. }: Waiting,
+    ) {
+        values.retain(|_, (_, partner)| partner.is_some());
+        if !values.is_empty() {
+            let own = Keeper { worker: self.config.worker, boot: self.config.boot };
+            owed.segment = rewrite(&owed.segment, |row, _, string| {
+                let id = id_of(attempt, &owed, row);
+                let (bytes, keepers) =
+                    (u32::try_from(string.len()).ok()?, [own, values.get(&id)?.1?]);
+                Some((RESIDENT, Resident { id, bytes, keepers }.to_bytes().into()))
+            });
+        }
+        for (id, (bytes, _)) in values {
+            // A part of the executor's message would keep all of it in memory.
+            self.residents.shelf.keep(id, owner, Bytes::copy_from_slice(&bytes));
+        }
+        self.report(attempt, owed);
+    }
+}
+
+const fn id_of(attempt: AttemptId, owed: &Owed, row: u32) -> ValueId {
+    ValueId { task: TaskId { batch: owed.batch, index: owed.range.start + row }, attempt }
+}
+
+/// The long values among outcomes. Those that name arrays or files stay in the log, where others find these names.
+fn long_values(attempt: AttemptId, owed: &Owed) -> SortedMap<ValueId, (Bytes, Option<Keeper>)> {
+    let Ok(segment) = Segment::parse(owed.segment.clone()) else { return SortedMap::new() };
+    let long = (0..segment.tasks()).filter_map(|row| {
+        let mut value = [&[][..]];
+        let is_long =
+            segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;
+        is_long.then(|| (id_of(attempt, owed, row), (owed.segment.slice_ref(value[0]), None)))
+    });
+    long.collect()
+}

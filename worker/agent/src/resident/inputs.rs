@@ -1,0 +1,138 @@
+//! Puts resident values into the outcomes that tasks here are given. Each is fetched once for all tasks of the worker.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::execution::{Awaited, Given};
+use allhands_common::id::{AttemptId, WorkerId};
+use allhands_common::resident::{Resident, ValueId, complete};
+use allhands_common::wire::resident::Value;
+use bytes::Bytes;
+
+use super::Residents;
+use crate::{Agent, AgentAction};
+
+/// The outcomes that wait for values.
+#[derive(Debug, Default)]
+pub(crate) struct Inputs {
+    incomplete: BTreeMap<Receiver, Incomplete>,
+    receivers: BTreeMap<ValueId, Vec<Receiver>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Receiver {
+    /// A range that has not started.
+    Attempt(AttemptId),
+    /// The tasks of this owner that have asked for an outcome.
+    Askers(Awaited, Option<String>),
+}
+
+#[derive(Debug)]
+struct Incomplete {
+    given: Vec<Given>,
+    found: BTreeMap<ValueId, Bytes>,
+    missing: usize,
+}
+
+impl Inputs {
+    pub(crate) fn are_missing(&self, attempt: AttemptId) -> bool {
+        self.incomplete.contains_key(&Receiver::Attempt(attempt))
+    }
+}
+
+impl Agent {
+    /// Gives a new attempt the outcomes that have come with it. It does not start until it has them.
+    pub(crate) fn supply_attempt(
+        &mut self,
+        attempt: AttemptId,
+        given: Vec<Given>,
+        out: &mut Vec<AgentAction>,
+    ) {
+        self.supply(Receiver::Attempt(attempt), given, out);
+    }
+
+    /// Gives an outcome to the tasks that have asked for it.
+    pub(crate) fn supply_askers(
+        &mut self,
+        owner: Option<String>,
+        given: Given,
+        out: &mut Vec<AgentAction>,
+    ) {
+        self.supply(Receiver::Askers(given.of, owner), alloc::vec![given], out);
+    }
+
+    fn supply(&mut self, receiver: Receiver, given: Vec<Given>, out: &mut Vec<AgentAction>) {
+        let all = given.iter().flat_map(|given| Resident::all(&given.outcome.bytes));
+        let residents: Vec<Resident> = all.collect();
+        if residents.is_empty() {
+            return self.hand_over(receiver, given, out);
+        }
+        let Residents { inputs, shelf, fetcher, .. } = &mut self.residents;
+        // The leader repeats its answer as long as a task waits.
+        if inputs.incomplete.contains_key(&receiver) {
+            return;
+        }
+        let mut incomplete = Incomplete { given, found: BTreeMap::new(), missing: 0 };
+        for resident in residents {
+            if let Some(bytes) = shelf.get(&resident.id) {
+                incomplete.found.insert(resident.id, bytes);
+            } else {
+                incomplete.missing += 1;
+                inputs.receivers.entry(resident.id).or_default().push(receiver.clone());
+                fetcher.want(resident, false);
+            }
+        }
+        self.complete_or_wait(receiver, incomplete, out);
+    }
+
+    /// Takes the answer of a keeper, or of the leader.
+    pub(super) fn take_input(
+        &mut self,
+        from: Option<WorkerId>,
+        value: &Value,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let Some(Resident { id, .. }) = self.residents.fetcher.answered(from, value) else {
+            return;
+        };
+        value.bytes().into_iter().for_each(|bytes| self.residents.shelf.add_fetched(id, bytes));
+        for receiver in self.residents.inputs.receivers.remove(&id).unwrap_or_default() {
+            if let Some(mut incomplete) = self.residents.inputs.incomplete.remove(&receiver) {
+                incomplete.found.extend(value.bytes().map(|bytes| (id, bytes)));
+                incomplete.missing -= 1;
+                self.complete_or_wait(receiver, incomplete, out);
+            }
+        }
+    }
+
+    fn complete_or_wait(
+        &mut self,
+        receiver: Receiver,
+        incomplete: Incomplete,
+        out: &mut Vec<AgentAction>,
+    ) {
+        if incomplete.missing > 0 {
+            self.residents.inputs.incomplete.insert(receiver, incomplete);
+            return;
+        }
+        let Incomplete { mut given, found, .. } = incomplete;
+        for Given { outcome, .. } in &mut given {
+            *outcome = complete(&outcome.bytes, |id| found.get(id).cloned()).into();
+        }
+        self.hand_over(receiver, given, out);
+    }
+
+    fn hand_over(&mut self, receiver: Receiver, given: Vec<Given>, out: &mut Vec<AgentAction>) {
+        match receiver {
+            Receiver::Attempt(id) => {
+                if let Some(attempt) = self.attempts.get_mut(&id) {
+                    attempt.given = given;
+                }
+            }
+            Receiver::Askers(_, owner) => {
+                given.iter().for_each(|given| self.give(owner.as_deref(), given, out))
+            }
+        }
+    }
+}
