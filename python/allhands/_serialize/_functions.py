@@ -19,7 +19,7 @@ def submodules(code: CodeType, used: Iterable[object]) -> list[ModuleType]:
         for one in used
         if isinstance(one, ModuleType) and getattr(one, "__package__", None)
     ]
-    found = []
+    found: list[ModuleType] = []
     while packages:
         names = [f"{package}.{name}" for package in packages for name in code.co_names]
         imported = {name: one for name in names if (one := sys.modules.get(name)) is not None}
