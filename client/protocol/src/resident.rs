@@ -77,7 +77,9 @@ impl Client {
     }
 
     fn take_value(&mut self, from: Option<WorkerId>, value: &Value, out: &mut Vec<Action>) {
-        if let Some(resident) = self.residents.fetcher.answered(from, value) {
+        if let Some(resident) =
+            self.residents.fetcher.answered(from, value.id, value.bytes().is_some())
+        {
             out.push(Action::Value(value.id, value.bytes().ok_or_else(|| resident.lost())));
         }
     }

@@ -9,7 +9,6 @@ use core::time::Duration;
 use super::{Resident, ValueId};
 use crate::id::WorkerId;
 use crate::time::Instant;
-use crate::wire::resident::Value;
 
 /// Most bytes that are asked for at a time. They fill a line of 1 Gbit/s and 60 ms.
 const ASKED_BYTES_MAX: usize = 8 << 20;
@@ -229,25 +228,28 @@ impl Fetcher {
     }
 
     /// Takes the answer of a keeper, or of the leader. Returns the value whose fetch it ends: with its bytes, or for good without.
-    pub fn answered(&mut self, from: Option<WorkerId>, answer: &Value) -> Option<Resident> {
-        let fetch = self.fetches.get_mut(&answer.id)?;
-        if answer.bytes().is_none() && from.is_some() {
+    pub fn answered(
+        &mut self,
+        from: Option<WorkerId>,
+        id: ValueId,
+        has_bytes: bool,
+    ) -> Option<Resident> {
+        let fetch = self.fetches.get_mut(&id)?;
+        if !has_bytes && from.is_some() {
             if fetch.source() == from && core::mem::take(&mut fetch.is_asked) {
                 fetch.failures += 1;
-                self.unasked.push(answer.id);
+                self.unasked.push(id);
             }
             return None;
         }
         self.fetching_bytes -= fetch.value.bytes as usize;
-        self.fetches.remove(&answer.id).map(|fetch| fetch.value)
+        self.fetches.remove(&id).map(|fetch| fetch.value)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use alloc::vec;
-
-    use bytes::Bytes;
 
     use super::*;
     use crate::id::{AttemptId, BatchId, BootId, TaskId};
@@ -281,9 +283,8 @@ mod tests {
         fetcher.leader_changed();
         assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
 
-        let missing = Value::new(id, None);
-        assert_eq!(fetcher.answered(Some(KEEPERS[1]), &missing), None, "only the leader knows");
-        assert_eq!(fetcher.answered(None, &missing), Some(value(0)));
+        assert_eq!(fetcher.answered(Some(KEEPERS[1]), id, false), None, "only the leader knows");
+        assert_eq!(fetcher.answered(None, id, false), Some(value(0)));
         assert!(fetcher.is_idle());
     }
 
@@ -296,7 +297,7 @@ mod tests {
         assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], first)]);
         fetcher.want(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
-        fetcher.answered(Some(KEEPERS[0]), &Value::new(value(0).id, Some(Bytes::from("x"))));
+        fetcher.answered(Some(KEEPERS[0]), value(0).id, true);
         assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], vec![value(19).id])]);
     }
 }

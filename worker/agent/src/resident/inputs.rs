@@ -93,7 +93,9 @@ impl Agent {
         value: &Value,
         out: &mut Vec<AgentAction>,
     ) {
-        let Some(Resident { id, .. }) = self.residents.fetcher.answered(from, value) else {
+        let Some(Resident { id, .. }) =
+            self.residents.fetcher.answered(from, value.id, value.bytes().is_some())
+        else {
             return;
         };
         value.bytes().into_iter().for_each(|bytes| self.residents.shelf.add_fetched(id, bytes));
