@@ -247,6 +247,7 @@ pub fn batch() -> Option<[u8; 16]> {
 }
 
 /// Gives an embedded `cluster` so many slots, and waits until it has at least those. It gives up slots only when it is idle.
+#[expect(clippy::disallowed_methods, reason = "nothing signals a change of slots, and it is rare")]
 pub fn resize(cluster: &Cluster, slots: u32) {
     let (session, begun) = (cluster.session(), std::time::Instant::now());
     session.resize(slots);
