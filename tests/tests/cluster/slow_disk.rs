@@ -43,8 +43,9 @@ impl SlowDisks {
     fn stall(&self, ids: &[u64], meanwhile: impl FnOnce()) {
         let files = || ids.iter().map(|id| stall_file(&self.dev, *id));
         files().for_each(|file| fs::write(file, "").unwrap());
-        // Arguments of executions pass the log, and these fill a file of it.
-        let submit = |_| self.cluster.submit(delayed(length)("x".repeat(12_000))).unwrap();
+        // Arguments of cached calls pass the log, and these fill a file of it.
+        let text = |n: usize| format!("{:12000}", 10 * n + ids.len());
+        let submit = |n| self.cluster.submit(length::delayed(text(n))).unwrap();
         let executions: Vec<_> = (0..500).map(submit).collect();
         meanwhile();
         files().for_each(|file| fs::remove_file(file).unwrap());
@@ -75,6 +76,7 @@ fn stall_file(dev: &Dev, id: u64) -> PathBuf {
     dev.dir().join(format!("stall-{id}"))
 }
 
+#[allhands::task(cache)]
 fn length(text: String) -> usize {
     text.len()
 }
