@@ -835,7 +835,9 @@ def run(folder, files):
         except subprocess.TimeoutExpired:
             status = "none, as it hangs"
     lines = (folder / "printed").read_text(errors="replace").splitlines()
-    lines = [line for line in lines if not line.startswith("allhands: sending ")]
+    # These notices depend on how fast the machine is.
+    notices = "allhands: sending ", "allhands: the job waits only for slow calls"
+    lines = [line for line in lines if not line.startswith(notices)]
     return status == 0, [*lines, f"exit status: {status}"]
 
 
