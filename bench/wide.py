@@ -21,7 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -84,10 +84,18 @@ def network(round_trip_ms: int) -> Iterator[None]:
 
 
 class Cluster:
-    """Three coordinators and the workers. All daemons are killed on exit."""
+    """Three coordinators, which get `flags`, and the workers. All daemons are killed on exit."""
 
-    def __init__(self, home: Path, undo: contextlib.ExitStack, workers: int, slots: int) -> None:
+    def __init__(
+        self,
+        home: Path,
+        undo: contextlib.ExitStack,
+        workers: int,
+        slots: int,
+        flags: Sequence[str] = (),
+    ) -> None:
         self.home, self.undo = home, undo
+        self.pids: dict[str, int] = {}
         self.env = dict(os.environ, ALLHANDS_CLUSTER=f"{home}/c")
         places = {n: f"{HOSTS[CLUSTER]}:{7090 + 10 * n}" for n in (1, 2, 3)}
         at, members = (
@@ -99,16 +107,9 @@ class Cluster:
             check=True,
             capture_output=True,
         )
-        self.coordinators = {
-            n: self.start(
-                f"coordinator-{n}",
-                "coordinator",
-                f"--id={n}",
-                f"--listen={place}",
-                f"--members={members}",
-            )
-            for n, place in places.items()
-        }
+        for n, place in places.items():
+            own = [f"--id={n}", f"--listen={place}", f"--members={members}"]
+            self.start(f"coordinator-{n}", "coordinator", *own, *flags)
         for n in range(1, workers + 1):
             self.start(
                 f"worker-{n}", "worker", f"--coordinators={at}", f"--slots={slots}", f"--name=w{n}"
@@ -119,7 +120,7 @@ class Cluster:
                 sys.exit("the workers have not joined in two minutes")
             time.sleep(0.3)
 
-    def start(self, name: str, *arguments: str) -> int:
+    def start(self, name: str, *arguments: str) -> None:
         # Without a common temporary directory, the daemons share no files.
         temporary = self.home / f"tmp-{name}"
         temporary.mkdir()
@@ -136,7 +137,7 @@ class Cluster:
         )
         self.undo.callback(daemon.wait)
         self.undo.callback(daemon.kill)
-        return daemon.pid
+        self.pids[name] = daemon.pid
 
     def status(self) -> Any:
         command = ["ip", "netns", "exec", CLUSTER, ALLHANDS, "status", "--json"]
@@ -150,9 +151,7 @@ class Cluster:
 
     def run(self, command: list[str]) -> bool:
         before = self.status()
-        leader = self.coordinators[
-            next(one["id"] for one in before["coordinators"] if one["state"] == "leader")
-        ]
+        leader = self.pids[f"coordinator-{before['leader']}"]
         (seconds, written), begun = spent(leader), time.monotonic()
         ran = subprocess.run(
             ["ip", "netns", "exec", PROGRAM, *command],
