@@ -20,7 +20,7 @@ const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 const ADDRESSES_SHARE: u64 = 8;
 
 /// Most tables in one directory, and most concurrent readers across all processes.
-const TABLES_MAX: u32 = 4;
+const TABLES_MAX: u32 = 5;
 const READERS_MAX: u32 = 1024;
 
 /// The error for a shared file system. Processes of different machines do not see each other's locks there, and would

@@ -26,7 +26,10 @@ mod outcomes;
 mod refresh;
 mod service;
 mod stale;
+
 mod table;
+
+use crate::extent::Extent;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -178,6 +181,8 @@ pub(crate) enum Request {
     Publish {
         arguments: Rows,
         outcomes: Rows,
+        /// Where the log has the segment of the outcomes.
+        extent: Option<Extent>,
         /// Blobs that the outcomes need, held in the embedded worker's store.
         held: Vec<Blob>,
         /// Set if the table may have older results for these keys.

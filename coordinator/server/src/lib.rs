@@ -18,6 +18,7 @@ mod asker;
 pub mod cache;
 mod durability;
 mod entrance;
+pub mod extent;
 pub mod log;
 pub mod peers;
 pub mod segments;

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 
+use crate::extent::Extent;
+
 /// A leader and its term. One term may have several leaders in succession, in the order of their ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Leader {
@@ -76,6 +78,8 @@ pub struct Applied {
     pub leader: Leader,
     /// The proposed bytes; `None` for a leader's first entry and for membership changes.
     pub proposal: Option<Bytes>,
+    /// Where the log has written them, if they are long.
+    pub extent: Option<Extent>,
 }
 
 /// The state at one index: what a snapshot holds.

@@ -3,7 +3,7 @@
 //! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops.
 //! The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into
 //! snapshots, and moves live segments out of mostly dead files. An embedded cluster's store is
-//! [temporary](Segments::temporary).
+//! [temporary](Segments::temporary). A coordinator's store [adopts](Segments::adopt) long segments where the log has them.
 //!
 //! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file every time: the file's tail
 //! is in RAM, and recent pages are in the kernel's cache.
@@ -16,6 +16,7 @@ mod cache;
 mod error;
 mod format;
 mod index;
+mod logged;
 mod maintain;
 mod scan;
 mod tail;
@@ -36,7 +37,9 @@ pub use maintain::{Check, Linked};
 pub use scan::OpenSegmentsError;
 
 use crate::durability::Durability;
+use crate::extent::Extent;
 use cache::Cache;
+use logged::Logged;
 use unwritten::Unwritten;
 
 /// A file is closed at this size.
@@ -66,8 +69,16 @@ struct State {
     index: Index,
     cache: Cache,
     unwritten: Unwritten,
+    logged: Logged,
     /// Set by the first failed write or sync: the kernel may have dropped what it did not write.
     latched: bool,
+}
+
+impl State {
+    /// Whether a file has the segment.
+    fn has(&self, id: SegmentId) -> bool {
+        self.index.get(id).is_some() || self.logged.get(id).is_some()
+    }
 }
 
 impl Segments {
@@ -107,7 +118,7 @@ impl Segments {
             .map_err(|source| OpenSegmentsError::Io { dir: dir.to_owned(), source })?;
         let index = Index::scan(&*disk, dir)?;
         let (cache, unwritten) = (Cache::new(cache_bytes), Unwritten::new(0));
-        let state = State { index, cache, unwritten, latched: false };
+        let state = State { index, cache, unwritten, logged: Logged::default(), latched: false };
         let dir = dir.to_owned();
         let state = Mutex::new(state);
         // The index stores offsets in 32 bits.
@@ -134,6 +145,9 @@ impl Segments {
         let mut state = self.lock().ok_or(AppendError::Latched)?;
         if state.latched {
             return Err(AppendError::Latched);
+        }
+        if let Some(logged) = state.logged.get(id) {
+            return if logged.head == head { Ok(()) } else { Err(AppendError::Conflict { id }) };
         }
         if let Some(location) = state.index.get(id) {
             // A copy found by the scan at start may be torn. Keep it only if it is intact.
@@ -173,23 +187,40 @@ impl Segments {
         }
     }
 
-    /// The bytes of a segment: from RAM, else from its file, checked.
-    pub fn read(&self, id: SegmentId) -> Result<Bytes, ReadError> {
-        let (location, source) = {
-            let mut state = self.lock().ok_or(ReadError::Unknown { id })?;
-            if let Some(bytes) = state.unwritten.get(id).or_else(|| state.cache.get(id)) {
-                return Ok(bytes);
-            }
-            let location = state.index.get(id).ok_or(ReadError::Unknown { id })?;
-            (location, state.index.source(location).ok_or(ReadError::Unknown { id })?)
-        };
-        let (_, bytes) = source.read(&self.shared.dir, id, location)?;
+    /// Stores a segment without writing it: its bytes are at `extent`. Any other copy goes.
+    pub fn adopt(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
+        let mut state = self.lock().filter(|state| !state.latched).ok_or(AppendError::Latched)?;
+        self.take_out(&mut state, head.id);
+        state.logged.insert(head, extent);
+        Ok(())
+    }
+
+    /// Keeps a stored segment in RAM, if it is long. `bytes` must be a buffer of its own.
+    pub(crate) fn remember(&self, id: SegmentId, bytes: &Bytes) {
         if Cache::keeps(bytes.len())
             && let Some(mut state) = self.lock()
-            && state.index.get(id).is_some()
+            && state.has(id)
         {
             state.cache.insert(id, bytes.clone());
         }
+    }
+
+    /// The bytes of a segment: from RAM, else from its file, checked.
+    pub fn read(&self, id: SegmentId) -> Result<Bytes, ReadError> {
+        let mut state = self.lock().ok_or(ReadError::Unknown { id })?;
+        if let Some(bytes) = state.unwritten.get(id).or_else(|| state.cache.get(id)) {
+            return Ok(bytes);
+        }
+        let bytes = if let Some(logged) = state.logged.get(id).cloned() {
+            drop(state);
+            logged.read()?
+        } else {
+            let location = state.index.get(id).ok_or(ReadError::Unknown { id })?;
+            let source = state.index.source(location).ok_or(ReadError::Unknown { id })?;
+            drop(state);
+            source.read(&self.shared.dir, id, location)?.1
+        };
+        self.remember(id, &bytes);
         Ok(bytes)
     }
 
@@ -205,7 +236,7 @@ impl Segments {
         self.lock().map_or(0, |state| state.cache.held_bytes() + state.unwritten.held_bytes())
     }
 
-    /// Bytes on disk, and how many of them are live.
+    /// Bytes in segment files, and how many of them are live.
     pub fn disk_bytes(&self) -> (u64, u64) {
         self.lock().map_or((0, 0), |state| state.index.disk_bytes())
     }
@@ -213,6 +244,7 @@ impl Segments {
     fn take_out(&self, state: &mut State, id: SegmentId) {
         state.cache.remove(id);
         state.unwritten.remove(id);
+        state.logged.remove(id);
         let Some(empty) = state.index.remove(id) else {
             return;
         };

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as Clock};
 
 use allhands_common::chain::chain;
-use allhands_common::id::{CoordinatorId, LogIndex, Term, WorkerId};
+use allhands_common::id::{CoordinatorId, LogIndex, SegmentId, Term, WorkerId};
 use allhands_common::limit::ENTRIES_IN_FLIGHT_MAX;
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::time::Instant;
@@ -36,15 +36,17 @@ use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::{Action, Config as CoreConfig, Dispatcher, Effect, Event, State};
+use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::asker::Asker;
 use crate::cache::{Cache, Request, Table};
+use crate::extent::Extent;
 use crate::log::{
     Applied, CoreRequest, Decision, Leader, Leadership, ProposalError, ReplicatedLog,
 };
-use crate::segments::{AppendError, Segments};
+use crate::segments::{AppendError, SegmentHead, Segments};
 
 use catch_up::CatchUp;
 use history::Recording;
@@ -366,7 +368,7 @@ impl Shell {
             match &self.log {
                 Log::Direct => {
                     let index = LogIndex(self.state.applied.0 + 1);
-                    let effects = self.apply(index, entry)?;
+                    let effects = self.apply(index, entry, &|_| None)?;
                     self.learn(effects);
                 }
                 Log::Replicated(log) => {
@@ -534,8 +536,10 @@ impl Shell {
         let index = LogIndex(applied.index);
         match applied.proposal {
             None => Ok(()),
-            Some(bytes) => match proposals::decode(bytes) {
-                Ok(entry) => match self.apply(index, entry) {
+            Some(bytes) => match proposals::decode(bytes.clone()) {
+                Ok(entry) => match self
+                    .apply(index, entry, &|part| applied.extent.as_ref()?.part(&bytes, part))
+                {
                     Ok(effects) => {
                         self.learn(effects);
                         Ok(())
@@ -555,11 +559,12 @@ impl Shell {
     }
 
     /// Applies an entry to the state, and carries out its effects. After a failed write the state refers to bytes that do not
-    /// exist, so the caller must stop.
+    /// exist, so the caller must stop. `extent_of` finds a part of the entry in the log's files.
     fn apply(
         &mut self,
         index: LogIndex,
         entry: allhands_scheduler::Entry,
+        extent_of: &dyn Fn(&[u8]) -> Option<Extent>,
     ) -> Result<Vec<Effect>, AppendError> {
         let (mut effects, protocol) = (Vec::new(), self.state.protocol);
         self.state.apply(index, entry, &mut effects);
@@ -568,7 +573,7 @@ impl Shell {
         }
         for effect in &effects {
             match effect {
-                Effect::Keep { segment, bytes } => self.segments.append(*segment, bytes)?,
+                Effect::Keep { segment, bytes } => self.keep(*segment, bytes, extent_of(bytes))?,
                 Effect::Drop { segment } => self.segments.discard(*segment),
                 Effect::Publish { batch, tasks, arguments, outcomes, task_us, at_ms } => {
                     self.publish(FinishedTasks {
@@ -576,6 +581,7 @@ impl Shell {
                         tasks: *tasks,
                         arguments: *arguments,
                         outcomes,
+                        extent: extent_of(&outcomes.0),
                         task_us: *task_us,
                         at_ms: *at_ms,
                     });
@@ -602,6 +608,21 @@ impl Shell {
             }
         }
         Ok(effects)
+    }
+
+    fn keep(
+        &self,
+        id: SegmentId,
+        bytes: &Bytes,
+        extent: Option<Extent>,
+    ) -> Result<(), AppendError> {
+        let Some(extent) = extent else { return self.segments.append(id, bytes) };
+        self.segments.adopt(SegmentHead::of(id, bytes), extent)?;
+        // Only a leader is about to send it.
+        if self.leads() {
+            self.segments.remember(id, &Bytes::copy_from_slice(bytes));
+        }
+        Ok(())
     }
 
     pub(crate) fn registered_worker(&self, worker: WorkerId) -> bool {

@@ -8,6 +8,7 @@
 //! opening, because a node that forgets committed entries can lose them for the whole cluster. A failed write or sync stops the
 //! node and is never retried (the kernel may have dropped the pages).
 
+mod extents;
 mod files;
 mod reader;
 mod record;
@@ -23,8 +24,9 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use raft_log::RaftLog;
 use raft_log::api::raft_log_writer::RaftLogWriter;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
+pub(crate) use extents::Extents;
 use files::{Content, Files, RECORD_BYTES};
 pub use reader::LogReader;
 use record::{Body, RecordId, RecordVote, Records, Synced, Waiting};
@@ -82,6 +84,15 @@ pub struct LogStore {
 impl LogStore {
     /// Opens or makes the log in `dir`, which the caller has locked. Reads all of it once.
     pub fn open(dir: &Path, durability: Durability) -> Result<Self, OpenLogError> {
+        Self::open_with(dir, durability, Extents::default())
+    }
+
+    /// Likewise, and tells `extents` where long entries are written.
+    pub(crate) fn open_with(
+        dir: &Path,
+        durability: Durability,
+        extents: Extents,
+    ) -> Result<Self, OpenLogError> {
         let failed = |source: io::Error| {
             let dir = dir.to_owned();
             match source.kind() {
@@ -115,7 +126,7 @@ impl LogStore {
             let (id, Body(payload)) = entry.map_err(failed)?;
             sizes.append(id.0.index, record::body_bytes(&payload));
         }
-        Ok(Self { files: Arc::new(Files::new(log, sizes).map_err(failed)?), durability })
+        Ok(Self { files: Arc::new(Files::new(log, sizes, extents).map_err(failed)?), durability })
     }
 
     /// Bytes of the entries after `from`, up to and including `to`.
@@ -189,15 +200,24 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let mut signal: Option<watch::Sender<bool>> = None;
         for Entry { log_id, payload } in entries {
             let bytes = record::body_bytes(&payload);
-            self.files.write(RECORD_BYTES + bytes, move |Content { log, sizes, .. }| {
-                log.append([(RecordId(log_id), Body(payload))])?;
-                sizes.append(log_id.index, bytes);
-                Ok(())
-            })?;
+            let is_written = (bytes >= extents::ENTRY_BYTES_MIN)
+                .then(|| signal.get_or_insert_default().subscribe());
+            self.files.write(
+                RECORD_BYTES + bytes,
+                move |Content { log, sizes, extents, .. }| {
+                    if let Some(is_written) = is_written {
+                        extents.note(log, log_id, is_written);
+                    }
+                    log.append([(RecordId(log_id), Body(payload))])?;
+                    sizes.append(log_id.index, bytes);
+                    Ok(())
+                },
+            )?;
         }
-        self.start_flush(Waiting::Raft(callback))
+        self.start_flush(Waiting::Raft(callback, signal))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

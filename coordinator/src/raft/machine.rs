@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use allhands_common::wire::members::Members;
+use allhands_server::extent::Extent;
 use allhands_server::log::{
     APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, Applied, CoreRequest, SnapshotImage,
 };
@@ -21,6 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
 use super::config::Durability;
+use super::log::Extents;
 use super::snapshot::{SnapshotHandle, Snapshots};
 use super::types::{
     Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Written,
@@ -35,6 +37,7 @@ pub struct Machine {
     core: mpsc::Sender<CoreRequest>,
     segments: Segments,
     snapshots: Snapshots,
+    extents: Extents,
     applied: Option<LogId>,
     membership: StoredMembership,
     /// Publishes the membership to the rest of the coordinator.
@@ -49,16 +52,17 @@ impl Machine {
         snapshots: &Path,
         durability: Durability,
     ) -> io::Result<Self> {
-        Ok(Self::new(core, segments, Snapshots::open(snapshots, durability)?))
+        Ok(Self::new(core, segments, Snapshots::open(snapshots, durability)?, Extents::default()))
     }
 
     pub(crate) fn new(
         core: mpsc::Sender<CoreRequest>,
         segments: Segments,
         snapshots: Snapshots,
+        extents: Extents,
     ) -> Self {
         let (membership, told) = (StoredMembership::default(), watch::Sender::default());
-        Self { core, segments, snapshots, applied: None, membership, told }
+        Self { core, segments, snapshots, extents, applied: None, membership, told }
     }
 
     /// The members, according to the applied entries.
@@ -107,7 +111,12 @@ struct ApplyBuffer {
 }
 
 impl ApplyBuffer {
-    fn push(&mut self, entry: Entry, responder: Option<ApplyResponder<TypeConfig>>) {
+    fn push(
+        &mut self,
+        entry: Entry,
+        extent: Option<Extent>,
+        responder: Option<ApplyResponder<TypeConfig>>,
+    ) {
         let id = entry.log_id;
         let proposal = match entry.payload {
             Payload::Blank => None,
@@ -121,7 +130,7 @@ impl ApplyBuffer {
             }
         };
         let leader = leader_of(id.leader_id);
-        self.entries.push(Applied { index: id.index, leader, proposal });
+        self.entries.push(Applied { index: id.index, leader, proposal, extent });
         self.responders.extend(responder.map(|responder| (id.index, responder)));
         self.last = Some(id);
     }
@@ -146,7 +155,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut buffer = ApplyBuffer::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            buffer.push(entry, responder);
+            let extent = self.extents.take(entry.log_id).await;
+            buffer.push(entry, extent, responder);
             if buffer.is_full() {
                 self.apply_buffer(&mut buffer).await?;
             }
@@ -180,8 +190,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> io::Result<()> {
         let is_sent = !self.snapshots.owns(&snapshot);
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
-        let stored = meta.clone();
-        let image = blocking(move || import(&segments, &snapshots, &stored, &snapshot)).await?;
+        let (stored, extents) = (meta.clone(), self.extents.clone());
+        let image =
+            blocking(move || import(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
         self.ask(|done| CoreRequest::Install { image, leader, is_sent, done }).await?;
@@ -226,7 +237,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let meta = self.meta.clone();
         let snapshot = blocking(move || {
             segments.sync().map_err(io::Error::other)?;
-            let places = linked.places().map_err(io::Error::other)?;
+            let places = linked.finish().map_err(io::Error::other)?;
             snapshots.publish(&scratch, meta, &state, &places)
         })
         .await?;
@@ -240,14 +251,24 @@ fn stage(segments: &Segments, snapshots: &Snapshots, image: &SnapshotImage) -> i
     Ok(Staged { state: image.state.clone(), scratch, linked })
 }
 
-/// Copies a snapshot's missing segments into the store. A leader's snapshot is also synced and published as a local one.
+/// Brings a snapshot's missing segments into the store. A leader's snapshot is also synced and published as a local one.
 fn import(
     segments: &Segments,
     snapshots: &Snapshots,
+    extents: &Extents,
     meta: &SnapshotMeta,
     handle: &SnapshotHandle,
 ) -> io::Result<SnapshotImage> {
     let file = handle.read()?;
+    for place in file.places.iter().filter(|_| snapshots.owns(handle)) {
+        if let Some(file) =
+            place.in_log(&handle.dir).and_then(|(number, link)| extents.link(number, &link))
+        {
+            segments
+                .adopt(place.head, Extent { file, offset: place.offset })
+                .map_err(io::Error::other)?;
+        }
+    }
     let heads: Vec<_> = file.places.iter().map(|place| place.head).collect();
     let check = if snapshots.owns(handle) { Check::Header } else { Check::Bytes };
     let missing: BTreeSet<_> =
@@ -261,7 +282,7 @@ fn import(
     if !snapshots.owns(handle) {
         let staged = stage(segments, snapshots, &image)?;
         segments.sync().map_err(io::Error::other)?;
-        let places = staged.linked.places().map_err(io::Error::other)?;
+        let places = staged.linked.finish().map_err(io::Error::other)?;
         snapshots.publish(&staged.scratch, meta.clone(), &staged.state, &places)?;
     }
     Ok(image)

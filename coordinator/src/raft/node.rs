@@ -34,7 +34,7 @@ use super::error::{
 };
 use super::identity::Claim;
 use super::leadership;
-use super::log::LogStore;
+use super::log::{Extents, LogStore};
 use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
 use super::network::{Numbers, Peers};
@@ -113,7 +113,8 @@ impl Node {
         core: mpsc::Sender<CoreRequest>,
     ) -> Result<Self, StartError> {
         let claim = Claim::take(&config.dir, config.cluster, config.node)?;
-        let log = LogStore::open(&config.dir.join("log"), config.durability)?;
+        let extents = Extents::open(config.dir.join("links"));
+        let log = LogStore::open_with(&config.dir.join("log"), config.durability, extents.clone())?;
         let snapshots = Snapshots::open(&config.dir.join("snapshots"), config.durability)
             .map_err(StartError::Snapshots)?;
         let settings = config::openraft_config(&config)
@@ -127,7 +128,7 @@ impl Node {
             node: config.node,
             numbers: Arc::new(numbers),
         };
-        let machine = Machine::new(core, segments.clone(), snapshots.clone());
+        let machine = Machine::new(core, segments.clone(), snapshots.clone(), extents);
         let members = machine.members();
         let built = Raft::build(config.node, Arc::new(settings), peers, log.clone(), machine).await;
         let raft = built.map_err(|error| StartError::Raft {

@@ -3,6 +3,7 @@
 
 mod bad_disk;
 mod cluster;
+mod extents;
 mod log;
 mod suite;
 mod support;

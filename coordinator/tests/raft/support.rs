@@ -18,7 +18,7 @@ use allhands_coordinator::raft::node::Node;
 use allhands_coordinator::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use allhands_coordinator::raft::types::{Member, NodeId};
 use allhands_server::log::{Applied, CORE_REQUESTS_MAX, CoreRequest, Leader, SnapshotImage};
-use allhands_server::segments::Segments;
+use allhands_server::segments::{SegmentHead, Segments};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
@@ -59,11 +59,15 @@ impl Book {
         Self { lines, segments: segments.iter().map(|id| id.0).collect() }
     }
 
-    fn apply(&mut self, segments: &Segments, Applied { index, proposal, .. }: Applied) {
+    fn apply(&mut self, segments: &Segments, Applied { index, proposal, extent, .. }: Applied) {
         let Some(line) = proposal else { return };
         match line.split_first() {
             Some((b'+', _)) => {
-                segments.append(SegmentId(index), &line.slice(1..)).unwrap();
+                let (id, text) = (SegmentId(index), line.slice(1..));
+                match extent.and_then(|extent| extent.part(&line, &text)) {
+                    Some(extent) => segments.adopt(SegmentHead::of(id, &text), extent).unwrap(),
+                    None => segments.append(id, &text).unwrap(),
+                }
                 self.segments.insert(index);
             }
             Some((b'-', at)) => {

@@ -176,6 +176,27 @@ pub(crate) fn long_cached_results_are_served_by_workers() {
     println!("computed once, again when cleared, and again when lost");
 }
 
+#[allhands::task(cache)]
+fn drawn(_number: u32) -> String {
+    format!("{:?}", std::time::Instant::now()).repeat(2000)
+}
+
+pub(crate) fn results_in_the_files_of_the_log_survive_the_leader_and_all_workers() {
+    let dev = cluster();
+    let draw = || -> Vec<String> {
+        Parallel::new().on(&connect(&dev)).run((0..60_u32).map(drawn::delayed)).unwrap()
+    };
+    let first = draw();
+    let links =
+        |id| std::fs::read_dir(dev.dir().join(format!("data/coordinator-{id}/cache/logged")));
+    eventually("a cache refers to the log", || (1..=3).flat_map(links).flatten().next());
+    let leader = eventually("a leader", || dev.leader());
+    for name in [&format!("coordinator-{leader}"), "worker-1", "worker-2"] {
+        kill_9(dev.pid(name));
+    }
+    assert!(draw() == first);
+}
+
 /// Results that the cache has, together some times what the stores of both workers hold.
 const MANY: u64 = 24;
 

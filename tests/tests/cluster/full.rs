@@ -51,6 +51,11 @@ fn a_coordinator_ends(bytes: u32, names: &str) {
     kill_9(dev.pid("coordinator-1"));
     eventually("it is gone", || dev.logged().contains("coordinator-1 (pid ").then_some(()));
 
+    // Without this folder, long segments are copied out of the log.
+    let links = dev.dir().join("data/coordinator-1/raft/links");
+    std::fs::remove_dir_all(&links).unwrap();
+    std::fs::write(links, "").unwrap();
+
     let (mut full, log) = dev.start_again_as("coordinator-1", |command| limited(&command, bytes));
     let call = std::thread::spawn(move || heavy_call(&Parallel::new().on(&cluster)).unwrap());
     let status: ExitStatus = eventually("it ends", || full.0.try_wait().unwrap());

@@ -180,6 +180,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         cached::a_result_is_computed_once_for_all_programs,
         cached::thousand_waiters_for_one_result_survive_a_leader_kill,
         cached::long_cached_results_are_served_by_workers,
+        cached::results_in_the_files_of_the_log_survive_the_leader_and_all_workers,
         cached::returning_coordinator_catches_up_on_cached_results,
         cached::cached_results_leave_room_for_tasks,
         cached::local_cache_can_be_listed_and_cleared,

@@ -1,10 +1,12 @@
 //! The bytes of one result in the table.
 //!
 //! ```text
-//! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | zero u8 | names... | value...
+//! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | logged u8 | names... | value...
 //! ```
 //! Integers are little-endian. `names` is the length of the names. `check` is the start of a blake3 over the key and all that
 //! follows `check`, so a corrupted result counts as a miss.
+//!
+//! If `logged` is 1, the value is a [`Place`] in the log's files. `check` is still that of the whole result.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
@@ -16,6 +18,7 @@ const HEAD_BYTES: usize = 36;
 
 /// Leading bytes that the check does not cover. They include `used`, which changes.
 const UNCHECKED_BYTES: usize = 28;
+const LOGGED_AT: usize = HEAD_BYTES - 1;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -64,6 +67,27 @@ impl Outcome<'_> {
     }
 }
 
+/// Where a value is in the [log's files](crate::extent).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Place {
+    pub(super) file: u64,
+    pub(super) offset: u32,
+    pub(super) length: u32,
+}
+
+impl Place {
+    /// Big-endian, so that places sort by file and offset.
+    pub(super) fn to_bytes(self) -> [u8; 16] {
+        (u128::from(self.file) << 64 | u128::from(self.offset) << 32 | u128::from(self.length))
+            .to_be_bytes()
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let all = u128::from_be_bytes(bytes.try_into().ok()?);
+        Some(Self { file: (all >> 64) as u64, offset: (all >> 32) as u32, length: all as u32 })
+    }
+}
+
 /// Converts milliseconds to whole hours.
 pub(super) fn hour_of(at_ms: u64) -> u32 {
     u32::try_from(at_ms / HOUR_MS).unwrap_or(u32::MAX)
@@ -71,8 +95,24 @@ pub(super) fn hour_of(at_ms: u64) -> u32 {
 
 /// Encodes a result for the table.
 pub(super) fn encode(key: &CacheKey, head: &Head, outcome: Outcome<'_>) -> Vec<u8> {
+    encode_with(key, head, outcome, outcome.value)
+}
+
+/// Encodes a result whose value stays at `place`.
+pub(super) fn encode_logged(
+    key: &CacheKey,
+    head: &Head,
+    outcome: Outcome<'_>,
+    place: Place,
+) -> Vec<u8> {
+    let mut bytes = encode_with(key, head, outcome, &place.to_bytes());
+    bytes[LOGGED_AT] = 1;
+    bytes
+}
+
+fn encode_with(key: &CacheKey, head: &Head, outcome: Outcome<'_>, tail: &[u8]) -> Vec<u8> {
     let Outcome { tag, codec, value, names } = outcome;
-    let mut bytes = Vec::with_capacity(HEAD_BYTES + names.len() + value.len());
+    let mut bytes = Vec::with_capacity(HEAD_BYTES + names.len() + tail.len());
     bytes.extend_from_slice(&head.at_ms.to_le_bytes());
     bytes.extend_from_slice(&head.function.to_le_bytes());
     bytes.extend_from_slice(&head.used_h.to_le_bytes());
@@ -83,10 +123,24 @@ pub(super) fn encode(key: &CacheKey, head: &Head, outcome: Outcome<'_>) -> Vec<u
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&[codec, 0]);
     bytes.extend_from_slice(names);
-    bytes.extend_from_slice(value);
-    let check = check(key, &bytes);
+    let check = check(key, &bytes, value);
+    bytes.extend_from_slice(tail);
     bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES].copy_from_slice(&check);
     bytes
+}
+
+/// Where the value of an encoded result is, unless it is in the result.
+pub(super) fn place(bytes: &[u8]) -> Option<Place> {
+    Place::from_bytes(outcome(bytes).filter(|_| bytes[LOGGED_AT] == 1)?.value)
+}
+
+/// Copies a result that has a [`place`] into `whole`. Returns the room for its value.
+pub(super) fn expand<'a>(bytes: &[u8], place: Place, whole: &'a mut Vec<u8>) -> &'a mut [u8] {
+    let start = bytes.len() - place.to_bytes().len();
+    whole.resize(start + place.length as usize, 0);
+    whole[..start].copy_from_slice(&bytes[..start]);
+    whole[LOGGED_AT] = 0;
+    &mut whole[start..]
 }
 
 /// Copies an encoded result, with `hour` as its last use.
@@ -101,7 +155,8 @@ pub(super) fn used(bytes: &[u8], hour: u32) -> Vec<u8> {
 /// Decodes a result; `None` if the check fails.
 pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(Head, Outcome<'a>)> {
     let (head, outcome) = (head(bytes)?, outcome(bytes)?);
-    (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == check(key, bytes)).then_some((head, outcome))
+    (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == check(key, bytes, &[]))
+        .then_some((head, outcome))
 }
 
 /// Decodes only the head, without the check.
@@ -127,9 +182,9 @@ pub(super) fn outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
     Some(Outcome { tag: u16::from_le_bytes([e, f]), codec, value, names })
 }
 
-fn check(key: &CacheKey, bytes: &[u8]) -> [u8; 4] {
+fn check(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&key.0).update(bytes.get(UNCHECKED_BYTES..).unwrap_or_default());
+    hasher.update(&key.0).update(bytes.get(UNCHECKED_BYTES..).unwrap_or_default()).update(rest);
     let [a, b, c, d, ..] = *hasher.finalize().as_bytes();
     [a, b, c, d]
 }

@@ -72,9 +72,10 @@ impl Lookup {
         if self.local_store.unwritten.has(&key) {
             return None;
         }
-        let reader = table.as_ref().ok()?.read().ok()?;
-        let (head, outcome) =
-            reader.get(&key).filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
+        let (reader, mut buffer) = (table.as_ref().ok()?.read().ok()?, Vec::new());
+        let (head, outcome) = reader
+            .get(&key, &mut buffer)
+            .filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
         let blobs = match &*outcome.blobs()? {
             [] => Vec::new(),
             needs => reader.lend(needs, &self.local_store.store()?)?,

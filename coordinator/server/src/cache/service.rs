@@ -2,6 +2,7 @@
 //! it, even one that is not written yet.
 
 mod copy;
+mod logged;
 mod spools;
 
 use std::collections::{BTreeMap, HashMap};
@@ -35,6 +36,7 @@ use super::refresh::PendingRefresh;
 use super::stale::Stale;
 use super::table::{Changes, Reader, Removal, Table, function_id};
 use super::{Answer, Config, Owner, Request, Rows, count, evict, is_young_enough};
+use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
 const QUIET: Duration = Duration::from_millis(5);
@@ -75,6 +77,7 @@ pub(super) struct Service {
     /// Long results of an embedded cluster.
     long_results: LongResults,
     spools: BTreeMap<BatchId, Spool>,
+    links: logged::Links,
     unpublished: Arc<AtomicUsize>,
     answers: UnboundedSender<Answer>,
 }
@@ -84,6 +87,7 @@ pub(super) struct Service {
 struct Publication<'a> {
     arguments: &'a Rows,
     outcomes: &'a Rows,
+    extent: Option<&'a Extent>,
     held: &'a [Blob],
     made: SegmentId,
     at_ms: u64,
@@ -118,6 +122,7 @@ impl Service {
             stale: Stale::default(),
             long_results: LongResults::default(),
             spools: BTreeMap::new(),
+            links: logged::Links::default(),
             unpublished,
             answers,
         }
@@ -132,9 +137,11 @@ impl Service {
                 // Nothing to write: wait for a request.
                 (None, None) => Duration::MAX,
             };
+            let trim_wait = self.links.wait();
             let next = self.next.take().map(Ok);
-            match next.unwrap_or_else(|| self.requests.recv_timeout(wait)) {
+            match next.unwrap_or_else(|| self.requests.recv_timeout(wait.min(trim_wait))) {
                 Ok(request) => self.take_or_answer(request),
+                Err(RecvTimeoutError::Timeout) if trim_wait < wait => {}
                 Err(RecvTimeoutError::Timeout) => self.write(),
                 Err(RecvTimeoutError::Disconnected) => return self.finish(),
             }
@@ -145,6 +152,7 @@ impl Service {
             {
                 self.write();
             }
+            self.trim_if_due();
         }
     }
 
@@ -244,6 +252,7 @@ impl Service {
             Request::Publish {
                 arguments,
                 outcomes,
+                extent,
                 held,
                 pending_refresh,
                 owner,
@@ -255,6 +264,7 @@ impl Service {
                 let publication = Publication {
                     arguments: &arguments,
                     outcomes: &outcomes,
+                    extent: extent.as_ref(),
                     held: &held,
                     made,
                     at_ms,
@@ -312,7 +322,8 @@ impl Service {
                 let reader = table.as_ref().and_then(|table| table.read().ok());
                 let pending = self.long_results.pending();
                 let find = |key| {
-                    let found = self.find(reader.as_ref(), &pending, &whose.key(key));
+                    let mut buffer = Vec::new();
+                    let found = self.find(reader.as_ref(), &pending, &whose.key(key), &mut buffer);
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
@@ -351,13 +362,17 @@ impl Service {
         reader: Option<&'a Reader<'_>>,
         pending: &'a HashMap<CacheKey, PendingResult>,
         key: &CacheKey,
+        buffer: &'a mut Vec<u8>,
     ) -> Option<(Head, Outcome<'a>)> {
         if let Some(fresh) = self.fresh.results.get(key) {
-            return entry::decode(key, fresh.as_ref()?);
+            return match reader {
+                Some(reader) => reader.decode(key, fresh.as_ref()?, buffer),
+                None => entry::decode(key, fresh.as_ref()?),
+            };
         }
         match pending.get(key) {
             Some(PendingResult { bytes, .. }) => entry::decode(key, bytes),
-            None => reader?.get(key),
+            None => reader?.get(key, buffer),
         }
     }
 
@@ -389,7 +404,7 @@ impl Service {
         let pending = self.long_results.pending();
         let whose = Owner::of(owner);
         let mut keys = vec![None; range.len() as usize];
-        let (mut found, mut used) = (Outcomes::default(), Vec::new());
+        let (mut found, mut used, mut buffer) = (Outcomes::default(), Vec::new(), Vec::new());
         let (mut hits, mut misses, mut saved_us) = (0, 0, 0);
         for (index, key) in arguments.iter().flat_map(keys_of) {
             if found.bytes >= FOUND_BYTES_MAX {
@@ -400,7 +415,7 @@ impl Service {
             if let Some(slot) = keys.get_mut((index - range.start) as usize) {
                 *slot = Some(key);
             }
-            let result = self.find(reader.as_ref(), &pending, &key);
+            let result = self.find(reader.as_ref(), &pending, &key, &mut buffer);
             let result = result
                 .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
@@ -453,7 +468,7 @@ impl Service {
         owner: &str,
         caching: &Caching,
     ) {
-        let Publication { arguments, outcomes, held, made, at_ms, task_us } = publication;
+        let Publication { arguments, outcomes, extent, held, made, at_ms, task_us } = publication;
         let function = self.name(owner, caching);
         // A follower sees no lookups.
         let count = self.fresh.counts.entry(function).or_default();
@@ -477,7 +492,14 @@ impl Service {
                 self.stale.note(key, made);
             }
             if needs.is_empty() {
-                self.add(key, Some(entry::encode(&key, &head, outcome)));
+                let extent = extent
+                    .filter(|_| names.is_empty())
+                    .and_then(|it| it.part(outcomes.segment.bytes(), value));
+                let bytes = match extent.and_then(|extent| self.link(&extent, value.len())) {
+                    Some(place) => entry::encode_logged(&key, &head, outcome, place),
+                    None => entry::encode(&key, &head, outcome),
+                };
+                self.add(key, Some(bytes));
                 continue;
             }
             let bytes: u64 = needs.iter().map(|blob| blob.bytes).sum();
@@ -591,7 +613,7 @@ impl Service {
         tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();
         let is_there =
-            |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.get(key).is_some());
+            |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.head(key).is_some());
         let mut results = std::mem::take(&mut self.fresh.results);
         results.retain(|key, _| is_there(key));
         (self.fresh, self.fresh_bytes) = (Changes { results, ..Changes::default() }, 0);

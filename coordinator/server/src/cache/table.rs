@@ -1,9 +1,9 @@
 //! The results on disk, and their statistics.
 //!
-//! One directory holds four tables: results by key, functions by the hash of their names, blobs with their reference counts,
-//! and notes about the table itself. A process has one handle, however many clusters it embeds. Several processes may share a
-//! directory, and one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and replaced by
-//! an empty one, since it is only a cache.
+//! One directory holds five tables: results by key, functions by the hash of their names, blobs with their reference counts,
+//! the places of [`logged`] values, and notes about the table itself. A process has one handle, however many clusters it embeds.
+//! Several processes may share a directory, and one writes at a time. Committed changes survive a crash. An unreadable table is
+//! moved aside and replaced by an empty one, since it is only a cache.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -28,6 +28,7 @@ use super::files::Files;
 
 mod blobs;
 mod copy;
+mod logged;
 
 use blobs::manifest_of;
 pub(crate) use copy::Page;
@@ -62,6 +63,7 @@ pub(crate) struct Table {
     blobs: Database<Bytes, Bytes>,
     notes: Database<Bytes, Bytes>,
     files: Files,
+    logged: logged::Logged,
     /// Number of writes that must still fail.
     #[cfg(test)]
     pub(super) refuses: std::sync::atomic::AtomicU32,
@@ -129,7 +131,7 @@ impl Count {
 /// The space that an encoded result takes. A blob counts in full for every result that needs it.
 fn taken(bytes: &[u8]) -> u64 {
     let blobs: u64 = blobs_of(bytes).iter().map(|blob| blob.bytes).sum();
-    let bytes = bytes.len() as u64;
+    let bytes = bytes.len() as u64 + entry::place(bytes).map_or(0, |place| u64::from(place.length));
     let written = match bytes >= APART_BYTES {
         true => (bytes + PAGE_HEAD_BYTES).next_multiple_of(PAGE_BYTES),
         false => bytes,
@@ -174,10 +176,28 @@ impl std::fmt::Debug for Reader<'_> {
 }
 
 impl Reader<'_> {
-    /// A result, if it exists and passes its check.
-    pub(super) fn get(&self, key: &CacheKey) -> Option<(Head, Outcome<'_>)> {
-        let bytes = self.table.results.get(&self.txn, &key.0).ok()??;
-        entry::decode(key, bytes)
+    /// A result, if it exists and passes its check. A long value may be read into `buffer`.
+    pub(super) fn get<'a>(
+        &'a self,
+        key: &CacheKey,
+        buffer: &'a mut Vec<u8>,
+    ) -> Option<(Head, Outcome<'a>)> {
+        self.decode(key, self.table.results.get(&self.txn, &key.0).ok()??, buffer)
+    }
+
+    /// Likewise, for a result that need not be written yet.
+    pub(super) fn decode<'a>(
+        &self,
+        key: &CacheKey,
+        bytes: &'a [u8],
+        buffer: &'a mut Vec<u8>,
+    ) -> Option<(Head, Outcome<'a>)> {
+        entry::decode(key, self.table.logged.whole(bytes, buffer)?)
+    }
+
+    /// The head of a result that passes its check.
+    pub(super) fn head(&self, key: &CacheKey) -> Option<Head> {
+        self.get(key, &mut Vec::new()).map(|(head, _)| head)
     }
 
     /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None` if any is in neither.
@@ -250,12 +270,13 @@ impl Table {
             let functions = env.create_database(&mut txn, Some("functions"))?;
             let blobs = env.create_database(&mut txn, Some("blobs"))?;
             let notes = env.create_database(&mut txn, Some("notes"))?;
+            let places = env.create_database(&mut txn, Some("places"))?;
             txn.commit()?;
-            Ok((results, functions, blobs, notes))
+            Ok((results, functions, blobs, notes, places))
         };
         // Readers that were killed prevent old pages from being reused.
         env.clear_stale_readers().map_err(failed)?;
-        let (results, functions, blobs, notes) = make().map_err(failed)?;
+        let (results, functions, blobs, notes, places) = make().map_err(failed)?;
         let files = Files::new(place.parent().unwrap_or(place).to_owned());
         Ok(Self {
             env,
@@ -264,6 +285,7 @@ impl Table {
             blobs,
             notes,
             files,
+            logged: logged::Logged::new(place.with_file_name("logged"), places),
             #[cfg(test)]
             refuses: std::sync::atomic::AtomicU32::new(0),
         })
@@ -321,6 +343,9 @@ impl Table {
                 counts.entry(head.function).or_default().hold(bytes, 1);
                 blobs_of(bytes).into_iter().for_each(|blob| *needs.entry(blob).or_default() += 1);
             }
+            if let Some(place) = entry::place(bytes) {
+                self.logged.add(txn, place, &key.0)?;
+            }
             self.results.put(txn, &key.0, bytes)?;
         }
         for (key, hour) in &changes.used {
@@ -333,10 +358,10 @@ impl Table {
         self.need(txn, needs)
     }
 
-    /// Subtracts the result at `key` from `counts` and `needs`, before it is replaced or removed.
+    /// Subtracts the result at `key` from `counts`, `needs` and the places, before it is replaced or removed.
     fn subtract(
         &self,
-        txn: &RwTxn<'_>,
+        txn: &mut RwTxn<'_>,
         counts: &mut BTreeMap<u64, Count>,
         needs: &mut Needs,
         key: &CacheKey,
@@ -346,6 +371,9 @@ impl Table {
         {
             counts.entry(head.function).or_default().hold(old, -1);
             blobs_of(old).into_iter().for_each(|blob| *needs.entry(blob).or_default() -= 1);
+            if let Some(place) = entry::place(old) {
+                self.logged.remove(txn, place, &key.0)?;
+            }
         }
         Ok(())
     }
@@ -512,7 +540,7 @@ impl Table {
         let mut txn = self.write_txn()?;
         let (mut counts, mut needs, mut results) = (BTreeMap::new(), Needs::new(), 0);
         for key in keys {
-            self.subtract(&txn, &mut counts, &mut needs, key)?;
+            self.subtract(&mut txn, &mut counts, &mut needs, key)?;
             results += u64::from(self.results.delete(&mut txn, &key.0)?);
         }
         self.count(&mut txn, counts, &BTreeMap::new())?;

@@ -16,6 +16,8 @@ use allhands_common::segment::{DONE, FAILED, STORED, Segment, SegmentBuilder};
 
 use super::*;
 
+mod logged;
+
 const BATCH: BatchId = BatchId([1; 16]);
 
 fn config(directory: &Path, bytes_max: u64) -> Config {
@@ -67,6 +69,7 @@ fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms:
     let (owner, caching, task_us) = (owner.to_owned(), caching("f"), 1000);
     let held = cache.hold(&outcomes);
     cache.ask(Request::Publish {
+        extent: None,
         arguments,
         outcomes,
         held,
@@ -201,6 +204,7 @@ fn only_successful_results_are_cached() {
     let (arguments, outcomes) = (arguments(&[1, 2]), rows(&mut builder));
     let (owner, caching_of) = ("ann".to_owned(), caching("f"));
     cache.ask(Request::Publish {
+        extent: None,
         arguments,
         outcomes,
         held: Vec::new(),
@@ -248,6 +252,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
         let (held, owner, caching) = (Vec::new(), "ann".to_owned(), caching("f"));
         let task_us = 0;
         cache.ask(Request::Publish {
+            extent: None,
             arguments,
             outcomes,
             held,
@@ -350,6 +355,7 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
     let (owner, caching) = ("ann".to_owned(), Caching { refresh: true, ..caching("f") });
     let pending_refresh = cache.note_refresh(&arguments, &owner, &caching);
     cache.ask(Request::Publish {
+        extent: None,
         arguments,
         outcomes,
         held: Vec::new(),

@@ -47,10 +47,20 @@ impl SegmentHead {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentPlace {
     pub head: SegmentHead,
-    /// Number of the file.
+    /// Number of the file. That of a file of the log has its highest bit set.
     pub file: u64,
     /// Offset of the segment's bytes in the file.
     pub offset: u64,
+}
+
+/// Tells the log's files from segment files in a snapshot.
+pub(super) const OF_LOG: u64 = 1 << 63;
+
+impl SegmentPlace {
+    /// The number that the log has given the file, and its link in a snapshot's `dir`. `None` for a segment file.
+    pub fn in_log(&self, dir: &Path) -> Option<(u64, PathBuf)> {
+        Some((self.file.checked_sub(OF_LOG)?, file_path(dir, self.file)))
+    }
 }
 
 /// The salt of one file.

@@ -10,6 +10,7 @@ use allhands_common::id::SegmentId;
 use super::error::{MaintainError, ReadError};
 use super::format::{self, SegmentHead, SegmentPlace};
 use super::index::{Location, Source};
+use super::logged::LoggedSegment;
 use super::{Segments, State};
 
 /// How thoroughly [`Segments::missing`] checks a segment.
@@ -27,16 +28,28 @@ pub struct Linked {
     dir: PathBuf,
     files: BTreeMap<u64, Source>,
     segments: Vec<(SegmentId, Location)>,
+    logged: Vec<LoggedSegment>,
 }
 
 impl Linked {
-    /// The heads and locations of the segments. Reads every header, but need not run in log order.
-    pub fn places(&self) -> Result<Vec<SegmentPlace>, ReadError> {
+    /// Links the log's files too, and returns the heads and locations of all segments. Reads every header, but need not run in
+    /// log order.
+    pub fn finish(self) -> Result<Vec<SegmentPlace>, ReadError> {
         let place = |(id, location): &(SegmentId, Location)| {
             let source = self.files.get(&location.file()).ok_or(ReadError::Unknown { id: *id })?;
             source.head(&self.dir, *id, *location)
         };
-        self.segments.iter().map(place).collect()
+        let mut places: Vec<_> = self.segments.iter().map(place).collect::<Result<_, _>>()?;
+        let mut linked = BTreeSet::new();
+        for LoggedSegment { head, extent } in self.logged {
+            let (file, path) = (format::OF_LOG | extent.file.number, &extent.file.path);
+            if linked.insert(file) {
+                std::fs::hard_link(path, format::file_path(&self.dir, file))
+                    .map_err(|source| ReadError::Io { id: head.id, path: path.clone(), source })?;
+            }
+            places.push(SegmentPlace { head, file, offset: extent.offset });
+        }
+        Ok(places)
     }
 }
 
@@ -71,12 +84,17 @@ impl Segments {
     }
 
     /// Links the files of these segments into `dir`. Call it in log order, while no segment can be discarded.
-    /// [`Linked::places`] can be called later.
+    /// [`Linked::finish`] can be called later.
     pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<Linked, MaintainError> {
-        let state = self.writable()?;
-        let mut segments = Vec::with_capacity(ids.len());
+        let mut state = self.writable()?;
+        state.logged.note_snapshot();
+        let (mut segments, mut logged) = (Vec::with_capacity(ids.len()), Vec::new());
         let mut files = BTreeMap::new();
         for id in ids {
+            if let Some(segment) = state.logged.get(*id) {
+                logged.push(segment.clone());
+                continue;
+            }
             let missing = || MaintainError::Missing { id: *id };
             let location = state.index.get(*id).ok_or_else(missing)?;
             segments.push((*id, location));
@@ -94,7 +112,7 @@ impl Segments {
             let linked = self.shared.disk.link(&from, &format::file_path(dir, *number));
             linked.map_err(|error| self.failed("linking a file into a snapshot", error))?;
         }
-        Ok(Linked { dir: dir.to_owned(), files, segments })
+        Ok(Linked { dir: dir.to_owned(), files, segments, logged })
     }
 
     /// The segments of `wanted` that are not here.
@@ -107,7 +125,7 @@ impl Segments {
         for head in wanted {
             let mut state = self.writable()?;
             let whole = match state.index.get(head.id) {
-                None => false,
+                None => state.logged.get(head.id).is_some_and(|logged| logged.head == *head),
                 Some(location) if location.proven || check == Check::Header => {
                     self.head(&state, head.id, location).is_ok_and(|place| place.head == *head)
                 }
@@ -128,22 +146,26 @@ impl Segments {
     /// A node that misses a segment must fetch it or stop.
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.writable()?;
-        let dead: Vec<_> = state.index.ids().filter(|id| !live.contains(id)).collect();
+        let dead: Vec<_> =
+            state.index.ids().chain(state.logged.ids()).filter(|id| !live.contains(id)).collect();
         for id in dead {
             self.take_out(&mut state, id);
         }
-        Ok(live.iter().filter(|id| state.index.get(**id).is_none()).copied().collect())
+        Ok(live.iter().filter(|id| !state.has(**id)).copied().collect())
     }
 
-    /// Whether a closed file is more than half dead.
+    /// Whether a file is mostly dead.
     pub fn wants_rewrite(&self) -> bool {
-        self.lock().is_some_and(|state| !state.latched && state.index.mostly_dead().is_some())
+        self.lock().is_some_and(|state| {
+            !state.latched && (state.index.mostly_dead().is_some() || state.logged.has_stranded())
+        })
     }
 
     /// Moves the live segments out of one mostly dead file, one at a time beside the appends; the file is unlinked by
     /// the next [`Segments::sync`], when the copies are durable. A segment that cannot be read stays, and so does
     /// its file.
     pub fn rewrite(&self) -> Result<(), MaintainError> {
+        self.copy_stranded()?;
         let (number, ids) = {
             let state = self.writable()?;
             let Some(number) = state.index.mostly_dead() else {
@@ -158,15 +180,34 @@ impl Segments {
                 continue;
             };
             let (head, bytes) = self.read_located(&state, id, location)?;
-            let shared = &self.shared;
-            let written =
-                state.index.write(&*shared.disk, &shared.dir, shared.file_bytes, head, &bytes);
-            if let Err((_, source)) = written {
-                state.latched = true;
-                return Err(self.failed("copying task data to compact a file", source));
+            self.write_again(&mut state, head, &bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Moves the live segments out of the log's mostly dead files. The snapshots keep those files until the copies are durable.
+    fn copy_stranded(&self) -> Result<(), MaintainError> {
+        let stranded = self.writable()?.logged.stranded();
+        for segment in stranded {
+            let (bytes, mut state) = (segment.read()?, self.writable()?);
+            if state.logged.get(segment.head.id).is_some() {
+                self.write_again(&mut state, segment.head, &bytes)?;
+                state.logged.remove(segment.head.id);
             }
         }
         Ok(())
+    }
+
+    fn write_again(
+        &self,
+        state: &mut State,
+        head: SegmentHead,
+        bytes: &[u8],
+    ) -> Result<(), MaintainError> {
+        let shared = &self.shared;
+        let written = state.index.write(&*shared.disk, &shared.dir, shared.file_bytes, head, bytes);
+        state.latched |= written.is_err();
+        written.map_err(|(_, source)| self.failed("copying task data to compact a file", source))
     }
 
     fn writable(&self) -> Result<std::sync::MutexGuard<'_, State>, MaintainError> {

@@ -231,7 +231,7 @@ fn discarded_segments_stay_readable_through_a_hard_link_to_their_file() {
         segments.discard(SegmentId(id));
     }
     assert_eq!(files(&copy), [format::file_name(0)]);
-    for place in linked.places().unwrap() {
+    for place in linked.finish().unwrap() {
         assert_eq!(read_linked(copy.path(), place).unwrap(), content(place.head.id.0));
     }
     let unknown = segments.link_into(copy.path(), &[SegmentId(9)]);
@@ -417,4 +417,41 @@ fn temporary_store_spills_large_segments_to_disk_only_beyond_its_memory_budget()
     for id in 2..=4 {
         assert_eq!(segments.read(SegmentId(id.into())).unwrap(), long(id));
     }
+}
+
+/// Adopts a segment of `bytes` bytes that is alone in its file of the log.
+fn adopt(segments: &Segments, log: &TempDir, id: u64, bytes: usize) -> Bytes {
+    let content = Bytes::from(vec![id as u8; bytes]);
+    let extent = crate::extent::tests::logged(log.path(), id, &content);
+    segments.adopt(SegmentHead::of(SegmentId(id), &content), extent).unwrap();
+    content
+}
+
+#[test]
+fn adopted_segment_is_copied_only_if_it_alone_keeps_a_file_after_a_snapshot() {
+    let [dir, log, snapshot] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let (segments, ids) = (small(&dir), [1, 2].map(SegmentId));
+    let contents = [adopt(&segments, &log, 1, 10_000), adopt(&segments, &log, 2, 3 << 20)];
+    assert!(!segments.wants_rewrite());
+    let places = segments.link_into(snapshot.path(), &ids).unwrap().finish().unwrap();
+    assert_eq!((segments.disk_bytes(), segments.wants_rewrite()), ((0, 0), true));
+
+    segments.rewrite().unwrap();
+    assert_eq!(
+        (segments.disk_bytes().1, segments.wants_rewrite()),
+        (10_000 + HEADER_BYTES as u64, false)
+    );
+    fs::remove_file(log.path().join("log-1")).unwrap();
+    assert_eq!(ids.map(|id| segments.read(id).unwrap()), contents);
+    drop(log);
+    assert_eq!([0, 1].map(|at| read_linked(snapshot.path(), places[at]).unwrap()), contents);
+}
+
+#[test]
+fn damage_to_an_adopted_segment_is_detected() {
+    let [dir, log] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let segments = small(&dir);
+    adopt(&segments, &log, 1, 10_000);
+    fs::write(log.path().join("log-1"), vec![0; 20_000]).unwrap();
+    assert!(matches!(segments.read(SegmentId(1)), Err(ReadError::Mismatch { .. })));
 }

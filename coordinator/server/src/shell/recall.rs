@@ -19,6 +19,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
 use crate::cache::{Answer, LookedUp, Owner, Request, Responder, Rows, machine_ms};
+use crate::extent::Extent;
 use crate::shell::Shell;
 
 /// No further lookups start while this many bytes wait for the log.
@@ -28,7 +29,7 @@ const RECALLED_BYTES_MAX: usize = 64 << 20;
 const PEEKED_MAX: u32 = 64;
 
 /// Cached tasks that have ended, as an `Effect::Publish` reports them.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct FinishedTasks<'a> {
     pub(crate) batch: BatchId,
     pub(crate) tasks: TaskRange,
@@ -36,6 +37,8 @@ pub(crate) struct FinishedTasks<'a> {
     pub(crate) arguments: (SegmentId, u32),
     /// The segment of their outcomes, and the task of its first row.
     pub(crate) outcomes: &'a (Bytes, u32),
+    /// Where the log has that segment.
+    pub(crate) extent: Option<Extent>,
     pub(crate) task_us: u32,
     pub(crate) at_ms: u64,
 }
@@ -185,6 +188,7 @@ impl Shell {
             tasks,
             arguments: (arguments, of),
             outcomes: (outcomes, first),
+            extent,
             task_us,
             at_ms,
         } = finished;
@@ -202,6 +206,7 @@ impl Shell {
         self.cache.ask(Request::Publish {
             arguments,
             outcomes,
+            extent,
             held,
             pending_refresh,
             owner,

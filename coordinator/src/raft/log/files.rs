@@ -11,6 +11,7 @@ use std::thread::{self, JoinHandle};
 use raft_log::RaftLog;
 use tokio::sync::watch;
 
+use super::extents::Extents;
 use super::record::{FirstFailure, Records};
 use super::sizes::Sizes;
 
@@ -21,6 +22,7 @@ pub(super) const RECORD_BYTES: u64 = 128;
 pub(super) struct Content {
     pub(super) log: RaftLog<Records>,
     pub(super) sizes: Sizes,
+    pub(super) extents: Extents,
     /// At least so much fits into the open chunk. The exact figure comes with those of all other chunks.
     room_bytes: u64,
 }
@@ -44,8 +46,9 @@ struct Shared {
 }
 
 impl Files {
-    pub(super) fn new(log: RaftLog<Records>, sizes: Sizes) -> io::Result<Self> {
-        let content = RwLock::new(Content { log, sizes, room_bytes: 0 });
+    pub(super) fn new(log: RaftLog<Records>, sizes: Sizes, extents: Extents) -> io::Result<Self> {
+        extents.follow(&log);
+        let content = RwLock::new(Content { log, sizes, extents, room_bytes: 0 });
         let (deferred, failure) = Default::default();
         let shared = Arc::new(Shared { content, deferred, failure });
         // Unbounded, because Raft's thread must not block. Only a few appends are in flight until one is synced.
@@ -110,7 +113,10 @@ impl Drop for Files {
 impl Shared {
     fn write_deferred(&self, write: Write) {
         let content = self.failure.check().and_then(|()| self.content.write().map_err(panicked));
-        if let Err(error) = content.and_then(|mut content| write(&mut content)) {
+        let written = content.and_then(|mut content| {
+            write(&mut content).inspect(|()| content.extents.follow(&content.log))
+        });
+        if let Err(error) = written {
             self.failure.note(&error);
         }
         self.deferred.send_modify(|writes| *writes -= 1);

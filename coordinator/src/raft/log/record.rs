@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 
 use openraft::storage::IOFlushed;
 use raft_log::codeq::{Decode, Encode};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::raft::bytes_in::BytesIn;
 use crate::raft::layout::{self, LOG_ID_BYTES, VOTE_BYTES};
@@ -46,7 +46,8 @@ pub(crate) struct Nothing;
 
 /// The party to notify when a write has reached the disk, or has failed.
 pub(crate) enum Waiting {
-    Raft(IOFlushed<TypeConfig>),
+    /// With the signal for the extents of long entries.
+    Raft(IOFlushed<TypeConfig>, Option<watch::Sender<bool>>),
     Waiter(oneshot::Sender<io::Result<()>>),
 }
 
@@ -95,7 +96,12 @@ impl Drop for Synced {
 impl Waiting {
     fn notify(self, result: io::Result<()>) {
         match self {
-            Self::Raft(flushed) => flushed.io_completed(result),
+            Self::Raft(flushed, is_written) => {
+                if let Some(is_written) = is_written {
+                    is_written.send_replace(result.is_ok());
+                }
+                flushed.io_completed(result);
+            }
             // The waiter may have been cancelled; the write itself stands.
             Self::Waiter(waiter) => drop(waiter.send(result)),
         }
@@ -236,6 +242,8 @@ impl Decode for Nothing {
 
 const NOTHING: [u8; 1] = [0x4e];
 const BODY_HEAD_BYTES: usize = 9;
+/// Where a proposal begins in its record, which `raft-log` opens with a type of four bytes.
+pub(super) const PROPOSAL_OFFSET: u64 = (4 + LOG_ID_BYTES + BODY_HEAD_BYTES) as u64;
 
 fn body_head(kind: u8, length: u32) -> [u8; BODY_HEAD_BYTES] {
     let mut head = [0; BODY_HEAD_BYTES];

@@ -24,7 +24,7 @@ impl Service {
         self.write();
         let Ok(reader) = table.read() else { return };
         for (key, bytes) in results {
-            let is_here = self.fresh.results.contains_key(&key) || reader.get(&key).is_some();
+            let is_here = self.fresh.results.contains_key(&key) || reader.head(&key).is_some();
             let outcome = entry::decode(&key, &bytes).filter(|_| !is_here);
             let Some(needs) = outcome.and_then(|(_, outcome)| outcome.blobs()) else { continue };
             if needs.iter().map(|blob| blob.bytes).sum::<u64>() <= most {

@@ -50,8 +50,8 @@ impl Service {
             let reader = table.read().ok();
             spool.read(&mut |Spooled { key, codec, value, at_ms }| {
                 let key = whose.key(&key);
-                let written = reader.as_ref().and_then(|reader| reader.get(&key));
-                if written.is_none_or(|(head, _)| head.at_ms < at_ms) {
+                let written = reader.as_ref().and_then(|reader| reader.head(&key));
+                if written.is_none_or(|head| head.at_ms < at_ms) {
                     let head = Head { at_ms, function, used_h: hour_of(at_ms), task_us: 0 };
                     let outcome = Outcome { tag: DONE, codec, value, names: &[] };
                     self.add(key, Some(entry::encode(&key, &head, outcome)));

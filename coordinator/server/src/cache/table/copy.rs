@@ -40,7 +40,7 @@ impl Table {
     pub(crate) fn page(&self, from: Bound<CacheKey>) -> Result<Page, heed::Error> {
         let txn = self.env.read_txn()?;
         let (mut results, mut functions) = (Vec::new(), BTreeMap::new());
-        let (mut bytes, mut more) = (0, false);
+        let (mut bytes, mut more, mut buffer) = (0, false, Vec::new());
         let behind = from.as_ref().map(|key| &key.0[..]);
         for row in self.results.range(&txn, &(behind, Bound::Unbounded))? {
             let (key, result) = row?;
@@ -56,6 +56,7 @@ impl Table {
                 let function = CachedFunction { results: 0, bytes: 0, ..function };
                 unknown.insert(function);
             }
+            let Some(result) = self.logged.whole(result, &mut buffer) else { continue };
             bytes += result.len();
             results.push((CacheKey(key), Bytes::copy_from_slice(result)));
         }

@@ -1,0 +1,117 @@
+//! The values that a coordinator's cache leaves in the [log's files](crate::extent).
+//!
+//! `logged/` has a hard link to each such file, and a table lists the places that results use. Once nobody else has the file, holes
+//! are punched into the rest of it. So the cache takes only the space of its results, and never moves one.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use allhands_os::disk::{Disk, DiskFile, RealDisk};
+use allhands_store::table::heed::types::{Bytes, Unit};
+use allhands_store::table::heed::{self, Database, RwTxn};
+
+use super::{PAGE_BYTES, Table};
+use crate::cache::entry::{self, Place};
+use crate::extent::LogFile;
+use crate::segments::SEGMENT_BYTES_MAX;
+
+#[derive(Debug)]
+pub(super) struct Logged {
+    folder: PathBuf,
+    /// The keys are a [`Place`] and the key of its result: equal values of one segment share their bytes.
+    places: Database<Bytes, Unit>,
+    /// The files that may have unused space.
+    untrimmed: Mutex<BTreeSet<u64>>,
+}
+
+impl Logged {
+    pub(super) fn new(folder: PathBuf, places: Database<Bytes, Unit>) -> Self {
+        let files = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let numbers = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
+        Self { untrimmed: Mutex::new(numbers.collect()), folder, places }
+    }
+
+    pub(super) fn add(&self, txn: &mut RwTxn<'_>, place: Place, key: &[u8]) -> heed::Result<()> {
+        self.places.put(txn, &[&place.to_bytes(), key].concat(), &())
+    }
+
+    pub(super) fn remove(&self, txn: &mut RwTxn<'_>, place: Place, key: &[u8]) -> heed::Result<()> {
+        self.untrimmed().insert(place.file);
+        self.places.delete(txn, &[&place.to_bytes(), key].concat()).map(drop)
+    }
+
+    /// An encoded result with its value, which may have to be read into `buffer`. It is not checked.
+    pub(super) fn whole<'a>(&self, bytes: &'a [u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+        let Some(place) = entry::place(bytes) else { return Some(bytes) };
+        let file = File::open(self.path(place.file))
+            .ok()
+            .filter(|_| place.length as usize <= SEGMENT_BYTES_MAX)?;
+        file.read_at(entry::expand(bytes, place, buffer), place.offset.into()).ok()?;
+        Some(buffer)
+    }
+
+    fn path(&self, file: u64) -> PathBuf {
+        self.folder.join(file.to_string())
+    }
+
+    fn untrimmed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.untrimmed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Makes the folder for the log's files. Fails if its file system has no holes.
+    pub(in crate::cache) fn prepare_links(&self) -> io::Result<()> {
+        fs::create_dir_all(&self.logged.folder)?;
+        let probe = self.logged.folder.join("probe");
+        File::create(&probe)?.free(0..PAGE_BYTES).and(fs::remove_file(probe))
+    }
+
+    /// Keeps a file of the log. Results must use it before it is [trimmed](Self::trim).
+    pub(in crate::cache) fn link(&self, file: &LogFile) -> io::Result<()> {
+        let path = self.logged.path(file.number);
+        self.logged.untrimmed().insert(file.number);
+        match fs::hard_link(&file.path, &path) {
+            Ok(()) => RealDisk.sync_directory(&self.logged.folder),
+            // In a restored backup, the two are no longer one file.
+            Err(_) if fs::metadata(&path)?.ino() == fs::metadata(&file.path)?.ino() => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The first file from this number on that may have unused space.
+    pub(in crate::cache) fn next_untrimmed(&self, from: u64) -> Option<u64> {
+        self.logged.untrimmed().range(from..).next().copied()
+    }
+
+    /// Frees what no written result uses of a file, unless the log or a snapshot still has it.
+    pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
+        self.logged.untrimmed().remove(&number);
+        let (txn, path) = (self.env.read_txn()?, self.logged.path(number));
+        let mut rows = self.logged.places.prefix_iter(&txn, &number.to_be_bytes())?.peekable();
+        if rows.peek().is_none() {
+            return Ok(fs::remove_file(path)?);
+        }
+        let metadata = fs::metadata(&path)?;
+        if metadata.nlink() > 1 {
+            self.logged.untrimmed().insert(number);
+            return Ok(());
+        }
+        let (file, mut used_end) = (File::options().write(true).open(path)?, 0);
+        // The kernel would write zeros to a part of a page.
+        let free = |start: u64, end: u64| {
+            let pages = start.next_multiple_of(PAGE_BYTES)..end - end % PAGE_BYTES;
+            if pages.is_empty() { Ok(()) } else { file.free(pages) }
+        };
+        for row in rows {
+            let Some(place) = row?.0.get(..16).and_then(Place::from_bytes) else { continue };
+            free(used_end, place.offset.into())?;
+            used_end = used_end.max(u64::from(place.offset) + u64::from(place.length));
+        }
+        Ok(free(used_end, metadata.len().next_multiple_of(PAGE_BYTES))?)
+    }
+}

@@ -1,0 +1,86 @@
+//! Long segments that stay in the [log's files](crate::extent), and are in no segment file.
+//!
+//! Nothing here is on disk. After a restart the snapshot says where they are, and the replayed log appends the later ones again.
+
+use std::collections::BTreeMap;
+
+use allhands_common::id::SegmentId;
+use bytes::Bytes;
+
+use super::{ReadError, SegmentHead};
+use crate::extent::Extent;
+
+/// A file of the log has 4 to 8 MiB. With fewer live bytes than this, copying them out is worth its space.
+const LIVE_BYTES_MIN: u64 = 2 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Logged {
+    segments: BTreeMap<SegmentId, LoggedSegment>,
+    /// By the number of the file.
+    live_bytes: BTreeMap<u64, u64>,
+    /// The files up to this number have outlasted a snapshot. The segments of younger ones mostly go by themselves.
+    last_old: Option<u64>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct LoggedSegment {
+    pub(super) head: SegmentHead,
+    pub(super) extent: Extent,
+}
+
+impl LoggedSegment {
+    /// The bytes, checked.
+    pub(super) fn read(&self) -> Result<Bytes, ReadError> {
+        let (id, path) = (self.head.id, self.extent.file.path.clone());
+        match self.extent.read(self.head.length as usize) {
+            Ok(bytes) if self.head.matches(&bytes) => Ok(bytes.into()),
+            Ok(_) => Err(ReadError::Mismatch { id, path, offset: self.extent.offset }),
+            Err(source) => Err(ReadError::Io { id, path, source }),
+        }
+    }
+}
+
+impl Logged {
+    pub(super) fn get(&self, id: SegmentId) -> Option<&LoggedSegment> {
+        self.segments.get(&id)
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = SegmentId> + '_ {
+        self.segments.keys().copied()
+    }
+
+    pub(super) fn insert(&mut self, head: SegmentHead, extent: Extent) {
+        self.remove(head.id);
+        *self.live_bytes.entry(extent.file.number).or_default() += u64::from(head.length);
+        self.segments.insert(head.id, LoggedSegment { head, extent });
+    }
+
+    pub(super) fn remove(&mut self, id: SegmentId) {
+        if let Some(LoggedSegment { head, extent }) = self.segments.remove(&id)
+            && let Some(live) = self.live_bytes.get_mut(&extent.file.number)
+        {
+            *live -= u64::from(head.length);
+            if *live == 0 {
+                self.live_bytes.remove(&extent.file.number);
+            }
+        }
+    }
+
+    pub(super) fn note_snapshot(&mut self) {
+        self.last_old = self.live_bytes.keys().next_back().copied();
+    }
+
+    /// The segments of the old files that are mostly dead.
+    pub(super) fn stranded(&self) -> Vec<LoggedSegment> {
+        let is_stranded = |it: &&LoggedSegment| self.is_mostly_dead(it.extent.file.number);
+        self.segments.values().filter(is_stranded).cloned().collect()
+    }
+
+    pub(super) fn has_stranded(&self) -> bool {
+        self.live_bytes.keys().any(|number| self.is_mostly_dead(*number))
+    }
+
+    fn is_mostly_dead(&self, number: u64) -> bool {
+        Some(number) <= self.last_old && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
+    }
+}

@@ -1,0 +1,117 @@
+//! Says where the log has written long entries, so that the core loop [need not write them again](allhands_server::extent).
+//!
+//! Each chunk file gets a second name when it is created. That name stays while the file is open or an extent refers to it. Wherever
+//! an entry has no extent, the core loop copies its bytes. So nothing here can fail the log.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fs, io};
+
+use allhands_server::extent::{Extent, LogFile};
+use raft_log::RaftLog;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::record::{PROPOSAL_OFFSET, Records};
+use crate::raft::types::LogId;
+
+/// A shorter entry is not worth waiting for the disk.
+pub(super) const ENTRY_BYTES_MIN: u64 = 32 << 10;
+/// The other coordinators may commit an entry before this one has written it. Applying it waits at most so long after its append.
+const WRITE_PATIENCE: Duration = Duration::from_millis(250);
+
+/// Clones share their content. The default has no folder, and so no extents.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Extents {
+    folder: Option<Arc<Path>>,
+    /// Raft's thread takes this lock, so it is never held while the disk works.
+    known: Arc<Mutex<Known>>,
+    /// The second names, by number. This lock is held while they change.
+    links: Arc<Mutex<BTreeMap<u64, Arc<LogFile>>>>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The chunk that takes the next entry.
+    open: Option<Arc<LogFile>>,
+    /// The long entries that are not applied yet, by index.
+    unapplied: BTreeMap<u64, Appended>,
+}
+
+#[derive(Debug)]
+struct Appended {
+    id: LogId,
+    extent: Extent,
+    at: Instant,
+    is_written: watch::Receiver<bool>,
+}
+
+impl Extents {
+    /// Keeps the second names in `folder`, and removes those of an earlier process.
+    pub(crate) fn open(folder: PathBuf) -> Self {
+        _ = fs::remove_dir_all(&folder);
+        let made = fs::create_dir(&folder).inspect_err(|error| warn(&folder, error));
+        Self { folder: made.is_ok().then(|| folder.into()), ..Self::default() }
+    }
+
+    /// The second name of the chunk file `number`, which is also at `from`. Blocks on the disk.
+    pub(crate) fn link(&self, number: u64, from: &Path) -> Option<Arc<LogFile>> {
+        let mut links = lock(&self.links);
+        if let Some(file) = links.get(&number) {
+            return Some(Arc::clone(file));
+        }
+        let path = self.folder.as_ref()?.join(number.to_string());
+        fs::hard_link(from, &path).inspect_err(|error| warn(&path, error)).ok()?;
+        Some(Arc::clone(links.entry(number).or_insert(Arc::new(LogFile { number, path }))))
+    }
+
+    /// Links the open chunk if it is new, and then removes the unused names. Blocks on the disk.
+    pub(super) fn follow(&self, log: &RaftLog<Records>) {
+        let chunk = log.stat().open_chunk.chunk_id;
+        if lock(&self.known).open.as_ref().is_some_and(|open| open.number == chunk.offset()) {
+            return;
+        }
+        let open = self.link(chunk.offset(), log.config().wal.chunk_path(chunk).as_ref());
+        lock(&self.known).open = open;
+        lock(&self.links)
+            .retain(|_, file| Arc::strong_count(file) > 1 || fs::remove_file(&file.path).is_err());
+    }
+
+    /// Notes that a long entry is the next record of `log`.
+    pub(super) fn note(
+        &self,
+        log: &RaftLog<Records>,
+        id: LogId,
+        is_written: watch::Receiver<bool>,
+    ) {
+        let (chunk, mut known) = (log.stat().open_chunk, lock(&self.known));
+        if let Some(file) = known.open.clone().filter(|open| open.number == chunk.chunk_id.offset())
+        {
+            let extent = Extent { file, offset: chunk.size + PROPOSAL_OFFSET };
+            known
+                .unapplied
+                .insert(id.index, Appended { id, extent, at: Instant::now(), is_written });
+        }
+    }
+
+    /// The extent of the proposal that is applied next, once it is written.
+    pub(crate) async fn take(&self, applied: LogId) -> Option<Extent> {
+        // Earlier ones were truncated, or replaced by a snapshot.
+        let last = lock(&self.known).unapplied.extract_if(..=applied.index, |_, _| true).last();
+        let (_, Appended { extent, at, mut is_written, .. }) =
+            last.filter(|(_, it)| it.id == applied)?;
+        timeout_at(at + WRITE_PATIENCE, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
+        Some(extent)
+    }
+}
+
+fn warn(path: &Path, error: &io::Error) {
+    tracing::warn!(?path, %error, "cannot link a file of the Raft log; its task data is written a second time");
+}
+
+/// Nothing is left half done under these locks.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
