@@ -49,6 +49,9 @@ impl Value {
 /// The prefix of the type name of an `Execution`.
 const EXECUTION: &str = "allhands::execution::Execution<";
 
+/// Enough to dial both keepers of a resident value in vain, and to get it from the leader.
+const RESIDENT_PATIENCE: Duration = Duration::from_secs(10);
+
 /// An outcome's tag, codec and bytes.
 pub(super) type Read = (u16, u8, Value);
 
@@ -254,15 +257,21 @@ impl Untyped {
         &self,
         deadline: Option<Instant>,
     ) -> Option<Result<Read, TaskErrorKind>> {
-        let open = || missing(self.promise()).into_iter().collect();
-        let read = block(open, deadline, |waker| self.poll_read(waker));
-        read.unwrap_or_else(|error| Some(Err(kind_of_task(error)))).or_else(|| self.read_resident())
+        self.read_until(deadline).or_else(|| self.read_resident())
     }
 
-    /// Waits for the value, if the execution has ended with a resident one. Programs rely on it that a result of this size can be
-    /// read as soon as the execution is done.
+    /// Waits a little for the value, if the execution has ended with a resident one. Programs rely on it that a result of this size
+    /// can be read as soon as the execution is done.
     pub(super) fn read_resident(&self) -> Option<Result<Read, TaskErrorKind>> {
-        self.promise().resident().and_then(|_| self.wait_read(None))
+        self.promise()
+            .resident()
+            .and_then(|_| self.read_until(Some(Instant::now() + RESIDENT_PATIENCE)))
+    }
+
+    fn read_until(&self, deadline: Option<Instant>) -> Option<Result<Read, TaskErrorKind>> {
+        let open = || missing(self.promise()).into_iter().collect();
+        let read = block(open, deadline, |waker| self.poll_read(waker));
+        read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
     }
 
     /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.

@@ -287,6 +287,11 @@ impl Dispatcher {
         self.backlog.get(batch).is_some_and(|active| active.is_running())
     }
 
+    /// Whether tasks of a batch run while others wait for a slot.
+    pub fn is_backed_up(&self, batch: &BatchId) -> bool {
+        self.backlog.get(batch).is_some_and(|active| active.is_backed_up())
+    }
+
     /// Whether each blob is complete on some present worker.
     pub fn has_all(&self, blobs: &[BlobId]) -> bool {
         self.blobs.has_all(&self.workers, blobs)

@@ -189,7 +189,7 @@ pub(crate) fn results_in_the_files_of_the_log_survive_the_leader_and_all_workers
     let first = draw();
     let links =
         |id| std::fs::read_dir(dev.dir().join(format!("data/coordinator-{id}/cache/logged")));
-    eventually("a cache refers to the log", || (1..=3).flat_map(links).flatten().next());
+    eventually("a cache refers to the log", || (1..=3).flat_map(links).flatten().flatten().next());
     let leader = eventually("a leader", || dev.leader());
     for name in [&format!("coordinator-{leader}"), "worker-1", "worker-2"] {
         kill_9(dev.pid(name));

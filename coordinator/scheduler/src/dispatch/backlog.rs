@@ -240,6 +240,10 @@ impl ActiveBatch {
     pub(super) const fn is_running(&self) -> bool {
         self.ranges > 0
     }
+
+    pub(super) fn is_backed_up(&self) -> bool {
+        self.is_running() && !self.pending.is_empty()
+    }
 }
 
 impl Backlog {
@@ -527,6 +531,14 @@ impl TaskHandler<'_> {
         if let Some(until) = first {
             self.timers.set_at(until, Timer::Batch(id));
         }
+    }
+
+    /// Delays the pending tasks of `range`.
+    pub(super) fn postpone(&mut self, id: BatchId, range: TaskRange, until: ClusterTime) {
+        let Some(active) = self.backlog.get_mut(&id) else { return };
+        (range.start..range.end).for_each(|index| active.delay(index, until));
+        self.timers.set_at(until, Timer::Batch(id));
+        self.requeue(id);
     }
 
     /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its delay ends. The log does not

@@ -53,14 +53,6 @@ struct Pair {
     away_since: Option<Instant>,
 }
 
-/// The value of a task, while it is resident.
-fn resident(state: &State, task: TaskId) -> Option<Resident> {
-    match state.long_value(task)?.place {
-        Place::Resident(resident) => Some(resident),
-        Place::Stored(..) | Place::Blobs(_) => None,
-    }
-}
-
 impl Values {
     pub(super) fn resume(state: &State) -> Self {
         let mut values = Self::default();
@@ -123,6 +115,16 @@ impl Values {
         if !self.has(worker, task, value) {
             self.fetched_by.entry(task).or_default().insert(worker);
         }
+    }
+
+    /// Whether a value has one keeper left, so that it will soon be either stored or lost.
+    pub(super) fn is_in_doubt(
+        &self,
+        state: &State,
+        Resident { id, keepers, .. }: Resident,
+    ) -> bool {
+        let may_have = |it: &Keeper| !state.is_gone(*it) && !self.lacking.contains(&(id.task, *it));
+        keepers.iter().any(|it| state.is_gone(*it)) && keepers.iter().any(may_have)
     }
 
     /// Whether a worker keeps a value that is not stored.
@@ -245,7 +247,7 @@ impl Values {
             let has_it =
                 |it: &Keeper| workers.is_there(*it) && !self.lacking.contains(&(task, *it));
             if !self.storing.contains_key(&task)
-                && let Some(Resident { id, bytes, keepers }) = resident(state, task)
+                && let Some(Resident { id, bytes, keepers }) = state.resident(task)
                 && let Some(keeper) = keepers.into_iter().find(has_it)
             {
                 storing_bytes += bytes as usize;

@@ -79,10 +79,8 @@ impl State {
             let task = TaskId { batch, index };
             let Some(key) = CallKey::of(&spec, how, &segment, index - range.start) else { return };
             let existing = self.jobs.get(&job).and_then(|job| job.equals.get(&key)).copied();
-            let first = existing.filter(|first| {
-                let (_, fate) = self.follow(*first);
-                *how == EqualCalls::Memo && matches!(fate, Fate::Unfinished | Fate::Value)
-            });
+            let first =
+                existing.filter(|first| *how == EqualCalls::Memo && self.can_answer(*first));
             if let Some(first) = first {
                 self.make_same(task, first, out);
                 continue;
@@ -100,6 +98,13 @@ impl State {
         }
     }
 
+    /// Whether a task has a value that can be read, or may get one.
+    fn can_answer(&self, task: TaskId) -> bool {
+        let (end, fate) = self.follow(task);
+        matches!(fate, Fate::Unfinished | Fate::Value)
+            && !self.resident(end).is_some_and(|it| self.is_lost(it))
+    }
+
     /// The newest of the deferred calls that are equal to `task`, if that is another.
     pub fn newest_of(&self, task: TaskId) -> Option<TaskId> {
         let batch = self.batches.get(&task.batch)?;
@@ -113,9 +118,7 @@ impl State {
         if self.fate(task) != Fate::Unfinished {
             return;
         }
-        let newest = self
-            .newest_of(task)
-            .filter(|newest| matches!(self.follow(*newest).1, Fate::Unfinished | Fate::Value));
+        let newest = self.newest_of(task).filter(|newest| self.can_answer(*newest));
         match newest {
             Some(newest) => self.make_same(task, newest, out),
             None => out.push(Effect::NotForwarded { task }),

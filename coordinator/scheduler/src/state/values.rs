@@ -12,7 +12,7 @@ use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
 use allhands_common::names::Names;
 use allhands_common::range::TaskRange;
-use allhands_common::resident::{Resident, ValueId};
+use allhands_common::resident::{Keeper, Resident, ValueId};
 use allhands_common::segment::{RESIDENT, STORED, Segment};
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::resident::Value;
@@ -55,6 +55,13 @@ pub enum Place {
 }
 
 impl Place {
+    const fn resident(self) -> Option<Resident> {
+        match self {
+            Self::Resident(resident) => Some(resident),
+            Self::Stored(..) | Self::Blobs(_) => None,
+        }
+    }
+
     /// The workers that the log knows to have the bytes.
     pub fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
         let workers = match self {
@@ -77,7 +84,8 @@ pub(crate) fn long_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64,
         }
         let names = Names::read(outcomes.names(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
-        let arrays = names.contents.iter().filter(|(_, made)| *made).map(|(it, _)| it.bytes());
+        // An array that is only handed on adds no bytes, but its worker holds it for this outcome too.
+        let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
         Some((row, arrays.chain(stored).reduce(u64::saturating_add)?, Place::Blobs(names.worker?)))
     })
 }
@@ -176,14 +184,29 @@ impl State {
         residents.map(|value| value.bytes as usize).sum()
     }
 
-    /// Whether both keepers of some value of a batch have left the roster.
-    pub fn has_lost_values(&self, batch: BatchId) -> bool {
-        self.long_values_of(batch, TaskRange::new(0, u32::MAX)).any(|value| match value.place {
-            Place::Resident(Resident { keepers, .. }) => keepers.iter().all(|keeper| {
-                self.workers.get(&keeper.worker).is_none_or(|worker| worker.boot != keeper.boot)
-            }),
-            Place::Stored(..) | Place::Blobs(_) => false,
-        })
+    /// The value of a task, while it is resident.
+    pub(crate) fn resident(&self, task: TaskId) -> Option<Resident> {
+        self.long_value(task)?.place.resident()
+    }
+
+    /// The resident values that readers of a batch get: its own, and those of the executions that it has returned.
+    pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = Resident> {
+        let own = self.long_values_of(batch, TaskRange::new(0, u32::MAX));
+        let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
+        // A shrunk call has one task, and no links.
+        let forwarding = links.flat_map(|links| links.forwards.keys().copied()).chain([0]);
+        let returned = forwarding
+            .filter_map(move |index| self.resident(self.follow(TaskId { batch, index }).0));
+        own.filter_map(|value| value.place.resident()).chain(returned)
+    }
+
+    /// Whether a keeper's process has left the roster.
+    pub(crate) fn is_gone(&self, keeper: Keeper) -> bool {
+        self.workers.get(&keeper.worker).is_none_or(|worker| worker.boot != keeper.boot)
+    }
+
+    pub(crate) fn is_lost(&self, value: Resident) -> bool {
+        value.keepers.into_iter().all(|keeper| self.is_gone(keeper))
     }
 
     /// Begins to track values, and counts the users that exist.

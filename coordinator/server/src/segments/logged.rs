@@ -70,10 +70,16 @@ impl Logged {
         self.last_old = self.live_bytes.keys().next_back().copied();
     }
 
-    /// The segments of the old files that are mostly dead.
-    pub(super) fn stranded(&self) -> Vec<LoggedSegment> {
-        let is_stranded = |it: &&LoggedSegment| self.is_mostly_dead(it.extent.file.number);
-        self.segments.values().filter(is_stranded).cloned().collect()
+    /// Some `bytes_max` of the segments in old files that are mostly dead.
+    pub(super) fn stranded(&self, bytes_max: u64) -> Vec<LoggedSegment> {
+        let all = self.segments.values().filter(|it| self.is_mostly_dead(it.extent.file.number));
+        let some = all.scan(0, |bytes, it| {
+            (*bytes < bytes_max).then(|| {
+                *bytes += u64::from(it.head.length);
+                it.clone()
+            })
+        });
+        some.collect()
     }
 
     pub(super) fn has_stranded(&self) -> bool {

@@ -185,9 +185,9 @@ impl Segments {
         Ok(())
     }
 
-    /// Moves the live segments out of the log's mostly dead files. The snapshots keep those files until the copies are durable.
+    /// Moves some live segments out of the log's mostly dead files. The snapshots keep those files until the copies are durable.
     fn copy_stranded(&self) -> Result<(), MaintainError> {
-        let stranded = self.writable()?.logged.stranded();
+        let stranded = self.writable()?.logged.stranded(self.shared.file_bytes);
         for segment in stranded {
             let (bytes, mut state) = (segment.read()?, self.writable()?);
             if state.logged.get(segment.head.id).is_some() {

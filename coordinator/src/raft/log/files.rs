@@ -148,7 +148,8 @@ mod tests {
 
     fn open(dir: &tempfile::TempDir) -> Files {
         let config = raft_log::Config::new(dir.path().to_str().unwrap());
-        Files::new(RaftLog::open(Arc::new(config)).unwrap(), Sizes::default()).unwrap()
+        Files::new(RaftLog::open(Arc::new(config)).unwrap(), Sizes::default(), Extents::default())
+            .unwrap()
     }
 
     /// Starts a write that fills the chunk, and ends with the result that it is sent.

@@ -1,8 +1,8 @@
 //! What the leader does about values that stay on workers.
 
 use allhands_common::frame::RESIDENT_VERSION;
-use allhands_common::id::{BootId, WorkerId};
-use allhands_common::policy::Policy;
+use allhands_common::id::{BootId, TaskId, WorkerId};
+use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resident::{Keeper, Resident, ValueId};
 use allhands_common::resources::Resources;
 use allhands_common::segment::{RESIDENT, SegmentBuilder};
@@ -25,10 +25,14 @@ fn first_value() -> ValueId {
 
 /// Reports that the first task has left a megabyte with these workers.
 fn make(leader: &mut Leader, keepers: [u8; 2]) -> Vec<Action> {
+    make_on(leader, 1, first_value(), keepers)
+}
+
+fn make_on(leader: &mut Leader, worker: u64, id: ValueId, keepers: [u8; 2]) -> Vec<Action> {
     let keepers = keepers.map(|id| Keeper { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
-    let resident = Resident { id: first_value(), bytes: 1_000_000, keepers };
+    let resident = Resident { id, bytes: 1_000_000, keepers };
     let segment = SegmentBuilder::repeated(0, RESIDENT, &[&resident.to_bytes()], 1);
-    leader.tell(1, attempt(0), task(0, 0), ran(segment, range(0, 1)))
+    leader.tell(worker, id.attempt, id.task, ran(segment, range(0, 1)))
 }
 
 fn with_value(keepers: [u8; 2]) -> Leader {
@@ -78,4 +82,34 @@ fn new_leader_has_the_last_copy_of_a_value_stored() {
     leader.worker(2, FromWorker::Value(Value::new(first_value(), Some("bytes".into()))));
     let Some(Place::Stored(_, segment)) = leader.state.places().next() else { panic!() };
     assert_eq!(leader.segments[segment], "bytes");
+}
+
+#[test]
+fn memo_is_computed_again_after_its_value_is_lost() {
+    let mut leader = cluster(3);
+    let memo = || Policy { equal_calls: Some(EqualCalls::Memo), ..Policy::default() };
+    leader.keep(0, 1, true, &[], memo());
+    make(&mut leader, [1, 2]);
+    assert_eq!(runs(&leader.keep(1, 1, true, &[], memo())), []);
+    leader.live(&[3], 10_000);
+    assert_eq!(runs(&leader.keep(2, 1, true, &[], memo())).len(), 1);
+}
+
+#[test]
+fn lost_parent_waits_until_the_value_of_its_call_is_stored_or_lost() {
+    for is_stored in [false, true] {
+        let (mut leader, parent) = (cluster(3), task(0, 0));
+        leader.kept(0, 1, &[]);
+        let (worker, run) = full_runs(&leader.call(1, vec![call(parent, attempt(0), 0)])).remove(0);
+        let id = ValueId { task: TaskId { batch: run.batch, index: 0 }, attempt: run.attempt };
+        make_on(&mut leader, worker, id, [1, 2]);
+        assert_eq!(runs(&leader.live(&[2, 3], 10_000)), []);
+
+        if is_stored {
+            leader.worker(2, FromWorker::Value(Value::new(id, Some("bytes".into()))));
+        }
+        let (_, again) = full_runs(&leader.live(&[3], 10_000)).remove(0);
+        let anew: Vec<_> = again.earlier.into_iter().flat_map(|it| it.failed).collect();
+        assert_eq!(anew, if is_stored { vec![] } else { vec![run.batch] });
+    }
 }

@@ -47,6 +47,9 @@ const GIVEN_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 /// Maximum number of failed calls that a range is told of. Further ones count as answered.
 const FAILED_CALLS_MAX: usize = 4096;
 
+/// How long a task waits before the values of its calls are looked at again.
+const DOUBT_MS: u64 = 100;
+
 impl AttemptHandler<'_> {
     /// Cuts a range from the pending tasks `within`, and starts an attempt for it.
     pub(in crate::dispatch) fn give(
@@ -76,6 +79,12 @@ impl AttemptHandler<'_> {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
+        // A task that runs again is told which calls to make anew, so it waits until that is known.
+        let is_in_doubt = |value| self.values.is_in_doubt(self.state, value);
+        if calls_of(batch, range).any(|(_, call)| self.state.residents_of(call).any(is_in_doubt)) {
+            let until = ClusterTime(self.records.now.0 / 1000).after(DOUBT_MS);
+            return self.task_handler().postpone(id, range, until);
+        }
         active.pending.remove(range);
         for index in active.consumers.intersection(range).flat_map(|it| it.start..it.end) {
             self.state
@@ -231,22 +240,32 @@ impl AttemptHandler<'_> {
     }
 }
 
+/// The calls that earlier tries of the tasks `range` have made, each with its caller.
+fn calls_of(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, BatchId)> {
+    let callers = batch
+        .links()
+        .into_iter()
+        .flat_map(move |links| links.children.range(range.start..range.end));
+    callers.flat_map(|(index, called)| called.iter().map(|id| (*index, *id)))
+}
+
 /// What the tasks `range` have to know of their earlier tries.
 fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     let Some(progress) = batch.progress() else { return Vec::new() };
-    let places = range.start..range.end;
+
     let mut earlier = SortedMap::<u32, (u32, Vec<BatchId>)>::new();
     if batch.spec.policy.recurs.is_some() {
-        let tried =
-            progress.exceptions.range(places.clone()).filter(|(_, exception)| exception.rounds > 0);
+        let tried = progress
+            .exceptions
+            .range(range.start..range.end)
+            .filter(|(_, exception)| exception.rounds > 0);
         earlier.extend(tried.map(|(index, exception)| (*index, (exception.rounds, Vec::new()))));
     }
-    let callers = batch.links().into_iter().flat_map(|links| links.children.range(places.clone()));
-    let called = callers.flat_map(|(index, called)| called.iter().map(|id| (*index, *id)));
     let in_vain = |(_, id): &(u32, BatchId)| {
-        state.batches.get(id).is_some_and(Batch::may_be_called_anew) || state.has_lost_values(*id)
+        state.batches.get(id).is_some_and(Batch::may_be_called_anew)
+            || state.residents_of(*id).any(|it| state.is_lost(it))
     };
-    for (index, id) in called.filter(in_vain).take(FAILED_CALLS_MAX) {
+    for (index, id) in calls_of(batch, range).filter(in_vain).take(FAILED_CALLS_MAX) {
         earlier.entry(index).or_default().1.push(id);
     }
     let retried = earlier.into_iter().map(|(index, (round, mut failed))| {

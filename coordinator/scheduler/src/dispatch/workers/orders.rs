@@ -24,7 +24,10 @@ const ORDER_BYTES: usize = 4 * 60;
 
 /// Whether an order waits for a silent worker. Nothing repeats a release, and it must not overtake an order to keep.
 const fn outlasts_silence(order: &Order) -> bool {
-    matches!(order, Order::Forget { .. } | Order::LetGo { .. } | Order::Keep { .. })
+    matches!(
+        order,
+        Order::Forget { .. } | Order::Fetched { .. } | Order::LetGo { .. } | Order::Keep { .. }
+    )
 }
 
 impl Workers {

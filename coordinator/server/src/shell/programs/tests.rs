@@ -175,7 +175,9 @@ impl Rig {
 
     fn apply(&mut self, command: Command) {
         let index = LogIndex(self.shell.state.applied.0 + 1);
-        self.shell.apply(index, Entry { at: ClusterTime(0), commands: vec![command] }).unwrap();
+        self.shell
+            .apply(index, Entry { at: ClusterTime(0), commands: vec![command] }, &|_| None)
+            .unwrap();
     }
 
     fn files(&self) -> Vec<String> {
