@@ -9,6 +9,8 @@ import random
 RUNS_IN_A_PROGRAM = 8
 #: To start the processes takes far longer than a program, so a seed stands for a row of programs.
 PROGRAMS_OF_A_SEED = 5
+#: For the same reason, a long run puts so many seeds into one script.
+SEEDS_IN_A_SCRIPT = 8
 
 #: `allhands.py` of the run with joblib.
 STAND_IN = "from contextlib import nullcontext as joblib\nfrom joblib import Parallel, delayed\n"
@@ -132,13 +134,14 @@ def function(choose, name):
     return "\n    ".join([*lines, f"return repr(({', '.join(shown)}, callable(given) or given))"])
 
 
-def generate(seed):
+def generate(*seeds):
     """The files of some programs, which run one after the other in one script."""
-    choose = random.Random(seed)
-    has_numpy = choose.random() < 0.1
-    text = "\n".join(program(choose, has_numpy) for _ in range(PROGRAMS_OF_A_SEED))
+    text = ""
+    for choose in map(random.Random, seeds):
+        has_numpy = choose.random() < 0.1
+        text += "".join(program(choose, has_numpy) for _ in range(PROGRAMS_OF_A_SEED))
     # joblib would import NumPy in each process.
-    return {"main.py": text} | ({} if has_numpy else {"numpy.py": "raise ImportError"})
+    return {"main.py": text} | ({} if "numpy" in text else {"numpy.py": "raise ImportError"})
 
 
 def program(choose, has_numpy):

@@ -841,11 +841,12 @@ def run(folder, files):
     return status == 0, [*lines, f"exit status: {status}"]
 
 
-def difference(seed, parent=None, peer="inline"):
-    """How the two runs of a program differ, if they do. Then its folder stays."""
+def difference(seeds, parent=None, peer="inline"):
+    """How the two runs of the script of `seeds` differ, if they do. Then its folder stays."""
+    seed = f"{seeds[0]}..{seeds[-1] + 1}" if seeds[1:] else seeds[0]
     folder = Path(tempfile.mkdtemp(prefix=f"differential-{seed}-", dir=parent))
     make, stand_in = PEERS[peer]
-    files = make(seed)
+    files = make(*seeds)
     is_sound, expected = run(folder / "without", files | {"allhands.py": stand_in})
     if not is_sound:
         return "\n".join([f"seed {seed} fails without allhands, in {folder}", *expected])
@@ -869,11 +870,13 @@ def main():
     parser.add_argument("--peer", choices=PEERS, default="inline", help="what to compare with")
     options = parser.parse_args()
     count, compare = 0, partial(difference, peer=options.peer)
+    size = changing.SEEDS_IN_A_SCRIPT if options.peer == "joblib" else 1
+    scripts = [options.seeds[at : at + size] for at in range(0, len(options.seeds), size)]
     with ThreadPoolExecutor(options.jobs) as threads:
-        for report in filter(None, threads.map(compare, options.seeds)):
+        for report in filter(None, threads.map(compare, scripts)):
             count += 1
             print(report, end="\n\n", flush=True)
-    print(f"{count} of {len(options.seeds)} seeds differ")
+    print(f"{count} of {len(scripts)} scripts differ, for {len(options.seeds)} seeds")
     return count > 0
 
 

@@ -9,12 +9,12 @@ FIRST_SEED = {"embedded": 0, "remote": PROGRAMS}
 
 @pytest.mark.parametrize("number", range(PROGRAMS))
 def test_random_program_prints_the_same_output_with_and_without_allhands(cluster, number, project):
-    if report := differential.difference(FIRST_SEED[cluster] + number, project):
+    if report := differential.difference([FIRST_SEED[cluster] + number], project):
         pytest.fail(report, pytrace=False)
 
 
 def test_tasks_that_change_globals_give_the_results_of_joblib(cluster, project):
-    if report := differential.difference(FIRST_SEED[cluster], project, "joblib"):
+    if report := differential.difference([FIRST_SEED[cluster]], project, "joblib"):
         pytest.fail(report, pytrace=False)
 
 
