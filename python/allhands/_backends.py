@@ -16,6 +16,8 @@ _NAMED = {
 _KNOWN = {*Policy.__annotations__, "initializer", "initargs"}
 _KNOWN |= {"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"}
 
+INLINE = "these calls run in the caller's thread, as with n_jobs=1"
+
 
 def configured() -> dict[str, Any]:
     """Return the options that the enclosing `parallel_config` blocks have set."""
@@ -41,9 +43,9 @@ def options_of(backend: Any, given: dict[str, Any]) -> dict[str, Any]:
     if threads := getattr(backend, "inner_max_num_threads", None):
         env = dict.fromkeys(backend.MAX_NUM_THREADS_VARS, str(threads))
         options["env"] = env | dict(options.get("env", {}))
-    for name in sorted(options.keys() - _KNOWN) if kind_of(backend) in ("allhands", "loky") else ():
-        if options[name] is not None:
-            _missing.tell(f"allhands ignores the option {name!r}, which it lacks: leave it out")
+    if kind_of(backend) in ("allhands", "loky"):
+        unknown = {name: one is not None for name, one in options.items() if name not in _KNOWN}
+        _missing.ignore("it has no such option", **unknown)
     return options
 
 

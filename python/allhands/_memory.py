@@ -15,7 +15,7 @@ from allhands._caching import _cache
 from allhands._caching._entry import Entry
 from allhands._caching._pending import Pending, PendingPair
 from allhands._errors import ClusterError
-from allhands._submit import _coroutines, _session
+from allhands._submit import _coroutines, _missing, _session
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, names_of
 
@@ -86,6 +86,14 @@ def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | N
     if location is not None and location.is_place:
         _folders.note(owner, location.name)
     return location
+
+
+def _ignore(backend: object, mmap_mode: object, verbose: int, **others: object) -> None:
+    """Warn of joblib's options that have no effect. A task's imports would only repeat that."""
+    if _session.entered is None:
+        _missing.ignore("results are in its own cache", backend=backend != "local", **others)
+        _missing.ignore("large arrays are always 'c'", mmap_mode=mmap_mode and mmap_mode != "c")
+        _missing.ignore("Memory is silent below 20", verbose=verbose in range(2, 20))
 
 
 class MemorizedResult(Generic[T]):
@@ -258,7 +266,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
     ignore, verbose, cache_validation_callback
         As for `Memory.cache`.
     backend, mmap_mode, compress, timestamp
-        Ignored. They exist for compatibility with joblib.
+        Ignored, with a warning. They exist for compatibility with joblib.
 
     Examples
     --------
@@ -284,7 +292,8 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         super().__init__(func)
         if not isinstance(backend, str):
             # The order of release 0.1.0.
-            ignore, cache_validation_callback = backend, ignore
+            backend, ignore, cache_validation_callback = "local", backend, ignore
+        _ignore(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
         self.ignore, self.mmap_mode, self._verbose = ignore or [], mmap_mode, verbose
         self.cache_validation_callback = cache_validation_callback
         self._namespace = _namespace(self, location)
@@ -543,9 +552,10 @@ class Memory:
         A folder that names this cache. The results are stored elsewhere, but deleting the folder
         clears them. `None` turns caching off.
     backend, mmap_mode, compress, backend_options
-        Ignored. They exist for compatibility with joblib.
+        Ignored, with a warning. They exist for compatibility with joblib.
     verbose : int
-        At 20 or more, each lookup is logged to the logger "allhands".
+        At 20 or more, each lookup is logged to the logger "allhands". 2 to 19 are ignored, with a
+        warning.
     namespace : str, optional
         A name that replaces `location`, to share results between folders or machines.
 
@@ -585,6 +595,7 @@ class Memory:
 
             if backend not in _STORE_BACKENDS:
                 raise TypeError(f"Unknown location {location} or backend {backend}")
+        _ignore(backend, mmap_mode, verbose, compress=compress, backend_options=backend_options)
         self.location = None if location is None else os.path.normpath(location)
         self.namespace, self.mmap_mode, self._verbose = namespace, mmap_mode, verbose
         self._namespace = _namespace(
@@ -636,7 +647,7 @@ class Memory:
         verbose : int, optional
             Overrides the `verbose` of this `Memory`.
         mmap_mode
-            Ignored. It exists for compatibility with joblib.
+            Ignored, with a warning. It exists for compatibility with joblib.
         cache_validation_callback : callable, optional
             Takes a dict with the "time", "duration" and "input_args" of a cached result, and
             returns whether the result is still valid. See `expires_after`.

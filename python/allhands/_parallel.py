@@ -77,7 +77,8 @@ class Parallel:
     max_nbytes : int, str or None
         Arrays above this size, by default "1M", are stored once and memory-mapped by the tasks.
     mmap_mode : {"r", "r+", "w+", "c", None}
-        How tasks map those arrays: "r", the default, is read-only. The others are copy-on-write.
+        How tasks map those arrays: "r", the default, is read-only. "c" and None are
+        copy-on-write. So are "r+" and "w+", with a warning.
     prefer : {"processes", "threads"}, optional
         With "threads", calls run on threads of this process. On a cluster, or if another option
         needs processes, they change copies of its objects instead, and a warning says so. An
@@ -216,9 +217,8 @@ class Parallel:
         #: After so many failed calls the first exception is raised.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
         _policy.read("Parallel", policy, _policy.SharedPolicy)
-        given = _backends.options_of(
-            backend, {**policy, "idle_worker_timeout": idle_worker_timeout}
-        )
+        _missing.ignore("workers end idle processes", idle_worker_timeout=idle_worker_timeout)
+        given = _backends.options_of(backend, {**policy})
         self._policy = _policy.among("Parallel", given)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
@@ -331,6 +331,8 @@ class Parallel:
         """
         if self._name or self._fail_after != 1:
             _missing.tell("reduce ignores name, on_error and fail_after: call the Parallel instead")
+        is_lazy = self.return_as != "list"
+        _missing.ignore("reduce gets only one value", verbose=self.verbose, return_as=is_lazy)
         if backend := self._backend_of_joblib():
             values = self._by_joblib(
                 backend, calls, "generator" if backend == "threading" else "list"
@@ -472,8 +474,7 @@ class Parallel:
         return TaskTimeoutError(f"no result arrived within the timeout of {self.timeout} s")
 
     def _prepare_inline(self) -> None:
-        if self.timeout is not None:
-            _missing.tell("timeout is ignored for calls in the caller's thread: use n_jobs above 1")
+        _missing.ignore(_backends.INLINE, **self._policy | {"timeout": self.timeout})
         if self._settings["initializer"]:
             self._settings["initializer"](*self._settings["initargs"])
 

@@ -5,15 +5,12 @@ and importing it here would load NumPy in every process that runs tasks.
 """
 
 import importlib
-import inspect
 import sys
-import warnings
 from contextlib import AbstractContextManager
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from allhands._policy import Policy
 from allhands._shipping import _sources
 
 
@@ -46,12 +43,6 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
     """
     from joblib import parallel_config
 
-    supported = {*inspect.signature(parallel_config).parameters, *Policy.__annotations__}
-    for name in sorted(
-        config.keys() - supported - {"initializer", "initargs", "idle_worker_timeout"}
-    ):
-        # joblib ignores these too, and programs of release 0.1.0 may pass them.
-        warnings.warn(f"allhands.joblib ignores the unknown option {name!r}", stacklevel=2)
     context: AbstractContextManager[Any] = parallel_config("allhands", n_jobs=n_jobs, **config)
     return context
 

@@ -104,6 +104,8 @@ def test_subclass_sees_each_call_finish(options):
     "options",
     [
         {"idle_worker_timeout": 1},
+        {"idle_worker_timeout": 1, "backend": "threading"},
+        {"mmap_mode": "r+"},
         {"timeout": 1, "n_jobs": 1},
         {"initializer": int, "backend": "threading"},
     ],
@@ -111,6 +113,37 @@ def test_subclass_sees_each_call_finish(options):
 def test_option_without_its_effect_is_named_in_a_warning(options):
     with pytest.warns(RuntimeWarning, match=next(iter(options))):
         Parallel(**options)([delayed(time.time)()])
+
+
+@pytest.mark.parametrize("options", [{"verbose": 1}, {"return_as": "generator"}, {"name": "sum"}])
+def test_reduce_names_an_option_that_it_ignores(options):
+    with pytest.warns(RuntimeWarning, match=next(iter(options))):
+        Parallel(**options).reduce([delayed(int)()], max)
+
+
+@pytest.mark.parametrize("options", [{"colour": "red"}, {"retries": 1, "n_jobs": 1}])
+def test_backend_names_an_option_that_it_ignores_once(options):
+    with warnings.catch_warnings(record=True, action="always") as told, allhands.joblib(**options):
+        joblib.Parallel()([delayed(int)()])
+    assert [next(iter(options)) in str(one.message) for one in told] == [True]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"compress": 3},
+        {"mmap_mode": "r+"},
+        {"backend": "own"},
+        {"backend_options": {"bucket": "b"}},
+        {"verbose": 5},
+    ],
+)
+def test_memory_names_an_option_that_it_ignores_once(options, tmp_path, monkeypatch):
+    monkeypatch.setitem(joblib.memory._STORE_BACKENDS, "own", object)
+    with warnings.catch_warnings(record=True, action="always") as told:
+        allhands.Memory(tmp_path, verbose=0, mmap_mode="c").cache(abs)
+        allhands.Memory(tmp_path, **options).cache(abs)
+    assert [next(iter(options)) in str(one.message) for one in told] == [True]
 
 
 def test_program_is_told_once_that_n_jobs_exceeds_the_slots(capsys):

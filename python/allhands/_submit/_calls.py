@@ -114,6 +114,8 @@ class Caller:
             folder=None if _session.in_task() else folder or Folder(),
             same_machine=_session.is_embedded(),
         )
+        if mmap_mode in ("r+", "w+"):
+            _missing.tell(f"mmap_mode={mmap_mode!r} acts as 'c': no task sees another's writes")
         self.arrays.workers = workers
         self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited

@@ -65,6 +65,12 @@ def tell(text: str, about: str = "", also_for_libraries: bool = True) -> None:
         warnings.warn(text, RuntimeWarning, stacklevel=level)
 
 
+def ignore(why: str, also_for_libraries: bool = True, /, **options: object) -> None:
+    """Warn once of each of the `options` that is set: it has no effect."""
+    for name in filter(options.get, options):
+        tell(f"allhands ignores the option {name!r}, because {why}", "", also_for_libraries)
+
+
 def is_new(subject: str) -> bool:
     """Whether the program has yet to be told of `subject`. From now on it counts as told."""
     was_told = subject in _told
