@@ -58,8 +58,9 @@ class Executor(futures.Executor):
     ...     executor.submit(lambda: decimal.Decimal(1) / 3).result()
     Decimal('0.333')
 
-    Each process imports the program's own modules, and keeps its globals from call to call.
-    If a process dies, only its own future fails, and the executor stays usable.
+    Each process imports the program's own modules that the script has imported, and keeps its
+    globals from call to call. If a process dies, only its own future fails, and the executor stays
+    usable.
 
     Parameters
     ----------

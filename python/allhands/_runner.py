@@ -50,7 +50,7 @@ def main() -> None:
             stream.reconfigure(line_buffering=True)
     _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
-    _settings.is_watching = False
+    _settings.is_program = False
     _ending.prepare()
     _become_child()
     reduce = partial(_reduce_for_child, os.getpid())
@@ -113,7 +113,7 @@ class _Runner:
         self._context = b""
         self._is_initialized = self._has_settings = False
         #: The program's changes to its modules and its warning filters, until they are applied.
-        self._settings: list[Any] = []
+        self._settings: _settings.Modules | None = None
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
         self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
         #: Of an `Executor(1)` that expects one process, until its program is told of this one.
@@ -240,8 +240,8 @@ class _Runner:
         classes of the script, and because a program usually sets filters after its imports.
         """
         if self._settings:
-            _settings.adopt(*self._settings)
-            self._settings = []
+            _settings.adopt(self._settings)
+            self._settings = None
 
     def _initialize(self, parcel: Parcel) -> None:
         (function, args, _), *_ = _load(parcel, unpack_call)

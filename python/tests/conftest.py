@@ -17,7 +17,6 @@ import pytest
 from support import DevCluster, HiddenCluster, can_hide, remove
 
 import allhands
-from allhands._shipping import _settings
 
 #: The variable that names the folder of `_fetched_python`.
 FETCHED = "PYTEST_FETCHED_PYTHON"
@@ -28,14 +27,6 @@ def pytest_configure(config):
     if not hasattr(config, "workerinput"):
         folder = os.environ[FETCHED] = tempfile.mkdtemp(prefix="pytest-python-")
         config.add_cleanup(lambda: remove(folder))
-
-
-@pytest.fixture(autouse=True)
-def _only_its_own_test_module(request, monkeypatch):
-    """Otherwise each process of an `Executor` spends seconds on importing all test modules."""
-    others = {path.stem for path in Path(__file__).parent.glob("*.py")} - {request.path.stem}
-    for name in others:
-        monkeypatch.delitem(_settings._marks, name, raising=False)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,6 +1,10 @@
 """How long a task's changes last: the manual's four rules, and an `Executor`'s modules."""
 
+import sys
+
 import pytest
+
+import allhands
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -131,3 +135,97 @@ def test_executor_copies_each_change_of_a_module_or_warns_of_it(program, project
         with allhands.Executor(1, multiprocessing.get_context("spawn")) as executor:
             assert executor.submit(lambda: len(config.RULES)).result() == 1
     """)
+
+
+IN_FORK = """
+        import importlib, multiprocessing, warnings, allhands, config
+        def in_fork(function):
+            with warnings.catch_warnings(record=True, action="always") as told:
+                with allhands.Executor(1, multiprocessing.get_context("fork")) as executor:
+                    return executor.submit(function).result(), [str(one.message) for one in told]
+"""
+
+MODEL = """
+import config
+SIZE, TABLE, WORDS = config.N * 2, config.TABLE, set("abcdefgh")
+SHAPE = config.OPTIONS["depth"], config.Train.rate, len(config.LAYERS)
+def look():
+    return SIZE, SHAPE, TABLE, TABLE is config.TABLE, config.N, config.OPTIONS
+"""
+
+
+@pytest.fixture
+def _models(project):
+    (project / "config.py").write_text(
+        "N, TABLE, OPTIONS, LAYERS = 1, [], {'depth': 1}, []\nclass Train: rate = 1"
+    )
+    (project / "kit").mkdir()
+    (project / "kit/__init__.py").touch()
+    (project / "kit/part.py").touch()
+    (project / "noise.py").write_text("import os\nSEED = os.urandom(8)")
+    for name in "early", "model", "late":
+        (project / f"{name}.py").write_text(MODEL)
+
+
+@pytest.mark.usefixtures("_models")
+def test_import_in_an_executor_sees_what_the_script_had_assigned_by_then(program):
+    program(f"""{IN_FORK}
+        import early
+        config.N = config.OPTIONS["depth"] = config.Train.rate = 5
+        config.TABLE = [5]
+        import model
+        config.N = 7
+        import late
+        config.N = 1
+        def look():
+            return early.look(), model.look(), late.look()
+        assert (got := in_fork(look)) == (look(), []), got
+    """)
+
+
+@pytest.mark.usefixtures("_models")
+def test_assignment_after_the_imports_gives_no_warning_of_values_that_always_differ(program):
+    program(f"""{IN_FORK}
+        import kit.part, noise
+        config.N = 5
+        assert in_fork(lambda: config.N) == (5, [])
+    """)
+
+
+@pytest.mark.usefixtures("_models")
+@pytest.mark.parametrize(
+    ("steps", "name"),
+    [
+        ("config.LAYERS.append(1); import model", "model.SHAPE"),
+        ("import model; config.N = 5; importlib.reload(model)", "model.SIZE"),
+    ],
+)
+def test_executor_warns_of_a_value_that_its_import_computes_differently(program, steps, name):
+    program(f"""{IN_FORK}
+        {steps}
+        _, told = in_fork(model.look)
+        assert len(told) == 1 and "values of {name} than" in told[0], told
+    """)
+
+
+@pytest.mark.usefixtures("_models")
+def test_executor_imports_what_a_package_has_loaded_only_when_a_call_needs_it(program, project):
+    (project / "suite.py").write_text("import early")
+    program(f"""{IN_FORK}
+        import sys
+        tool = {{"__name__": "tool", "load": importlib.import_module}}
+        exec(compile("load('suite'), load('model')", "/site-packages/tool.py", "exec"), tool)
+        importlib.import_module("late")
+        def loaded():
+            return sys.modules.keys() & {{"suite", "early", "model", "late"}}
+        assert in_fork(loaded) == ({{"late"}}, [])
+        sys.modules["model"].SIZE = config.N = 3
+        sizes, told = in_fork(lambda: [__import__(name).SIZE for name in ("model", "early")])
+        assert sizes[0] == 3 and len(told) == 1 and "early.SIZE" in told[0], (sizes, told)
+    """)
+
+
+def test_executor_imports_this_test_module_and_no_other():
+    with allhands.Executor(1) as executor:
+        names = executor.submit(lambda: list(sys.modules)).result()
+    assert [name for name in names if name.startswith(("test_", "conftest"))] == [__name__]

@@ -249,12 +249,12 @@ class _ResultPickler(_CopyPickler):
             return super().reducer_override(value)
         spare = None
         with suppress(Exception):
-            spare = _CopyPickler(Arrays(math.inf), _Bounded()).pack(value, math.inf)
+            spare = _CopyPickler(Arrays(math.inf), Bounded()).pack(value, math.inf)
         identity = ID_OF_CLASS.get(value) if isinstance(value, type) else None
         return _definition, (place, identity, getattr(value, "_fields", None), spare)
 
 
-class _Bounded(io.BytesIO):
+class Bounded(io.BytesIO):
     def write(self, data: Any, /) -> int:
         if self.tell() + memoryview(data).nbytes > SPARE_BYTES_MAX:
             raise OverflowError

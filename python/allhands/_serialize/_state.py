@@ -10,7 +10,7 @@ from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 #: To pickle objects of these packages would run a lazy query, or show only a cache.
-_UNTOUCHED = frozenset({"allhands", "django", "weakref", "_weakrefset"})
+UNTOUCHED = frozenset({"allhands", "django", "_pytest", "weakref", "_weakrefset"})
 
 
 class _StatePickler(pickle.Pickler):
@@ -36,7 +36,7 @@ class _StatePickler(pickle.Pickler):
                 if kind is FunctionType and self._is_own(value):
                     parts += value.__code__.co_firstlineno, value.__defaults__, value.__kwdefaults__
                     parts += vars(value), [cell.cell_contents for cell in value.__closure__ or ()]
-            elif kind.__module__.partition(".")[0] in _UNTOUCHED or kind.__name__ == "memmap":
+            elif kind.__module__.partition(".")[0] in UNTOUCHED or kind.__name__ == "memmap":
                 pass
             elif id(value) not in self._singletons[id(kind)]:
                 by_table = copyreg.dispatch_table.get(kind)
@@ -46,16 +46,23 @@ class _StatePickler(pickle.Pickler):
         return list, (), None, iter(parts)
 
 
-def digest_of(value: object, is_own: Callable[[Any], bool]) -> bytes:
+class _PortablePickler(_StatePickler):
+    """Leaves out what differs between processes: the order of sets, and which texts are shared."""
+
+    def persistent_id(self, value: Any) -> Any:
+        if type(value) is set or type(value) is frozenset:
+            return sorted(digest_of(one, self._is_own) for one in value)
+        return value.encode(errors="surrogatepass") if type(value) is str else None
+
+
+def digest_of(value: object, is_own: Callable[[Any], bool], is_portable: bool = False) -> bytes:
     """Return a digest of the pickle of `value`, or nothing if it is nested too deeply for one.
 
     `is_own` says whether a function or class is the program's. Such a function counts with its
-    defaults, attributes and closure.
+    defaults, attributes and closure. `is_portable`: another process compares it, which is slower.
     """
-    digest = hashlib.sha256()
+    digest, kind = hashlib.sha256(), _PortablePickler if is_portable else _StatePickler
     with suppress(Exception):
-        _StatePickler(lambda data: digest.update(pickle.PickleBuffer(data).raw()), is_own).dump(
-            value
-        )
+        kind(lambda data: digest.update(pickle.PickleBuffer(data).raw()), is_own).dump(value)
         return digest.digest()
     return b""
