@@ -141,10 +141,8 @@ class Executor(futures.Executor):
         )
         # Its futures may outlive the executor.
         caller.arrays.in_use[id(self._dismissal)] = self._dismissal
-        self._pool, self._limit = (
-            Pool(caller, 1 if max_workers == 1 else settings.get("n_jobs")),
-            max_workers,
-        )
+        self._pool = Pool(caller, 1 if max_workers == 1 else settings.get("n_jobs"))
+        self._limit = max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
         self._may_chunk = not _policy.is_of_one_call(settings)
@@ -274,8 +272,7 @@ class Executor(futures.Executor):
                     self._check_open()
                 yield fn, row, kwargs
 
-        with self._lock:
-            self._check_open()
+        self._check_open()
         pool, (source, each) = self._pool, chunked(calls(), chunksize if self._may_chunk else 1)
         with self._lock:
             self._check_open()

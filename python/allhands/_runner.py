@@ -135,7 +135,8 @@ class _Runner:
             value = _coroutines.result(as_scheduled(function)(*args, **kwargs))
             return _returned(value, captured, time.perf_counter() - begun), None
         except BaseException as error:
-            return _raised(error, captured, retry_when, not is_loaded)
+            parcel, _, raised = _raised(error, captured, retry_when, not is_loaded)
+            return parcel, raised
         finally:
             _leave()
 
@@ -153,7 +154,7 @@ class _Runner:
                 function = as_scheduled(function)
         except BaseException as error:
             _leave()
-            return _row_raised(error, captured, None, True)
+            return _raised(error, captured, None, True)
         if self._is_alone:
             self._ready = loaded
             if row[2] is None and self._tasks_left < 0:
@@ -186,9 +187,9 @@ class _Runner:
         try:
             if has_returned:
                 return _row_returned(_coroutines.result(result), captured)
-            return _row_raised(result, captured, loaded.prelude.retry_when, False)
+            return _raised(result, captured, loaded.prelude.retry_when, False)
         except BaseException as error:
-            return _row_raised(error, captured, loaded.prelude.retry_when, False)
+            return _raised(error, captured, loaded.prelude.retry_when, False)
         finally:
             if self._is_alone:
                 _output.begin(True)
@@ -293,10 +294,7 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
 def _returned(value: object, captured: _output.Said, seconds: float) -> Parcel:
     if type(value) in PLAIN and captured.is_empty():
         return pickle.dumps((value, None)) + SECONDS.pack(seconds), [], []
-    try:
-        data, arrays, executions = pack((value, captured.take()), Arrays(writable=True))
-    except Exception as error:
-        raise unpicklable("the result of the task", error)  # noqa: B904
+    data, arrays, executions = _pack_result(value, captured, Arrays(writable=True))
     return data + SECONDS.pack(seconds), arrays, executions
 
 
@@ -304,8 +302,12 @@ def _row_returned(value: Any, captured: _output.Said) -> EndedRow:
     if captured.is_empty() and (layout := plain_layout(value)):
         return (_array_result(*layout), [], []), [pickle.PickleBuffer(value).raw()], None
     arrays = Attached()
+    return _pack_result(value, captured, arrays, math.inf), arrays.buffers, None
+
+
+def _pack_result(value: object, captured: _output.Said, arrays: Arrays, *limit: float) -> Parcel:
     try:
-        return pack((value, captured.take()), arrays, math.inf), arrays.buffers, None
+        return pack((value, captured.take()), arrays, *limit)
     except Exception as error:
         raise unpicklable("the result of the task", error)  # noqa: B904
 
@@ -317,22 +319,13 @@ def _array_result(kind: type, shape: tuple[int, ...], dtype: str, order: str) ->
     return pickle.dumps((array, None), 5, buffer_callback=lambda _: False)
 
 
-def _row_raised(
-    error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
-) -> EndedRow:
-    parcel, raised = _raised(error, captured, retry_when, breaks_pool)
-    return parcel, [], raised
-
-
 def _raised(
     error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
-) -> Ended:
+) -> EndedRow:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
     _workspace.explain(error)
     parts, trace = _exceptions.dump(error)
-    return pack(((parts, trace, breaks_pool), captured.take()), Arrays()), (
-        error_text(error),
-        retry,
-    )
+    parcel = pack(((parts, trace, breaks_pool), captured.take()), Arrays())
+    return parcel, [], (error_text(error), retry)

@@ -4,8 +4,12 @@ It never calls the `repr` of a user's class, which may be slow or fail. Executor
 module, so it imports little, and recognizes libraries by the names of their classes.
 """
 
+import functools
+import inspect
+import linecache
 import os
 import sys
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from types import BuiltinFunctionType, FunctionType
@@ -32,6 +36,8 @@ FRAMES_BYTES_MIN = 400
 _OWN = os.path.dirname(__file__) + os.sep
 _PLAIN = {type(None), bool, float, complex}
 _BRACKETS: dict[type, str] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
+
+_signature = functools.lru_cache(inspect.signature)
 
 
 def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) -> str:
@@ -77,16 +83,11 @@ def error_text(error: BaseException) -> str:
 
 
 def _frames(error: BaseException) -> list[str]:
-    import linecache
-
-    places, trace = [], error.__traceback__
-    while trace is not None:
-        code = trace.tb_frame.f_code
-        if not code.co_filename.startswith(_OWN):
-            places.append((code.co_filename, trace.tb_lineno, code.co_name))
-        trace = trace.tb_next
+    places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    places = [(code, line) for code, line in places if not code.co_filename.startswith(_OWN)]
     frames = []
-    for file, line, name in places[-FRAMES_MAX:]:
+    for code, line in places[-FRAMES_MAX:]:
+        file, name = code.co_filename, code.co_name
         frames.append(f'\n  File "{_ends(file, LETTERS_MAX)}", line {line}, in {name}')
         if source := linecache.getline(file, line or 0).strip():
             frames[-1] += f"\n    {_ends(source, 2 * LETTERS_MAX)}"
@@ -220,20 +221,9 @@ class _Speller:
 
 def _changed_parameters(estimator: object) -> list[tuple[str, object]]:
     """The parameters of an estimator that differ from their defaults."""
-    init = type(estimator).__init__
-    init = getattr(init, "__wrapped__", init)
-    if not isinstance(init, FunctionType):
-        return []
-    code, own = init.__code__, vars(estimator)
-    names = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
-    positional = reversed(code.co_varnames[: code.co_argcount])
-    defaults = dict(zip(positional, reversed(init.__defaults__ or ()), strict=False))
-    defaults |= init.__kwdefaults__ or {}
-    return [
-        (name, own[name])
-        for name in names
-        if name in own and not (name in defaults and _is_same(own[name], defaults[name]))
-    ]
+    own, declared = vars(estimator), _signature(type(estimator).__init__).parameters
+    given = [(name, own[name]) for name in declared if name in own]
+    return [(name, one) for name, one in given if not _is_same(one, declared[name].default)]
 
 
 def _is_same(value: object, default: object) -> bool:

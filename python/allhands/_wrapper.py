@@ -2,7 +2,6 @@
 
 import functools
 import inspect
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
@@ -26,13 +25,8 @@ class Wrapper:
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Pickle this decorated function by name if workers can import it, or else by value."""
-        name = getattr(self, "__qualname__", "")
-        found: Any = sys.modules.get(self.__module__)
-        for part in name.split("."):
-            found = getattr(found, part, None)
-        if found is self and _script.namespace(self.__module__) is None:
-            return name
-        return super().__reduce_ex__(protocol)
+        is_named = hasattr(self, "__qualname__") and _script.is_importable(self)
+        return self.__qualname__ if is_named else super().__reduce_ex__(protocol)
 
     def _as_scheduled(self) -> Callable[..., Any]:
         return self

@@ -52,13 +52,9 @@ class Caching:
         if module == "__main__":
             self.name = f"{_launcher.name().removesuffix('.py')}.{self.name}"
         self._ignored, self._by_code = ignored, version is None
-        declared = (
-            str(version)
-            if version is not None
-            else ""
-            if is_edited(module)
-            else source_of(function)
-        )
+        if version is None:
+            version = "" if is_edited(module) else source_of(function)
+        declared = str(version)
         # The line of a lambda may have several.
         self._described = _code(function) if declared and "<lambda>" not in self.name else None
         # A result may hold bytecode.

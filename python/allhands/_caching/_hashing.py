@@ -121,7 +121,7 @@ class _Scope:
 
     def is_by_name(self, value: Any) -> bool:
         """Whether a class or a memoized function is hashed by its name alone."""
-        return _is_importable(value)
+        return _script.is_importable(value)
 
     def module(self, module: ModuleType) -> list[object]:
         return ["module", module.__name__]
@@ -140,10 +140,7 @@ class _Scope:
         def read() -> tuple[list[str], list[object]]:
             # `lambda x, n=n:` holds a value too.
             values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
-            for cell in function.__closure__ or ():
-                # The cell may be empty.
-                with suppress(ValueError):
-                    values.append(cell.cell_contents)
+            values += _script.cells(function).values()
             inner, is_global = self.inner(function, is_own), "<" not in function.__qualname__
             return [inner.held(value, is_global) for value in values], inner.notes
 
@@ -194,9 +191,9 @@ class _Scope:
             if not is_installed(code.co_filename):
                 if not (self.key.is_described and function is self.key.function):
                     self.notes.append(code_frame(code))
-                if not (self._is_cached(function) or _is_importable(function)):
+                if not (self._is_cached(function) or _script.is_importable(function)):
                     self._globals(function)
-                if not _is_importable(function) and _script.place_of(function) is None:
+                if not _script.is_importable(function) and _script.place_of(function) is None:
                     self._attributes(function)
         return [function.__module__, function.__qualname__, code_text(code), held]
 
@@ -295,13 +292,6 @@ def _settings(values: dict[str, object], names: tuple[str, ...]) -> dict[str, ob
 
 def _is_code(value: object) -> bool:
     return isinstance(value, ModuleType | FunctionType | BuiltinFunctionType | type)
-
-
-def _is_importable(value: Any) -> bool:
-    found: Any = sys.modules.get(value.__module__)
-    for name in value.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return found is value and _script.namespace(value.__module__) is None
 
 
 _NONE: str = Hasher("sha256").hash(None)

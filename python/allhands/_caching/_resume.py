@@ -11,13 +11,12 @@ import importlib.util
 import os
 import pkgutil
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from allhands._caching._hashing import Key, _is_importable, _Scope, _settings
+from allhands._caching._hashing import Key, _Scope, _settings
 from allhands._serialize import _script
 from allhands._shipping import _launcher
 from allhands._shipping._code import code_frame, code_text
@@ -74,7 +73,7 @@ class Digests:
         return hashlib.sha256(repr((graph, _variables(found))).encode()).hexdigest()
 
     def _described(self, definition: Any, moment: Moment) -> _Described:
-        known = self._imported if _is_importable(definition) else moment
+        known = self._imported if _script.is_importable(definition) else moment
         if id(definition) not in known:
             walk = _Walk(self)
             parts = _Whole(walk).describe(definition)
@@ -115,7 +114,7 @@ class _Whole(_Scope):
         return self.key.refer(cls)
 
     def is_by_name(self, value: Any) -> bool:
-        return _is_importable(value) and not _is_own(sys.modules[value.__module__])
+        return _script.is_importable(value) and not _is_own(sys.modules[value.__module__])
 
     def module(self, module: ModuleType) -> list[object]:
         return [module.__name__, self.key.digests.sources({module.__name__})]
@@ -129,18 +128,15 @@ class _Whole(_Scope):
             return [*parts, self._members(definition), self.key.digests.sources(modules)]
         code, module = definition.__code__, definition.__globals__.get("__name__") or ""
         values: dict[str, Any] = {"": (definition.__defaults__, definition.__kwdefaults__)}
-        for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True):
-            # The cell may be empty.
-            with suppress(ValueError):
-                values[f"cell {name}"] = cell.cell_contents
+        values |= {f"cell {name}": one for name, one in _script.cells(definition).items()}
         if not is_installed(code.co_filename):
             values |= {f".{k}": v for k, v in vars(definition).items() if not k.startswith("__")}
             values |= _globals(definition, modules)
             modules |= {name or module for name in _imports(code)}
             parts.append(_command_line(code))
-            constants = [*values.values(), *(inner.co_consts for inner in _codes(code))]
-            self.key.words.update(_names(code), *map(_strings, constants))
-        elif _is_importable(definition):
+            constants = [*values.values(), *(inner.co_consts for inner in _script.codes(code))]
+            self.key.words.update(_script.attribute_names(code), *map(_strings, constants))
+        elif _script.is_importable(definition):
             values = {}
         # A module's own objects need not be picklable. Its text stands for those.
         is_imported = _script.namespace(module) is None and "<" not in definition.__qualname__
@@ -171,7 +167,8 @@ def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
 
 def _command_line(code: CodeType) -> list[str]:
     """Return the command-line arguments if `code` appears to read them, or else an empty list."""
-    return sys.argv[1:] if _names(code) & {"argv", "parse_args", "parse_known_args"} else []
+    readers = {"argv", "parse_args", "parse_known_args"}
+    return sys.argv[1:] if readers.intersection(_script.attribute_names(code)) else []
 
 
 def _variables(definitions: list[_Described]) -> list[tuple[str, str]]:
@@ -202,24 +199,13 @@ def _is_random(value: object) -> bool:
     return any(getattr(module, value.__name__, None) is value for module in modules)
 
 
-def _names(code: CodeType) -> set[str]:
-    return {name for inner in _codes(code) for name in inner.co_names}
-
-
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes(constant)
-
-
 def _imports(code: CodeType) -> set[str]:
     """Return the top-level packages that `code` imports, with "" for a relative import."""
     names = set()
-    if _IMPORTERS & _names(code):
+    if _IMPORTERS.intersection(_script.attribute_names(code)):
         own = [path for path in map(os.path.abspath, sys.path) if not is_installed(f"{path}/")]
         names = {module.name for module in pkgutil.iter_modules(own)}
-    for inner in _codes(code):
+    for inner in _script.codes(code):
         steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
         # The level is loaded first, then the names that follow `import`.
         for level, step in zip(steps, steps[2:], strict=False):

@@ -9,7 +9,6 @@ call's arguments, that global is pickled together with the call.
 """
 
 import enum
-import hashlib
 import itertools
 import os
 import pickle
@@ -28,6 +27,7 @@ from allhands._serialize._pickling import (
     Parcel,
     Pickler,
     Reduced,
+    digest_of,
     unless_known,
 )
 
@@ -248,18 +248,11 @@ class _Packer:
         replaced = self.sender.replaced.get(keys[0])
         if replaced and len(keys) == 1 and replaced[0] is _value(keys[0]):
             return replaced[1]
-        data, arrays, executions = part.parcel
-        digest = hashlib.blake2b(data, digest_size=16)
-        for array in arrays:
-            digest.update(array.fingerprint())
-        for execution in executions:
-            digest.update(execution.id().encode())
-        for key in part.held:
-            digest.update(repr(self.version_of(key)).encode())
+        digest = digest_of(part.parcel, *(repr(self.version_of(key)).encode() for key in part.held))
         if not self.sender.is_program:
-            return digest.digest(), None
+            return digest, None
         # An equal value that is assigned anew is a change too: `results = []`.
-        now = digest.digest(), [id(_value(key)) for key in keys]
+        now = digest, [id(_value(key)) for key in keys]
         before, number = _sent.get(keys, (None, 0))
         if before != now:
             _sent[keys] = now, (number := next(_changes))
@@ -310,18 +303,13 @@ class _CallPickler(ArgumentPickler):
         Unpickling looks the names up in the executor process, so tasks see any changes that the
         user's `initializer` has made to those globals.
         """
+        import pickletools
+
         for key in held:
             self._packer.need(key, self._keys[0])
             # No hook is called for a list or a dict, so the memo of both sides gets them first.
-            texts = b"".join(
-                pickle.UNICODE + one.encode("raw-unicode-escape") + b"\n" for one in key
-            )
-            self._file.write(
-                pickle.GLOBAL + f"{as_arrived.__module__}\n{as_arrived.__name__}\n".encode()
-            )
-            self._file.write(
-                pickle.MARK + texts + pickle.TUPLE + pickle.REDUCE + pickle.MEMOIZE + pickle.POP
-            )
+            lookup = pickletools.optimize(pickle.dumps(Reduced(as_arrived, *key), 3))
+            self._file.write(lookup.removesuffix(pickle.STOP) + pickle.MEMOIZE + pickle.POP)
         self.memo = {id(value): (at, value) for at, value in enumerate(map(_value, held))}
         self.held = held
         self.uses += held

@@ -6,6 +6,7 @@ parameters.
 
 import enum
 import functools
+import hashlib
 import io
 import marshal
 import math
@@ -120,10 +121,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         elif issubclass(cls, enum.Enum):
             # What `__init__` has given to the members.
             own = {one._name_: _public(vars(one)) for one in cls.__members__.values()}
-            state, rest = (
-                (state[0], (state[1], own)),
-                (None, None, functools.partial(_fill_enum, rest[-1])),
-            )
+            state = state[0], (state[1], own)
+            rest = None, None, functools.partial(_fill_enum, rest[-1])
         return make, args, state, *rest
 
 
@@ -178,8 +177,8 @@ def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer
         return True
     if isinstance(arrays, Attached):
         arrays.buffers.append(buffer.raw())
-        return False
-    buffers.append(arrays.put_once(buffer.raw()))
+    else:
+        buffers.append(arrays.put_once(buffer.raw()))
     return False
 
 
@@ -351,6 +350,13 @@ def unpack(parcel: Parcel, buffers: Iterable[Any] | None = None) -> Any:
         return pickle.loads(parcel[0], buffers=buffers)
     finally:
         _unpacking.reset(token)
+
+
+def digest_of(parcel: Parcel, *more: bytes) -> bytes:
+    """Return a digest by which this process can tell whether it has packed the same before."""
+    data, arrays, executions = parcel
+    named = [one.fingerprint() for one in arrays] + [one.id().encode() for one in executions]
+    return hashlib.blake2b(b"".join([data, *named, *more]), digest_size=16).digest()
 
 
 class Reduced:

@@ -8,6 +8,8 @@ import dis
 import functools
 import re
 import sys
+from contextlib import suppress
+from itertools import chain
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
@@ -80,6 +82,14 @@ def find(place: Place) -> Any:
     return found
 
 
+def is_importable(value: Any) -> bool:
+    """Whether another process finds a function or class under its name, in an imported module."""
+    found: Any = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is value and namespace(value.__module__) is None
+
+
 def _canonical(script: Any) -> str:
     return "__main__" if script == "__mp_main__" else str(script)
 
@@ -105,10 +115,24 @@ def assigned_names(code: CodeType) -> tuple[str, ...]:
     return tuple(one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL")
 
 
+def codes(code: CodeType) -> list[CodeType]:
+    """`code` and all that is nested in it. Cache keys depend on the order."""
+    inner = (codes(one) for one in code.co_consts if isinstance(one, CodeType))
+    return [code, *chain.from_iterable(inner)]
+
+
 def attribute_names(code: CodeType) -> tuple[str, ...]:
     """All names in a function's code, including the attributes that it reads."""
-    inner = (attribute_names(one) for one in code.co_consts if isinstance(one, CodeType))
-    return sum(inner, code.co_names)
+    return tuple(name for one in codes(code) for name in one.co_names)
+
+
+def cells(function: FunctionType) -> dict[str, object]:
+    """The variables in a function's closure that have a value."""
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):
+            found[name] = cell.cell_contents
+    return found
 
 
 def subclass_names(script: str) -> list[str]:

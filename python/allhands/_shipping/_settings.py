@@ -52,7 +52,7 @@ _expected: dict[str, dict[Path, bytes]] = {}
 #: Whether the program has changed anything that the imports here have not.
 _is_changed = False
 
-_ABSENT = object()
+_ABSENT: Any = object()
 
 
 class Setting(NamedTuple):

@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 
 import cloudpickle
 
+from allhands._serialize import _script
 from allhands._shipping import _settings
 from allhands._shipping._code import code_text
 
@@ -158,12 +159,9 @@ def _has_failed(name: str, text: bytes, path: str) -> bool:
 def _codes(text: bytes, path: str) -> list[CodeType]:
     """All code objects in a module's source. Empty if it does not compile."""
     try:
-        codes = [compile(text, path, "exec", dont_inherit=True)]
+        return _script.codes(compile(text, path, "exec", dont_inherit=True))
     except (SyntaxError, ValueError):
         return []
-    for code in codes:
-        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
-    return codes
 
 
 def _loaded_codes(name: str, path: str) -> list[CodeType]:
@@ -244,10 +242,8 @@ class Sources:
 
     def _reloaded(self) -> list[str]:
         names = [name for name, spec in self._own.items() if _spec(name) is not spec]
-        for name, taken_up in _autoreloaded(self._times).items():
-            if taken_up > self._times[name]:
-                names.append(name)
-        return names
+        patched = _autoreloaded(self._times)
+        return names + [name for name in patched if patched[name] > self._times[name]]
 
     def _add_imported(self, name: str) -> None:
         spec = _spec(name)

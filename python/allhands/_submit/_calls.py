@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from types import BuiltinFunctionType, FunctionType
-from typing import Any, NamedTuple, TypeAlias, overload
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import cloudpickle
 
@@ -62,17 +62,13 @@ def unsendable(name: str, error: Exception) -> Exception:
     return unpicklable(f"the task to send it to the workers (the task calls {name})", error)
 
 
-def not_a_call(item: object) -> TypeError:
-    kind = type(item).__name__
-    return TypeError(f"Parallel expects calls like `delayed(f)(x)`, but got `{kind}`")
-
-
 def checked(call: Any) -> Call:
     try:
         function, args, kwargs = call
         return function, tuple(args), dict(kwargs)
     except (TypeError, ValueError):
-        raise not_a_call(call) from None
+        kind = type(call).__name__
+        raise TypeError(f"Parallel expects calls like `delayed(f)(x)`, but got `{kind}`") from None
 
 
 class Caller:
@@ -305,11 +301,8 @@ def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
         return whole
     # A pickle would ask the import system for the function, on both sides.
     module, name, *args = marshal.loads(parcel[0])
-    return (
-        (getattr(sys.modules.get(module) or import_module(module), name), (*args,), {}),
-        None,
-        None,
-    )
+    function = getattr(sys.modules.get(module) or import_module(module), name)
+    return (function, (*args,), {}), None, None
 
 
 @dataclass(slots=True)
@@ -343,10 +336,6 @@ class Sent:
         self.execution, self._again, self._losses = execution, again, 0
         self._may_repeat = may_repeat
 
-    @overload
-    def wait(self) -> Outcome: ...
-    @overload
-    def wait(self, timeout: float | None, until_repeated: bool = False) -> Outcome | None: ...
     def wait(self, timeout: float | None = None, until_repeated: bool = False) -> Outcome | None:
         try:
             while True:
@@ -375,7 +364,7 @@ class Sent:
     def result(self) -> Any:
         """Wait for the call's value. Ctrl-C cancels the call."""
         try:
-            return self.wait().get()
+            return cast(Outcome, self.wait()).get()
         except BaseException:
             self.execution.cancel()
             raise

@@ -142,15 +142,13 @@ class Mapping:
         with self._changed:
             while True:
                 limit, refusal = self._refused or (self._calls, None)
-                if index >= limit and refusal is None:
-                    if not self._is_exhausted:
-                        raise self._end or futures.CancelledError()
-                    return []
-                if index >= limit or index in self._pieces:
-                    piece = refusal if index >= limit else self._pieces.pop(index)
-                    if isinstance(piece, list):
+                if index >= limit:
+                    if refusal is None and self._is_exhausted:
+                        return []
+                    raise refusal or self._end or futures.CancelledError()
+                if index in self._pieces:
+                    if isinstance(piece := self._pieces.pop(index), list):
                         return piece[: limit - index]
-                    assert piece is not None
                     raise piece
                 if is_over():
                     raise self._end or futures.CancelledError()

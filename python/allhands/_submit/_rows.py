@@ -24,11 +24,13 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
+from cloudpickle.cloudpickle import _get_cell_contents
+
 from allhands import _native
 from allhands._serialize import _script
 from allhands._serialize._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
 from allhands._serialize._globals import ArgumentPickler
-from allhands._serialize._pickling import BY_NAME, DEFINITIONS, Parcel
+from allhands._serialize._pickling import BY_NAME, DEFINITIONS, Parcel, digest_of
 from allhands._submit._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
 from allhands._submit._context import REPEATED_BYTES_MAX
 from allhands._text import arguments_text
@@ -197,7 +199,7 @@ class Rows:
         begun = time.monotonic()
         parcel = self._pack(part.label, part.function, part.definitions)[0]
         self._credit = max(self._credit, 0) - (time.monotonic() - begun)
-        return _digest(parcel) != part.digest
+        return digest_of(parcel) != part.digest
 
     def _bundle_calls_max(self) -> int:
         if self._together is not None:
@@ -224,10 +226,8 @@ class Rows:
         self, label: str, function: Any, definitions: list[object]
     ) -> tuple[Parcel, dict[int, object], Setup]:
         caller = self._caller
-        is_exact, is_renewed = (
-            self._together == 1,
-            caller.renews and not _is_constant(function, definitions),
-        )
+        is_exact = self._together == 1
+        is_renewed = caller.renews and not _is_constant(function, definitions)
         prelude = _prelude.Prelude(
             function, definitions, caller.retry_when, caller.ancestry(), is_exact, is_renewed
         )
@@ -241,7 +241,7 @@ class Rows:
             return self._open(label, None, definitions)
         parcels = [parcel, *setup.parcels]
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
-        digest = None if _is_constant(function, definitions) else _digest(parcel)
+        digest = None if _is_constant(function, definitions) else digest_of(parcel)
         identity, moment = None, dict[int, Any]()
         if self._digests:
             identity = self._digests.of(function, moment), moment
@@ -397,10 +397,6 @@ def _is_constant(function: Any, definitions: list[object]) -> bool:
     return not definitions and (function is None or bool(imported_as(function)))
 
 
-def _digest(parcel: Parcel) -> object:
-    return parcel[0], [array.fingerprint() for array in parcel[1]]
-
-
 def _weight(parcel: Parcel) -> int:
     data, arrays, executions = parcel
     handles = HANDLE_BYTES * (len(arrays) + len(executions))
@@ -429,10 +425,5 @@ def _is_same(function: Any, part: _Part) -> bool:
 
 
 def _cells(function: Any) -> list[object]:
-    cells: list[object] = []
-    for cell in (type(function) is FunctionType and function.__closure__) or ():
-        try:
-            cells.append(cell.cell_contents)
-        except ValueError:
-            cells.append(cell)
-    return cells
+    closure = function.__closure__ if type(function) is FunctionType else None
+    return list(map(_get_cell_contents, closure or ()))

@@ -281,11 +281,6 @@ def in_task() -> bool:
     return thread.inherited is not None
 
 
-def can_call() -> bool:
-    """Whether this thread may submit calls. Threads and forks started by a task may not."""
-    return entered is None or in_task()
-
-
 def is_embedded() -> bool:
     return entered.local is not None if entered and in_task() else session().is_embedded
 
@@ -345,7 +340,8 @@ def effective_n_jobs(n_jobs: int) -> int:
     if n_jobs == 0:
         raise ValueError("n_jobs == 0 in Parallel has no meaning")
     # The calls that a module makes while it is imported would import it again, without end.
-    if not can_call() or thread.is_loading:
+    # Threads and forks that a task has started cannot submit any.
+    if (entered is not None and not in_task()) or thread.is_loading:
         return 1
     if n_jobs > 0:
         return n_jobs

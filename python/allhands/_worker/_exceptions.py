@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from allhands._errors import RemoteTraceback, TaskError
 from allhands._serialize import _script
-from allhands._serialize._pickling import dumps
+from allhands._serialize._pickling import Reduced, dumps
 from allhands._shipping._sources import withheld
 
 
@@ -133,16 +133,9 @@ def _pickled(value: object, within: BaseException | None = None) -> bytes | None
     with suppress(Exception):
         # Exceptions hold others, as `URLError.reason`.
         if within is not None and isinstance(value, BaseException) and value is not within:
-            return dumps(_Nested(_parts(value)))
+            return dumps(Reduced(_exception, _parts(value)))
         return dumps(value)
     return None
-
-
-class _Nested(NamedTuple):
-    parts: Parts
-
-    def __reduce__(self) -> Any:
-        return _exception, (self.parts,)
 
 
 def _loaded(pickled: bytes | None, otherwise: object = None) -> Any:

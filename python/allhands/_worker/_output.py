@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 import warnings
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
@@ -317,8 +317,7 @@ def hear(lines: _native.Lines) -> None:
 
 
 #: The ids of the latest records, oldest first. The other copy of an earlier one has come too.
-_heard: set[tuple[str, int]] = set()
-_heard_in_order: deque[tuple[str, int]] = deque()
+_heard: OrderedDict[tuple[str, int], None] = OrderedDict()
 HEARD_MAX = 2 * HELD_RECORDS_MAX
 
 #: Held while a handler runs, so that a result waits for the records that are being handled.
@@ -332,10 +331,9 @@ def _handle(record: Record) -> None:
     with _handling:
         if record.id in _heard:
             return
-        _heard.add(record.id)
-        _heard_in_order.append(record.id)
-        if len(_heard_in_order) > HEARD_MAX:
-            _heard.remove(_heard_in_order.popleft())
+        _heard[record.id] = None
+        if len(_heard) > HEARD_MAX:
+            _heard.popitem(last=False)
         if logger.isEnabledFor(level) and _QUEUED not in record.handled:
             text, trace = record.text[: record.length], record.text[record.length :].lstrip("\n")
             made = logger.makeRecord(logger.name, level, file, row, text, (), None, function)
