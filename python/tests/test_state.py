@@ -148,7 +148,7 @@ IN_FORK = """
 MODEL = """
 import config
 SIZE, TABLE, WORDS = config.N * 2, config.TABLE, set("abcdefgh")
-SHAPE = config.OPTIONS["depth"], config.Train.rate, len(config.LAYERS)
+SHAPE = config.OPTIONS["depth"], getattr(config.Train, "rate", 1), len(config.LAYERS)
 def look():
     return SIZE, SHAPE, TABLE, TABLE is config.TABLE, config.N, config.OPTIONS
 """
@@ -157,7 +157,7 @@ def look():
 @pytest.fixture
 def _models(project):
     (project / "config.py").write_text(
-        "N, TABLE, OPTIONS, LAYERS = 1, [], {'depth': 1}, []\nclass Train: rate = 1"
+        "N, TABLE, OPTIONS, LAYERS = 1, [], {'depth': 1}, []\nclass Train: pass"
     )
     (project / "kit").mkdir()
     (project / "kit/__init__.py").touch()
@@ -197,6 +197,7 @@ def test_assignment_after_the_imports_gives_no_warning_of_values_that_always_dif
     ("steps", "name"),
     [
         ("config.LAYERS.append(1); import model", "model.SHAPE"),
+        ("allhands._settings._looks_left = 0; config.N = 5; import model", "model.SIZE"),
         ("import model; config.N = 5; importlib.reload(model)", "model.SIZE"),
     ],
 )

@@ -39,9 +39,12 @@ _of_script: dict[str, dict[Path, bytes]] = {}
 _ids: dict[Path, dict[str, int]] = {}
 #: Each import of the script looks through the dicts up to this length.
 ITEMS_MAX = 1000
+#: How many more of `_ids` may be looked through. A script may import hundreds of modules.
+_looks_left = 10_000
 
 _importing: set[str] = set()
-_reloaded: set[str] = set()
+#: The modules that were reloaded, or imported when no looks were left.
+_undated: set[str] = set()
 
 #: False in an executor, which needs no marks.
 is_program = True
@@ -53,6 +56,9 @@ _expected: dict[str, dict[Path, bytes]] = {}
 _is_changed = False
 
 _ABSENT: Any = object()
+
+#: The digest of an object whose attributes, which have their own digests, are all that it holds.
+_OF_HOLDER = b"attributes"
 
 
 class Setting(NamedTuple):
@@ -102,7 +108,7 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
 
     def exec_module(module: ModuleType) -> None:
         del loader.exec_module
-        _reloaded.add(spec.name)
+        _undated.add(spec.name)
         # `from … import` has kept these, and an executor would import the new ones.
         for name, marks in [] if is_patched else list(_marks.items()):
             for key, value in list(vars(module).items()):
@@ -125,9 +131,12 @@ def _mark(spec: ModuleSpec) -> None:
         return None if _importing else _catch_up()
     if name not in _marks and _is_import_of_script():
         _of_script[name] = _pickled(_assigned()) if begins and is_outermost else {}
+        if _looks_left < 0:
+            _undated.add(name)
     items = [] if begins else list(_items(name))
     _marks[name] = {path: (id(value), digest) for path, value, digest in items}
-    holders = [at[:-1] for at, _, _ in items] + [at for at, one, _ in items if type(one) is dict]
+    holders = [(name,), *(at[:-1] for at, _, _ in items)]
+    holders += [at for at, one, digest in items if type(one) is dict or digest == _OF_HOLDER]
     _ids.update({holder: _ids_in(holder) for holder in dict.fromkeys(holders)})
     if ends and is_outermost and name in _of_script:
         # What imports assign, they assign in executors too.
@@ -148,8 +157,10 @@ def _is_import_of_script() -> bool:
 
 def _assigned() -> list[Path]:
     """Return what has got another value since the last call."""
+    global _looks_left
+    _looks_left -= len(_ids)
     paths: list[Path] = []
-    for holder, before in list(_ids.items()):
+    for holder, before in list(_ids.items()) if _looks_left >= 0 else ():
         now = _ids[holder] = _ids_in(holder)
         if now != before:
             paths += [(*holder, key) for key in now if now[key] != before.get(key)]
@@ -215,7 +226,7 @@ def _items(module: str, is_portable: bool = False) -> Iterator[tuple[Path, Any, 
                 is_all = is_open and all(own)
             with suppress(Exception):
                 holders += [(path, object.__getattribute__(value, "__dict__"))] if is_open else []
-            yield path, value, b"attributes" if is_all else digest_of(value, _is_own, is_portable)
+            yield path, value, _OF_HOLDER if is_all else digest_of(value, _is_own, is_portable)
 
 
 def of_program(is_like_fork: bool) -> Modules | None:
@@ -243,15 +254,15 @@ def of_program(is_like_fork: bool) -> Modules | None:
 def _doubtful(modules: list[str], settings: list[Setting]) -> dict[str, dict[Path, bytes]]:
     """Return digests of the modules that may have been imported after a change without a date."""
     sent = {path for one in settings for path in one.paths}
-    undated = {at[0] for one in settings if one.is_in_place or not one.pickled for at in one.paths}
+    changed = {at[0] for one in settings if one.is_in_place or not one.pickled for at in one.paths}
     digests, is_late = {}, bool(_importing)
     for name in list(_marks) if settings or any(_of_script.values()) else ():
         # An object that was assigned may have been changed before the next import.
         is_late |= bool(_of_script.get(name))
-        if name in modules and (is_late or name in _reloaded or name not in _of_script):
+        if name in modules and (is_late or name in _undated or name not in _of_script):
             items = _items(name, is_portable=True)
             digests[name] = {at: one for at, _, one in items if sent.isdisjoint((at, at[:2]))}
-        is_late |= name in undated or name in _reloaded
+        is_late |= name in changed or name in _undated
     return digests
 
 
