@@ -116,6 +116,8 @@ impl Shell {
         let found_soon = &mut self.cache.found_soon;
         let is_kept = |batch| self.state.batches.get(batch).map(|batch| batch.kept);
         let goes_on = |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_running(batch));
+        let is_backed_up =
+            |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_backed_up(batch));
         match command {
             Command::Acknowledge(_) | Command::DropValues { .. } => Urgency::Unawaited,
             // The client will probably get cache hits before the commit.
@@ -129,6 +131,11 @@ impl Shell {
             Command::Append { batch, .. } if is_kept(batch).is_none() => Urgency::Partial,
             Command::Finish { batch, .. } if is_kept(batch) == Some(false) && goes_on(batch) => {
                 Urgency::Partial
+            }
+            Command::Append { batch, .. } | Command::Finish { batch, .. }
+                if is_kept(batch) == Some(true) && is_backed_up(batch) =>
+            {
+                Urgency::Streamed
             }
             _ => Urgency::Awaited,
         }

@@ -58,6 +58,8 @@ const RUN_TIME_SHARE: u32 = 8;
 
 /// Timers are too coarse for a shorter wait.
 const SPACING_MIN: Duration = Duration::from_millis(2);
+/// The time between the entries of a stream.
+const STREAM_SPACING: Duration = Duration::from_millis(8);
 
 /// Quicker commits cost less than waiting for more commands.
 const SLOW_COMMIT: Duration = Duration::from_millis(3);
@@ -69,6 +71,8 @@ pub(crate) enum Urgency {
     Awaited,
     /// Likewise, but more of its batch is about to come. It waits at most as long as a commit takes.
     Partial,
+    /// It is one of a stream of calls or outcomes, and the slots have other work meanwhile.
+    Streamed,
     Unawaited,
 }
 
@@ -105,7 +109,11 @@ impl Proposals {
             return Err(Oversized { command: Box::new(command), bytes });
         }
         let lingers = urgency == Urgency::Partial && self.commit_time >= SLOW_COMMIT;
-        let deferred = self.deferred_until(&command).filter(|until| *until > now);
+        let streamed = self
+            .replicated_at
+            .filter(|_| urgency == Urgency::Streamed)
+            .map(|at| at + STREAM_SPACING);
+        let deferred = self.deferred_until(&command).max(streamed).filter(|until| *until > now);
         let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_time));
         self.awaited |= urgency != Urgency::Unawaited && deferred.is_none();
         self.due = self.due.into_iter().chain(deferred).chain([now + PATIENCE]).min();
@@ -351,6 +359,16 @@ mod tests {
         assert!(!slow.pressing(Instant(4_999)) && slow.pressing(Instant(5_000)));
         slow.push(Instant(1), append(1), Urgency::Awaited).unwrap();
         assert!(slow.pressing(Instant(1)));
+    }
+
+    #[test]
+    fn commands_of_a_stream_share_an_entry_only_in_a_busy_log() {
+        for (now, is_at_once) in [(1_000, false), (8_000, true)] {
+            let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
+            proposals.push(Instant(now), append(1), Urgency::Streamed).unwrap();
+            assert_eq!(proposals.pressing(Instant(now)), is_at_once);
+            assert!(proposals.pressing(Instant(8_000)));
+        }
     }
 
     #[test]
