@@ -209,6 +209,7 @@ class Parallel:
         self._temp_folder = temp_folder or config.get("temp_folder")
         self._prefers_threads = prefer == "threads"
         self._shares_memory = kind == "threading"
+        _missing.ignore("these calls need threads", prefer=insists and prefer == "processes")
         if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
         if keep is not None and name is None:

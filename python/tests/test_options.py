@@ -107,6 +107,7 @@ def test_subclass_sees_each_call_finish(options):
         {"idle_worker_timeout": 1, "backend": "threading"},
         {"mmap_mode": "r+"},
         {"timeout": 1, "n_jobs": 1},
+        {"prefer": "processes", "require": "sharedmem"},
         {"initializer": int, "backend": "threading"},
     ],
 )
