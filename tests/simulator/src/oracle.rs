@@ -389,12 +389,17 @@ impl Oracle {
         if let Some(key) = key {
             let computed = self.computed.entry((model.owner, key)).or_default();
             computed.push(TaskId { batch, index });
-            // A waiter takes over from a task whose batch is stopped, and that task may still be running.
-            let is_other = |by: &TaskId| {
-                *by != TaskId { batch, index }
-                    && self.batches.get(&by.batch).is_some_and(|model| !model.cut)
+            // A waiter takes over from a task that is cancelled or whose batch is stopped, and that task may still run.
+            let own = TaskId { batch, index };
+            let counts = |by: &TaskId| {
+                self.batches
+                    .get(&by.batch)
+                    .is_some_and(|it| !it.cut && !it.unwanted.contains(by.index))
             };
-            if climate.is_calm() && computed.iter().any(is_other) {
+            if climate.is_calm()
+                && counts(&own)
+                && computed.iter().any(|by| *by != own && counts(by))
+            {
                 let what = format!("{computed:?}");
                 return Err(broken("a key is computed by one task at a time", what));
             }

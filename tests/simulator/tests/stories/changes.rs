@@ -269,7 +269,12 @@ fn leader_acknowledges_stale_results_so_that_the_worker_can_drop_them() {
     // The log has decided otherwise about attempt 9 of an earlier leader; the word of it was lost.
     let stray = vec![held(attempt(9), batch(0), &[], &[range(0, 1)])];
     let committed = Order::Committed { attempt: attempt(9), range: range(0, 1) };
-    assert!(orders(&leader.heartbeat(1, 1, 1, stray)).contains(&(1, committed)));
+    // A draining worker may never have got an order, and could not leave otherwise.
+    for processed in [0, 1] {
+        let mut actions = leader.heartbeat(1, 1 + processed, processed, stray.clone());
+        actions.extend(leader.wait(5));
+        assert!(orders(&actions).contains(&(1, committed.clone())));
+    }
 }
 
 #[test]

@@ -21,11 +21,11 @@ use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::observed::SpanPlacement;
 
 impl AttemptHandler<'_> {
-    /// Compares an inventory with the worker's attempts.
+    /// Compares an inventory with the worker's attempts. `processed` is `None` for the inventory of a registration.
     pub(in crate::dispatch) fn reconcile(
         &mut self,
         id: WorkerId,
-        processed: u64,
+        processed: Option<u64>,
         inventory: &[Held],
         out: &mut Vec<Action>,
     ) {
@@ -34,8 +34,10 @@ impl AttemptHandler<'_> {
         let listed: HashMap<AttemptId, RangeSet> = list(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
         for attempt in &worker.attempts {
-            let Some(attempt_state) =
-                self.attempts.get(attempt).filter(|attempt_state| attempt_state.sent <= processed)
+            let Some(attempt_state) = self
+                .attempts
+                .get(attempt)
+                .filter(|attempt_state| attempt_state.sent <= processed.unwrap_or(0))
             else {
                 continue;
             };
@@ -63,7 +65,7 @@ impl AttemptHandler<'_> {
                     }
                     self.take_blocked(id, held);
                 }
-                Some(_) | None => self.disown(id, held, processed == 0),
+                Some(_) | None => self.disown(id, held, processed.is_none()),
             }
         }
     }

@@ -174,7 +174,7 @@ impl Dispatcher {
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
             self.take_back(now, state, id, held, out);
         }
-        self.attempt_handler(now, state).reconcile(id, processed, held, out);
+        self.attempt_handler(now, state).reconcile(id, Some(processed), held, out);
         self.attempt_handler(now, state).stop_all_called_off(id);
         let has_drained = held.is_empty() && self.workers.is_draining(id);
         if has_drained && state.allows_residents() && !self.values.is_keeper(&self.workers, id) {

@@ -52,7 +52,7 @@ impl Dispatcher {
             self.attempts.registered(worker);
         }
         self.attempt_handler(now, state).adopt(id, &new.held);
-        self.attempt_handler(now, state).reconcile(id, 0, &new.held, out);
+        self.attempt_handler(now, state).reconcile(id, None, &new.held, out);
         if let Some(awaited) = &mut self.workers.awaited {
             awaited.remove(&id);
             if awaited.is_empty() {
