@@ -534,28 +534,17 @@ impl Shell {
     fn apply_one(&mut self, applied: Applied) -> Result<(), ()> {
         self.applied_leader = Some(applied.leader);
         let index = LogIndex(applied.index);
-        match applied.proposal {
-            None => Ok(()),
-            Some(bytes) => match proposals::decode(bytes.clone()) {
-                Ok(entry) => match self
-                    .apply(index, entry, &|part| applied.extent.as_ref()?.part(&bytes, part))
-                {
-                    Ok(effects) => {
-                        self.learn(effects);
-                        Ok(())
-                    }
-                    Err(error) => {
-                        let error = chain(&error);
-                        tracing::error!(%error, "cannot store task data; coordinator stopping");
-                        Err(())
-                    }
-                },
-                Err(error) => {
-                    tracing::error!(%error, index = index.0, "cannot decode a Raft log entry; coordinator stopping");
-                    Err(())
-                }
-            },
-        }
+        let Some(bytes) = applied.proposal else { return Ok(()) };
+        let entry = proposals::decode(bytes.clone()).map_err(|error| {
+            tracing::error!(%error, index = index.0, "cannot decode a Raft log entry; coordinator stopping");
+        })?;
+        let extent_of = |part: &[u8]| applied.extent.as_ref()?.part(&bytes, part);
+        let effects = self.apply(index, entry, &extent_of).map_err(|error| {
+            let error = chain(&error);
+            tracing::error!(%error, "cannot store task data; coordinator stopping");
+        })?;
+        self.learn(effects);
+        Ok(())
     }
 
     /// Applies an entry to the state, and carries out its effects. After a failed write the state refers to bytes that do not

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! snapshots/snapshot-{index:020}-{sequence:020}/state      see `snapshot::format`
-//!                                              /*.seg      hard links of the segment files, and of the log's files that have segments
+//!                                              /*.seg      hard links of segment files and of the log's files
 //! snapshots/building-…, snapshots/incoming-…               removed at start
 //! ```
 //!

@@ -75,8 +75,13 @@ pub(super) struct Place {
     pub(super) length: u32,
 }
 
+#[expect(clippy::big_endian_bytes, reason = "as keys, places must sort by file and offset")]
 impl Place {
-    /// Big-endian, so that places sort by file and offset.
+    /// How the bytes of all places in a file begin.
+    pub(super) const fn prefix(file: u64) -> [u8; 8] {
+        file.to_be_bytes()
+    }
+
     pub(super) fn to_bytes(self) -> [u8; 16] {
         (u128::from(self.file) << 64 | u128::from(self.offset) << 32 | u128::from(self.length))
             .to_be_bytes()

@@ -64,7 +64,9 @@ impl Extents {
         }
         let path = self.folder.as_ref()?.join(number.to_string());
         fs::hard_link(from, &path).inspect_err(|error| warn(&path, error)).ok()?;
-        Some(Arc::clone(links.entry(number).or_insert(Arc::new(LogFile { number, path }))))
+        let file = Arc::new(LogFile { number, path });
+        links.insert(number, Arc::clone(&file));
+        Some(file)
     }
 
     /// Links the open chunk if it is new, and then removes the unused names. Blocks on the disk.

@@ -68,7 +68,9 @@ impl Table {
     pub(in crate::cache) fn prepare_links(&self) -> io::Result<()> {
         fs::create_dir_all(&self.logged.folder)?;
         let probe = self.logged.folder.join("probe");
-        File::create(&probe)?.free(0..PAGE_BYTES).and(fs::remove_file(probe))
+        let file = File::create(&probe)?;
+        fs::remove_file(probe)?;
+        file.free(0..PAGE_BYTES)
     }
 
     /// Keeps a file of the log. Results must use it before it is [trimmed](Self::trim).
@@ -92,7 +94,7 @@ impl Table {
     pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
         self.logged.untrimmed().remove(&number);
         let (txn, path) = (self.env.read_txn()?, self.logged.path(number));
-        let mut rows = self.logged.places.prefix_iter(&txn, &number.to_be_bytes())?.peekable();
+        let mut rows = self.logged.places.prefix_iter(&txn, &Place::prefix(number))?.peekable();
         if rows.peek().is_none() {
             return Ok(fs::remove_file(path)?);
         }
