@@ -114,6 +114,25 @@ def cluster(request):
 
 
 @pytest.fixture
+def _shared_disk(request, cluster):
+    """Puts `sharing` in the place of the remote cluster, for a test of named runs or detached jobs.
+
+    Each of those would pack this whole environment for other workers. Tests with a `Laptop` do so.
+    """
+
+    def connect():
+        allhands.shutdown()
+        allhands.init(slots=2)
+
+    with pytest.MonkeyPatch.context() as patch:
+        if cluster == "remote":
+            patch.setenv("ALLHANDS_CLUSTER", str(request.getfixturevalue("sharing").folder))
+        connect()
+        yield
+    connect()
+
+
+@pytest.fixture
 def program(project):
     """Runs a text as a script, which has to succeed."""
 

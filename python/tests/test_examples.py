@@ -123,6 +123,8 @@ def test_manual_examples_print_their_stated_output(request, cluster, program, pa
         if cluster == "embedded":
             pytest.skip("the page says that it needs a cluster")
         env["ALLHANDS_CLUSTER"] = str(request.getfixturevalue(NEED_A_CLUSTER[page]).folder)
+    if page == "resume":
+        request.getfixturevalue("_shared_disk")
     ended = program(block, **env)
     assert ended.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", block)
     assert "Warning" not in ended.stderr

@@ -177,6 +177,7 @@ def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(
     assert not program(text, tmp_path, PYTHONPATH=str(Path(__file__).parent)).stderr
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_named_run_says_how_many_results_it_reuses(program):
     text = """
         import sys

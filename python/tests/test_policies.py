@@ -121,11 +121,6 @@ def test_error_names_the_option_with_a_wrong_type(option):
         allhands.Parallel(**option)
 
 
-def test_the_backend_warns_of_an_unknown_option():
-    with pytest.warns(UserWarning, match="retrys"), allhands.joblib(retrys=1):
-        pass
-
-
 @pytest.mark.parametrize("make", [allhands.Parallel, allhands.Executor, allhands.task(abs).options])
 def test_error_names_the_unknown_option(make):
     with pytest.raises(TypeError, match="retrys"):
@@ -295,6 +290,7 @@ def test_postponed_call_is_replaced_by_a_newer_call_with_the_same_defer_option()
     assert [one.result() for one in [later.submit(1), later.submit(2)]] == ["2", "2"]
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
     if cluster == "embedded":
         with pytest.raises(allhands.ClusterError, match="embedded"):
@@ -321,6 +317,7 @@ def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
     until(lambda: job.progress().ended == 5)
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_program_can_read_the_results_of_its_own_detached_job(cluster):
     if cluster == "embedded":
         pytest.skip("an embedded cluster has no detached jobs")

@@ -40,6 +40,7 @@ def imported(): return LOCK and random() < 1 and deep()
 """
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_killed_run_is_resumed(cluster, program, project, tmp_path):
     name, ran = uuid.uuid4().hex, tmp_path / "ran"
     (project / "program.py").write_text(KILLED)
@@ -179,6 +180,7 @@ def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
     assert (first[::2], changed[::2], restored) == (["1"] * 10, ["2"] * 10, first)
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_resumed_run_recomputes_calls_after_an_input_file_changes(cluster, program):
     script = """
         import random, sys, allhands
@@ -194,6 +196,7 @@ def test_resumed_run_recomputes_calls_after_an_input_file_changes(cluster, progr
     assert (first[0], changed[0], restored) == ("a", "b", first)
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_resumable_run_does_not_deduplicate_equal_calls(cluster):
     parallel = Parallel(name=uuid.uuid4().hex)
     draws = [parallel(delayed(os.urandom)(8) for _ in range(5)) for _ in range(2)]
@@ -207,6 +210,7 @@ def _once(folder, n):
     return n
 
 
+@pytest.mark.usefixtures("_shared_disk")
 def test_failed_run_is_resumed_by_the_same_program(cluster, tmp_path):
     parallel = Parallel(1, name=uuid.uuid4().hex, keep=600)
     with pytest.raises(KeyError):
