@@ -72,7 +72,7 @@ impl Upload {
         let before = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         if (before..before + bytes).contains(&SILENT_BYTES_MAX) {
             notice(format_args!(
-                "uploading this program to the cluster : {} MB",
+                "uploading this program to the cluster: {} MB",
                 self.executable.program.bytes / 1_000_000
             ));
         }
