@@ -21,6 +21,8 @@
 //! or gives tasks back (lowers `limit`, not below `next`). So each task is run or given back, never both. User code can
 //! overwrite the cell, so the worker trusts it only about that executor's own tasks.
 
+mod line;
+
 use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -29,6 +31,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use memmap2::MmapRaw;
 use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::process::Pid;
+
+use self::line::Line;
 
 /// Most task threads of one executor, as for tasks that mostly wait. Their lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
@@ -59,15 +63,6 @@ pub enum CellError {
          compatible releases of allhands"
     )]
     NotACell(&'static str),
-}
-
-/// The head, a slot or a lane. Only a lane uses more than the first word.
-#[repr(C, align(64))]
-struct Line {
-    word: AtomicU64,
-    started_us: AtomicU64,
-    /// 0 if the executor gives no stacks.
-    thread: AtomicU64,
 }
 
 /// The task that a lane runs.
@@ -162,7 +157,7 @@ impl Cell {
 
     /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the load.
     pub fn arm(&self, sequence: u32, tasks: u32) {
-        self.window(sequence).store(u64::from(tasks) << 32, Ordering::Release);
+        self.slot(sequence).arm(tasks);
     }
 
     /// Takes the next task of load `sequence` for `lane`; `None` if none is left. With `timed`, records the start time
@@ -172,19 +167,7 @@ impl Cell {
     /// When there is no such lane.
     #[inline]
     pub fn take(&self, sequence: u32, lane: u32, timed: bool) -> Option<u32> {
-        let window = self.window(sequence);
-        let mut seen = window.load(Ordering::Acquire);
-        let index = loop {
-            let next = seen as u32;
-            if next >= (seen >> 32) as u32 {
-                return None;
-            }
-            match window.compare_exchange_weak(seen, seen + 1, Ordering::AcqRel, Ordering::Acquire)
-            {
-                Ok(_) => break next,
-                Err(now) => seen = now,
-            }
-        };
+        let index = self.slot(sequence).take()?;
         let started_us = if timed { monotonic_us() } else { 0 };
         self.go_on(lane, Running { sequence, index, started_us });
         Some(index)
@@ -192,8 +175,7 @@ impl Cell {
 
     /// Notes that `lane` runs nothing. Executor only, when its load has no task left for it.
     pub fn rest(&self, lane: u32) {
-        // Keep the start time: the worker may be reading it.
-        self.lane(lane).word.store(0, Ordering::Release);
+        self.lane(lane).rest();
     }
 
     /// Notes that the task in `lane` has returned, so the remaining work does not count towards its timeout. Executor only.
@@ -201,8 +183,7 @@ impl Cell {
     /// # Panics
     /// When there is no such lane.
     pub fn returned(&self, lane: u32) {
-        // A start in the future makes the elapsed time zero.
-        self.lane(lane).started_us.store(u64::MAX, Ordering::Release);
+        self.lane(lane).returned();
     }
 
     /// The start time of the task in `lane`; 0 if its load has no timeout.
@@ -218,10 +199,8 @@ impl Cell {
     /// # Panics
     /// When there is no such lane.
     #[inline]
-    pub fn go_on(&self, lane: u32, Running { sequence, index, started_us }: Running) {
-        let lane = self.lane(lane);
-        lane.started_us.store(started_us, Ordering::Release);
-        lane.word.store(u64::from(sequence) << 32 | u64::from(index + 1), Ordering::Release);
+    pub fn go_on(&self, lane: u32, running: Running) {
+        self.lane(lane).go_on(running);
     }
 
     /// Notes the thread that runs the tasks of `lane`. Executor only.
@@ -229,55 +208,36 @@ impl Cell {
     /// # Panics
     /// When there is no such lane.
     pub fn set_thread(&self, lane: u32, thread: Pid) {
-        self.lane(lane).thread.store(thread.as_raw_pid() as u64, Ordering::Release);
+        self.lane(lane).set_thread(thread.as_raw_pid() as u64);
     }
 
     /// The thread that runs task `index` of load `sequence`, if the executor says.
     pub fn thread_of(&self, lanes: u32, sequence: u32, index: u32) -> Option<Pid> {
-        let current = u64::from(sequence) << 32 | u64::from(index + 1);
         let mut lanes = self.lanes().iter().take((lanes + LANES_BEYOND) as usize);
-        let lane = lanes.find(|lane| lane.word.load(Ordering::Acquire) == current)?;
-        Pid::from_raw(i32::try_from(lane.thread.load(Ordering::Acquire)).ok()?)
+        let thread = lanes.find_map(|lane| lane.thread_of(sequence, index))?;
+        Pid::from_raw(i32::try_from(thread).ok()?)
     }
 
     /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the new limit. Returns
     /// the start and end of the range taken back. Called by the worker, and by an executor when one of its tasks
     /// blocks.
     pub fn lower(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
-        let window = self.window(sequence);
-        let mut seen = window.load(Ordering::Acquire);
-        loop {
-            let (limit, next) = ((seen >> 32) as u32, seen as u32);
-            let lower = keep(next, limit).max(next).min(limit);
-            let lowered = u64::from(lower) << 32 | u64::from(next);
-            match window.compare_exchange_weak(seen, lowered, Ordering::AcqRel, Ordering::Acquire) {
-                Ok(_) => return (lower, limit),
-                Err(now) => seen = now,
-            }
-        }
+        self.slot(sequence).lower(keep)
     }
 
     /// Returns the number of taken tasks of load `sequence`, and its limit.
     pub fn taken(&self, sequence: u32) -> (u32, u32) {
-        let seen = self.window(sequence).load(Ordering::Acquire);
-        (seen as u32, (seen >> 32) as u32)
+        self.slot(sequence).taken()
     }
 
     /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may be left out.
     pub fn running(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
-        self.lanes().iter().take((lanes + LANES_BEYOND) as usize).filter_map(|lane| {
-            let current = lane.word.load(Ordering::Acquire);
-            let started_us = lane.started_us.load(Ordering::Acquire);
-            // Otherwise `started_us` may belong to another task, and this one could seem overdue.
-            let is_of_it = lane.word.load(Ordering::Relaxed) == current;
-            let index = (current as u32).checked_sub(1).filter(|_| is_of_it)?;
-            Some(Running { sequence: (current >> 32) as u32, index, started_us })
-        })
+        self.lanes().iter().take((lanes + LANES_BEYOND) as usize).filter_map(Line::running)
     }
 
     #[inline]
-    fn window(&self, sequence: u32) -> &AtomicU64 {
-        &self.lines()[1 + (sequence as usize & (self.slots - 1))].word
+    fn slot(&self, sequence: u32) -> &Line {
+        &self.lines()[1 + (sequence as usize & (self.slots - 1))]
     }
 
     #[inline]
@@ -322,5 +282,7 @@ pub fn monotonic_us() -> u64 {
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1_000
 }
 
+#[cfg(test)]
+mod model;
 #[cfg(test)]
 mod tests;

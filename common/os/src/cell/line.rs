@@ -1,0 +1,92 @@
+//! The lock-free operations on a slot and on a lane. `model.rs` compiles this file with loom's atomics too.
+
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+
+use super::{AtomicU64, Running};
+
+/// The head, a slot or a lane. Only a lane uses more than the first word.
+#[derive(Default)]
+#[repr(C, align(64))]
+pub(super) struct Line {
+    pub(super) word: AtomicU64,
+    pub(super) started_us: AtomicU64,
+    /// 0 if the executor gives no stacks.
+    thread: AtomicU64,
+}
+
+const fn join(high: u32, low: u32) -> u64 {
+    (high as u64) << 32 | low as u64
+}
+
+const fn split(word: u64) -> (u32, u32) {
+    ((word >> 32) as u32, word as u32)
+}
+
+/// As a slot.
+impl Line {
+    pub(super) fn arm(&self, tasks: u32) {
+        self.word.store(join(tasks, 0), Release);
+    }
+
+    #[inline]
+    pub(super) fn take(&self) -> Option<u32> {
+        let raise = |seen| {
+            let (limit, next) = split(seen);
+            (next < limit).then(|| seen + 1)
+        };
+        self.word.fetch_update(AcqRel, Acquire, raise).ok().map(|seen| split(seen).1)
+    }
+
+    pub(super) fn lower(&self, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
+        let mut back = (0, 0);
+        _ = self.word.fetch_update(AcqRel, Acquire, |seen| {
+            let (limit, next) = split(seen);
+            back = (keep(next, limit).max(next).min(limit), limit);
+            Some(join(back.0, next))
+        });
+        back
+    }
+
+    pub(super) fn taken(&self) -> (u32, u32) {
+        let (limit, next) = split(self.word.load(Acquire));
+        (next, limit)
+    }
+}
+
+/// As a lane.
+impl Line {
+    #[inline]
+    pub(super) fn go_on(&self, Running { sequence, index, started_us }: Running) {
+        self.started_us.store(started_us, Release);
+        self.word.store(join(sequence, index + 1), Release);
+    }
+
+    pub(super) fn returned(&self) {
+        // A start in the future makes the elapsed time zero.
+        self.started_us.store(u64::MAX, Release);
+    }
+
+    pub(super) fn rest(&self) {
+        // Keep the start time: the worker may be reading it.
+        self.word.store(0, Release);
+    }
+
+    pub(super) fn running(&self) -> Option<Running> {
+        let current = self.word.load(Acquire);
+        let started_us = self.started_us.load(Acquire);
+        // Otherwise `started_us` may belong to another task, and this one could seem overdue.
+        let is_of_it = self.word.load(Relaxed) == current;
+        let (sequence, number) = split(current);
+        let index = number.checked_sub(1).filter(|_| is_of_it)?;
+        Some(Running { sequence, index, started_us })
+    }
+
+    pub(super) fn set_thread(&self, thread: u64) {
+        self.thread.store(thread, Release);
+    }
+
+    /// The lane's thread, if the lane runs this task.
+    pub(super) fn thread_of(&self, sequence: u32, index: u32) -> Option<u64> {
+        (self.word.load(Acquire) == join(sequence, index + 1)).then(|| self.thread.load(Acquire))
+    }
+}
