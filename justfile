@@ -48,3 +48,11 @@ test-ansible:
 # `allhands up`, the way in through ssh and `allhands scale`, on machines that it boots, with Slurm and a mock of AWS (as root).
 test-up:
     .ci/nightly up
+
+# The image and the chart on a real Kubernetes, in a box that it makes (as root).
+test-kubernetes:
+    .ci/nightly kubernetes
+
+# The builds for aarch64 on an emulated machine, alone and in one cluster with this one (as root).
+test-arm:
+    .ci/nightly arm

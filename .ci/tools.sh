@@ -14,11 +14,11 @@ from_debian() {
     as_root apt-get install --yes --no-install-recommends "${@:2}"
 }
 
-# from_conda COMMAND VERSION: the same, into target/, for a package that has the name of its command.
+# from_conda COMMAND VERSION [PACKAGE]: the same, into target/.
 from_conda() {
     command -v "$1" >/dev/null && return
     local prefix=$PWD/target/$1-$2
-    [[ -x $prefix/bin/$1 ]] || micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "$1=$2"
+    [[ -x $prefix/bin/$1 ]] || micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "${3:-$1}=$2"
     PATH=$PATH:$prefix/bin
 }
 

@@ -2,12 +2,19 @@
 
 import os
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from shutil import move
 
 # With this hook, pip resolves dependencies before the long build.
 from maturin import prepare_metadata_for_build_wheel as prepare_metadata_for_build_wheel
+
+if sys.platform != "linux":
+    sys.exit(
+        "allhands runs only on 64-bit Linux: on macOS or Windows, work in its dev container "
+        "(.devcontainer), or in WSL 2"
+    )
 
 os.environ["MATURIN_NO_MISSING_BUILD_BACKEND_WARNING"] = "1"
 

@@ -79,6 +79,9 @@ cat > "$dir/images.json" << 'EOF'
 [{"ami_id": "ami-00000000000000012", "name": "debian-12-amd64-20260101-1", "owner_id": "136693071363", "architecture": "x86_64",
   "root_device_name": "/dev/xvda", "root_device_type": "ebs", "virtualization_type": "hvm", "hypervisor": "xen", "state": "available",
   "public": true, "image_type": "machine", "image_location": "", "description": "", "platform": "", "sriov": "simple"},
+ {"ami_id": "ami-00000000000000014", "name": "debian-12-arm64-20260102-1", "owner_id": "136693071363", "architecture": "arm64",
+  "root_device_name": "/dev/xvda", "root_device_type": "ebs", "virtualization_type": "hvm", "hypervisor": "xen", "state": "available",
+  "public": true, "image_type": "machine", "image_location": "", "description": "", "platform": "", "sriov": "simple"},
  {"ami_id": "ami-00000000000000013", "name": "debian-12-amd64-20270101-1", "owner_id": "123456789013", "architecture": "x86_64",
   "root_device_name": "/dev/xvda", "root_device_type": "ebs", "virtualization_type": "hvm", "hypervisor": "xen", "state": "available",
   "public": true, "image_type": "machine", "image_location": "", "description": "", "platform": "", "sriov": "simple"}]
@@ -99,7 +102,7 @@ echo "all:" > "$dir/foreign.yml"
 refused type 'allhands_worker_count.*int' -e allhands_worker_count=many &
 refused name 'Big Data cannot be a cluster.+s name: set allhands_cluster_name' -e '{"allhands_cluster_name": "Big Data"}' &
 refused even 'A cluster has 1, 3 or 5 coordinators, and not 2: set' -e allhands_coordinator_count=2 &
-refused arm 'm7g.large is a machine with ARM.*: choose' -e allhands_worker_type=m7g.large &
+refused arm 'There is no image ami-0+12 for arm64' -e allhands_image=ami-00000000000000012 -e allhands_worker_type=m7g.large &
 refused network 'everybody is no IPv4 network: write' -e allhands_ssh_from=everybody &
 together
 refused key 'There is no public key in /nowhere: make one' -e allhands_public_key=/nowhere &
@@ -114,9 +117,10 @@ together
 [[ ! -e $inventory && $(cloud 'len(machines)') == 0 && $(cloud 'sorted(groups)') == "$existing" ]] || fail "--check has made something"
 
 step "machines"
-play make || fail "the first run"
+play make -e allhands_worker_type=m7g.large || fail "the first run"
 [[ $(cloud 'sorted(names)') == "allhands-coordinator-1 allhands-worker-1" ]] || fail "there are $(cloud 'sorted(names)')"
-[[ $(cloud '{i["ImageId"] for i in machines}') == "{'ami-00000000000000012'}" ]] || fail "the image is not Debian's"
+[[ $(cloud 'sorted(i["InstanceType"] + i["ImageId"][-2:] for i in machines)') == "m7g.large14 t3.medium12" ]] ||
+    fail "the images are not Debian's for each processor"
 rules='sorted((r["IpProtocol"], r.get("FromPort"), r.get("ToPort")) for r in groups["allhands-cluster-allhands"]["IpPermissions"])'
 [[ $(cloud "$rules") == "('-1', None, None) ('tcp', 22, 22) ('udp', 7100, 7101) ('udp', 7102, 7102)" ]] || fail "the ports"
 ansible-inventory -i "$inventory" --list | python3 -c '

@@ -280,7 +280,7 @@ step_upgrade() {
     local before protocol leader unit
     before=$(processes) protocol=$(status 's["protocol"]')
     mkdir "$dir/next"
-    tar -C "$dir/next" -xzf ../target/dist/allhands-*-x86_64.tar.gz
+    tar -C "$dir/next" -xzf ../target/dist/allhands-*-"$(uname -m)".tar.gz
     date >> "$dir/next/usr/bin/allhands"
     # A debug build can claim the next protocol.
     if grep -q ALLHANDS_TEST_PROTOCOL "$dir/next/usr/bin/allhands"; then

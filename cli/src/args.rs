@@ -18,6 +18,7 @@ use clap_complete::Shell;
 use crate::{exit, output};
 
 mod file;
+mod kubernetes;
 mod launch;
 mod member;
 #[cfg(test)]
@@ -28,6 +29,7 @@ mod target;
 mod trust;
 
 use file::ConfigFile;
+pub(crate) use kubernetes::{InitKubernetes, Kubernetes, Prepare, StartPod};
 pub(crate) use launch::{Destination, OnHost, Up, UpDir};
 pub(crate) use member::{Drain, Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
@@ -67,12 +69,19 @@ pub(crate) enum Command {
     Down(UpDir),
     /// Autoscale: start workers with a command such as `sbatch` while tasks are queued; idle workers exit
     Scale(Scale),
+    /// Create and renew the identities of a cluster that the Helm chart runs
+    #[command(subcommand)]
+    Kubernetes(Kubernetes),
     /// Internal: manage this host's daemons for `allhands up`
     #[command(subcommand, hide = true)]
     Host(OnHost),
-    /// Internal: forward the UDP traffic of a program that connects through `ssh`
+    /// Internal: forward the UDP traffic of a program that connects through a gateway
     #[command(hide = true)]
-    Tunnel,
+    Tunnel {
+        /// Forward one TCP connection instead
+        #[arg(long, value_name = "HOST:PORT")]
+        tcp: Option<String>,
+    },
     /// Show coordinators, workers and totals
     Status(Query),
     /// List running and finished jobs
@@ -332,6 +341,9 @@ pub(crate) struct Worker {
     /// [default: its Slurm job's time limit, if --idle-timeout is given]
     #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
     pub(crate) wall_time: Option<Duration>,
+    /// Serve /healthz here, which succeeds once the worker has joined its cluster; a port alone means loopback
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
+    pub(crate) http: Option<SocketAddr>,
     #[command(flatten)]
     _file: ConfigFile,
     #[command(flatten)]

@@ -177,6 +177,10 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
                 "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
                 place(config)
             ))?,
+            Admission::Lost => output::line(format_args!(
+                "coordinator {own} has lost its data, and no other coordinator has a copy, so it founds no second cluster: \
+                 restore the data, or make a new cluster with new identities"
+            ))?,
             Admission::Copies => output::line(format_args!(
                 "coordinator {own} is catching up with the others, and does not vote yet"
             ))?,

@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 
 use crate::args::Init;
-use crate::output;
+use crate::{directory, output};
 
 pub(crate) fn run(command: &Init) -> anyhow::Result<()> {
     let made = if command.add.is_empty() { create(command)? } else { add(command)? };
@@ -179,6 +179,13 @@ impl<'a> Issuer<'a> {
             self.install_issuer(&path)?;
         }
         Ok(IdentityView { role, name, path })
+    }
+
+    /// Gives an identity a new certificate and key.
+    pub(crate) fn reissue(&self, role: Role, name: &str) -> anyhow::Result<()> {
+        let files = self.authority.issue(role, name, self.validity, self.dir.join(name))?;
+        directory::write_private(&files.place.join("key.pem"), &files.key_pem)?;
+        directory::write_private(&files.place.join("cert.pem"), &files.cert_pem)
     }
 
     /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator folders here.

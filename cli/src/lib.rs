@@ -14,6 +14,7 @@ mod http;
 mod init;
 mod invocation;
 mod join;
+mod kubernetes;
 mod launch;
 mod locate;
 mod log;
@@ -21,6 +22,7 @@ mod operator;
 mod output;
 mod ports;
 mod query;
+mod reaper;
 mod recover;
 mod service;
 mod shutdown;
@@ -49,6 +51,11 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Ok(arguments) => arguments,
         Err(error) => return exit::usage_error(&error),
     };
+    if matches!(arguments.command, Command::Worker(_) | Command::Dev(_))
+        && reaper::is_first_process()
+    {
+        return reaper::run().unwrap_or_else(|error| exit::report(Err(error)));
+    }
     log::start(arguments.log.as_deref(), arguments.command.is_daemon());
     exit::report(match arguments.command {
         Command::Init(command) => init::run(&command),
@@ -59,7 +66,9 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Down(command) => up::down(&command),
         Command::Scale(command) => scale::run(&command),
         Command::Host(command) => host::run(&command, &invocation),
-        Command::Tunnel => tunnel::run(),
+        Command::Kubernetes(command) => kubernetes::run(&command),
+        Command::Tunnel { tcp: None } => tunnel::run(),
+        Command::Tunnel { tcp: Some(address) } => tunnel::tcp(&address),
         Command::Status(command) => query::status(&command),
         Command::Jobs(command) => query::jobs(&command),
         Command::Job(command) => query::job(&command),

@@ -16,7 +16,8 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{
-    ADDRESSES_FILE, ADMIN, CLIENT, IDENTITY_VARIABLE, cache_directory, command_of, parse, resolve,
+    ADDRESSES_FILE, ADMIN, IDENTITY_VARIABLE, cache_directory, client_in, command_of, parse,
+    resolve,
 };
 use allhands_common::net::tunnel::Gateway;
 use allhands_server::cache::has_results;
@@ -102,5 +103,5 @@ fn usual_identity(directory: Option<&Path>) -> Option<PathBuf> {
         admin_in(folder.parent()?).filter(|_| !is_admin)
     };
     let admin = directory.and_then(admin_in).or_else(beside_named);
-    admin.or(named).or_else(|| Some(directory?.join(CLIENT)))
+    admin.or(named).or_else(|| directory.map(client_in))
 }

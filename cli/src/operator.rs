@@ -60,13 +60,16 @@ pub(crate) enum AskError {
     Unexpected,
 }
 
-/// The last failure of each coordinator that was tried, printed one per line.
+/// The last failure of each coordinator that was tried, printed on a line for each cause.
 #[derive(Debug, Default)]
 pub(crate) struct Tried(BTreeMap<String, String>);
 
 impl fmt::Display for Tried {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(name, cause)| write!(f, "\n  {name}: {cause}"))
+        Vec::from_iter(&self.0).chunk_by(|one, next| one.1 == next.1).try_for_each(|same| {
+            let names: Vec<&str> = same.iter().map(|(name, _)| name.as_str()).collect();
+            write!(f, "\n  {}: {}", names.join(", "), same[0].1)
+        })
     }
 }
 

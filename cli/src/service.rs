@@ -33,12 +33,17 @@ pub(crate) async fn report_coordinator(observer: Observer) {
 /// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
 pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
     let look = || async {
-        let (answer, standing) = oneshot::channel();
-        ask.send(answer).await.ok()?;
-        let standing = standing.await.ok()?;
+        let standing = standing(&ask).await?;
         Some((standing.has_joined, standing.to_string()))
     };
     report(look).await;
+}
+
+/// Asks a worker's loop for its state. `None` if it has ended.
+pub(crate) async fn standing(ask: &mpsc::Sender<oneshot::Sender<Standing>>) -> Option<Standing> {
+    let (answer, standing) = oneshot::channel();
+    ask.send(answer).await.ok()?;
+    standing.await.ok()
 }
 
 /// Polls `look` for readiness and a status text, and reports them, until it returns `None`.

@@ -1,8 +1,10 @@
-//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at once.
+//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at once. SIGURG only
+//! requests it, however often it comes.
 
 use std::future::Future;
 use std::io;
 
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -12,16 +14,20 @@ use crate::{exit, service};
 pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut urge = signal(SignalKind::from_raw(Signal::URG.as_raw()))?;
     let (sender, mut asked) = watch::channel(false);
     tokio::spawn(async move {
+        let mut was_told = false;
         loop {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            if sender.send_replace(true) {
+            let counts = tokio::select! {
+                _ = terminate.recv() => true,
+                _ = interrupt.recv() => true,
+                _ = urge.recv() => false,
+            };
+            if counts && std::mem::replace(&mut was_told, true) {
                 at_once();
             }
+            sender.send_replace(true);
             service::report_stopping();
         }
     });

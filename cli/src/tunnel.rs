@@ -1,6 +1,8 @@
-//! `allhands tunnel`: the far end of a [tunnel](allhands_common::net::tunnel), on the standard streams that `ssh` gives it.
+//! `allhands tunnel`: the far end of a [tunnel](allhands_common::net::tunnel), on the standard streams that a gateway gives it.
 
+use std::fs::File;
 use std::io;
+use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
@@ -29,6 +31,23 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
     });
     served.flatten().context("cannot forward UDP traffic through the tunnel")
+}
+
+/// Connects the standard streams to a TCP port, for the dashboard.
+pub(crate) fn tcp(address: &str) -> anyhow::Result<()> {
+    let mut from =
+        TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
+    from.set_nodelay(true)?;
+    let mut to = from.try_clone()?;
+    // `Stdout` would wait for the end of a line.
+    let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    // Browsers drop connections as they like, so no end is an error. `dyn` keeps `copy` from splicing, which locks a pipe.
+    std::thread::spawn(move || {
+        _ = io::copy::<dyn io::Read, _>(&mut io::stdin(), &mut to);
+        _ = to.shutdown(Shutdown::Both);
+    });
+    _ = io::copy::<dyn io::Read, _>(&mut from, &mut output);
+    Ok(())
 }
 
 fn without_blocking(stream: impl AsFd) -> io::Result<OwnedFd> {

@@ -15,6 +15,7 @@
 
 mod bulk;
 mod fitness;
+mod health;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -68,6 +69,13 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     }
     // Before a token is spent.
     fitness::check_programs(&command.dir.join("programs"))?;
+
+    let scratch = Directory::for_sockets()?;
+    if changes_user(command) {
+        scratch
+            .let_others_pass()
+            .context("cannot open the scratch directory to the users of tasks")?;
+    }
     // An executor that runs as another user must reach its program and its socket.
     let mode = if changes_user(command) { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;
@@ -81,11 +89,6 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     );
     directory::make(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
-    let unmade = "cannot create a scratch directory";
-    let scratch = Directory::for_sockets().context(unmade)?;
-    if changes_user(command) {
-        scratch.let_others_pass().context(unmade)?;
-    }
     let places = place::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
     // Executors run in other directories.
@@ -118,6 +121,9 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             (Blobs::of_worker(store, fetcher), plane)
         };
         let (ask, looks) = mpsc::channel(1);
+        if let Some(address) = command.http {
+            health::start(address, ask.clone()).await?;
+        }
         tokio::spawn(service::report_worker(ask));
         let config = config(&command, scratch.path(), blobs, plane, looks)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");

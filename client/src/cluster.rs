@@ -295,7 +295,7 @@ fn place(
             file.display()
         )));
     }
-    let identity = identity.unwrap_or_else(|| directory.join(IDENTITY_FOLDER));
+    let identity = identity.unwrap_or_else(|| place::client_in(directory));
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 

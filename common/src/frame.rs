@@ -57,6 +57,9 @@ pub const DRAIN_VERSION: u16 = 18;
 /// The protocol from which on values may be [resident](crate::resident), and arguments of executions bypass the log.
 pub const RESIDENT_VERSION: u16 = 18;
 
+/// The first version in which a pool can name its workers' processor.
+pub const ARCH_VERSION: u16 = 18;
+
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 17;
 

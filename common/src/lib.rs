@@ -8,9 +8,6 @@
 #![cfg_attr(not(any(feature = "net", test)), no_std)]
 #![forbid(unsafe_code)]
 
-#[cfg(all(feature = "net", not(all(target_os = "linux", target_pointer_width = "64"))))]
-compile_error!("allhands runs only on 64-bit Linux: build for a 64-bit Linux target");
-
 extern crate alloc;
 
 pub mod blob;

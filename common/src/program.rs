@@ -38,18 +38,27 @@ pub struct Platform {
     /// Operating system, as `std::env::consts::OS` names it.
     pub os: String,
     /// The newest glibc version that the program asks for, or that the worker has: (major, minor).
-    /// `None` for a program that asks for none (static, musl), or a worker without glibc.
+    /// `None` for a program that asks for none (static, musl), or a worker without glibc. See also [`Self::PORTABLE`].
     pub glibc: Option<(u16, u16)>,
 }
 
 impl Platform {
+    /// The `glibc` of a script that runs on any processor. Releases before 0.1.2 read it as a need that every glibc meets, and
+    /// keep to `arch`.
+    pub const PORTABLE: Option<(u16, u16)> = Some((0, 0));
+
+    /// Whether a program built for `self` suits this processor.
+    pub fn suits(&self, arch: &str) -> bool {
+        self.glibc == Self::PORTABLE || self.arch == arch
+    }
+
     /// Why a program built for `self` cannot run on `worker`; `None` when it can.
     pub fn obstacle(&self, worker: &Self) -> Option<String> {
-        if (&self.arch, &self.os) != (&worker.arch, &worker.os) {
+        if !self.suits(&worker.arch) || self.os != worker.os {
             return Some(alloc::format!(
                 "the program is built for {}-{}, the worker is {}-{}: if it is a Rust program, \
-                 build it for the worker's target; if it is a Python program, start it from a \
-                 machine of the worker's architecture",
+                 build it for the worker's target; if it is a Python program, declare its \
+                 dependencies in the script (PEP 723), or start it from a machine of the worker's architecture",
                 self.arch,
                 self.os,
                 worker.arch,
@@ -57,7 +66,7 @@ impl Platform {
             ));
         }
         match (self.glibc, worker.glibc) {
-            (None, _) => None,
+            (None | Self::PORTABLE, _) => None,
             (Some((major, minor)), None) => Some(alloc::format!(
                 "the program needs glibc {major}.{minor}, the worker has none: build it for a \
                  musl target"
@@ -89,6 +98,7 @@ mod tests {
         let worker = linux("x86_64", Some((2, 31)));
         assert_eq!(linux("x86_64", Some((2, 31))).obstacle(&worker), None);
         assert_eq!(linux("x86_64", None).obstacle(&worker), None);
+        assert_eq!(linux("aarch64", Platform::PORTABLE).obstacle(&worker), None);
         let newer = linux("x86_64", Some((2, 36))).obstacle(&worker).unwrap();
         assert!(newer.contains("2.36") && newer.contains("2.31"), "{newer}");
         assert!(linux("aarch64", None).obstacle(&worker).unwrap().contains("aarch64"));

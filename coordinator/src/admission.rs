@@ -6,7 +6,7 @@
 //!
 //! | the others | this coordinator |
 //! |---|---|
-//! | are all new too | founds the cluster with them |
+//! | are all new too | founds the cluster with them, unless it knows that there was one |
 //! | have a cluster without it | waits until an operator adds it |
 //! | have a leader | copies the leader's log, and votes once it has all of it |
 //! | do not all answer, or have no leader | waits |
@@ -51,6 +51,8 @@ pub enum Admission {
     },
     /// Not admitted: it is new, and no operator has added it to the cluster yet.
     NotAdded,
+    /// Not admitted: there was a cluster, and no coordinator has its log.
+    Lost,
     /// It copies the log, and does not vote.
     Copies,
     /// It takes part fully.
@@ -60,7 +62,7 @@ pub enum Admission {
 impl Admission {
     pub(crate) const fn allows(self, call: &PeerCall) -> bool {
         match (self, call) {
-            (Self::Waits { .. } | Self::NotAdded, _)
+            (Self::Waits { .. } | Self::NotAdded | Self::Lost, _)
             | (
                 Self::Copies,
                 PeerCall::Vote(_) | PeerCall::PreVote(_) | PeerCall::TransferLeader(_),
@@ -170,6 +172,10 @@ impl AdmissionTask {
                 }
                 Step::AwaitOperator => {
                     wait(Admission::NotAdded);
+                    sleep(UNADDED_POLL_INTERVAL).await;
+                }
+                Step::Found if self.directory.log() == LogStatus::Copying => {
+                    wait(Admission::Lost);
                     sleep(UNADDED_POLL_INTERVAL).await;
                 }
                 Step::Found => {

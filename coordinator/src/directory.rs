@@ -22,7 +22,7 @@ const MARK: &str = "data";
 pub(crate) enum LogStatus {
     /// The coordinator has not acknowledged anything with it.
     New,
-    /// It is being copied from the other coordinators.
+    /// It must be copied from the other coordinators, and founds no cluster.
     Copying,
     /// It has everything that the coordinator has acknowledged.
     Whole,
@@ -141,6 +141,28 @@ impl Directory {
         let text = format!("{} {}\n", self.incarnation, self.log.word());
         RealDisk.replace(&self.dir.join(INCARNATION), text.as_bytes())
     }
+}
+
+/// Lets `dir` found a cluster only if it is this coordinator's first directory. This is for machines that keep nothing but `dir`,
+/// so no mark either. `first` gets the directory's incarnation, and returns the first one that it ever got.
+///
+/// # Errors
+/// `dir` cannot be used, or it is unused and `first` fails.
+pub fn guard_founding<E: From<DirectoryError>>(
+    dir: &Path,
+    identity: &Path,
+    first: impl FnOnce(&str) -> Result<String, E>,
+) -> Result<(), E> {
+    let mut directory = Directory::open(dir, identity, true)?;
+    // A used directory is reported too, in case the record was lost.
+    let first = first(&directory.incarnation);
+    if directory.log == LogStatus::New {
+        let is_first = first? == directory.incarnation;
+        directory
+            .advance(if is_first { LogStatus::New } else { LogStatus::Copying })
+            .map_err(failed(dir))?;
+    }
+    Ok(())
 }
 
 fn parse(text: &str) -> Option<(String, LogStatus)> {

@@ -28,6 +28,7 @@ pub use admission::Admission;
 pub use allhands_history::Retention;
 pub use allhands_server::Asker;
 pub use config::Config;
+pub use directory::{DirectoryError, guard_founding};
 pub use observer::{Observer, RaftStatus};
 pub use peers::{PeerFrame, PeerFrameBack};
 pub use recovery::{RecoveryError, Survivor};

@@ -42,6 +42,9 @@ use crate::threads::{SecondThread, Threads};
 /// How long a hand-over of leadership may take. An election takes longer.
 const HAND_OVER: Duration = Duration::from_secs(1);
 
+/// The pause after a failed lookup of the coordinator's own name.
+const LOOKUP_PAUSE: Duration = Duration::from_secs(1);
+
 /// Why a coordinator does not run, or runs no more.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
@@ -236,13 +239,30 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     })
 }
 
-/// The address at which others reach this machine: what its own member name resolves to, or else the listening address.
-async fn reached_at(config: &Config) -> IpAddr {
+/// The address at which others reach this machine: the listening address, until its own member name resolves. A name server may
+/// learn of a machine only after its start.
+async fn reached_at(config: &Config) -> watch::Receiver<IpAddr> {
+    let listen = config.listen.ip();
+    let (tell, told) = watch::channel(listen);
     let own = config.members.iter().find(|(id, _)| *id == config.id);
-    let Some((_, place)) = own else { return config.listen.ip() };
-    let addresses = place.addresses().await.unwrap_or_default();
-    let reached = place::reached_from(config.listen.ip(), addresses);
-    reached.first().map_or_else(|| config.listen.ip(), SocketAddr::ip)
+    let Some((_, place)) = own.cloned() else { return told };
+    let note = move |tell: &watch::Sender<_>, addresses| {
+        tell.send_replace(
+            place::reached_from(listen, addresses).first().map_or(listen, SocketAddr::ip),
+        );
+    };
+    if let Ok(addresses) = place.addresses().await {
+        note(&tell, addresses);
+        return told;
+    }
+    tokio::spawn(async move {
+        while timeout(LOOKUP_PAUSE, tell.closed()).await.is_err() {
+            if let Ok(addresses) = place.addresses().await {
+                return note(&tell, addresses);
+            }
+        }
+    });
+    told
 }
 
 impl Coordinator {

@@ -262,7 +262,12 @@ def poll_with(sleep: Callable[[float], object]) -> None:
     """Make blocking calls poll and call `sleep` in between, so that green threads can run."""
 
 def start(
-    name: str, text: str, interpreter: str, arguments: list[str], slots: int | None, job: str | None
+    name: str,
+    script: tuple[str, bool],
+    interpreter: str,
+    arguments: list[str],
+    slots: int | None,
+    job: str | None,
 ) -> Lines: ...
 def shutdown() -> None: ...
 def shutdown_interrupted() -> None: ...

@@ -18,14 +18,15 @@ use crate::wait::{apart, in_steps};
 pub(crate) fn start(
     py: Python<'_>,
     name: String,
-    text: String,
+    script: (String, bool),
     interpreter: PathBuf,
     arguments: Vec<String>,
     slots: Option<u32>,
     job: Option<String>,
 ) -> PyResult<Lines> {
     forget_parent();
-    interpreter::describe(Script { name, text, interpreter }, arguments);
+    let (text, is_portable) = script;
+    interpreter::describe(Script { name, text, interpreter, is_portable }, arguments);
     interpreter::name_job(job);
     let (tell, told) = sync_channel(0);
     let start = || {

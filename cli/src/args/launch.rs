@@ -34,6 +34,10 @@ pub(crate) struct Up {
     /// change its port [default: any free ports]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65534))]
     pub(crate) port: Option<u16>,
+    /// A release archive (built by `packaging/dist --arch`) for hosts whose processor differs from this machine's; repeatable
+    /// [default: as last time]
+    #[arg(long = "archive", value_name = "FILE")]
+    pub(crate) archives: Vec<PathBuf>,
     /// Flags of `allhands worker` for the named hosts, as in `-- --resource gpu=1`
     #[arg(last = true, value_name = "WORKER FLAGS")]
     pub(crate) worker_flags: Vec<String>,

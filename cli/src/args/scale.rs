@@ -35,6 +35,9 @@ pub(crate) struct Scale {
     /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = offered)]
     pub(crate) resources: Vec<String>,
+    /// The workers' processor. The pool then grows only for tasks that can run on it, and those tasks wait for it
+    #[arg(long, value_name = "ARCH", value_parser = ["x86_64", "aarch64"])]
+    pub(crate) arch: Option<String>,
     /// Generate the worker's start script as cloud user-data: it installs the worker as a service, and powers the machine off
     /// when the worker exits
     #[arg(long)]
@@ -48,7 +51,7 @@ pub(crate) struct Scale {
     #[command(flatten)]
     pub(crate) query: Query,
     /// The command that starts one worker, such as `sbatch`. It receives the worker's start script on standard input; {script} in
-    /// its arguments is replaced with the script's path
+    /// its arguments is replaced with the script's path, and ALLHANDS_WORKER_NAME is set to the worker's name
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }

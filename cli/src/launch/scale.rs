@@ -34,6 +34,9 @@ use census::{Census, DIGITS};
 /// Stands for the script's path in the command.
 const PLACEHOLDER: &str = "{script}";
 
+/// Tells the command the worker's name. A worker of that name counts as started, however it has joined.
+pub(crate) const NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
+
 /// The pause between two looks at the cluster. Tasks count if they wait at two in a row.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
@@ -157,7 +160,11 @@ impl Pool<'_> {
         self.reap().await?;
         self.size = census.largest.unwrap_or(self.size);
         let offer = self.offer();
-        let demand = match self.operator.ask(&Question::Demand(offer.clone())).await? {
+        let question = match self.command.arch.clone() {
+            Some(arch) => Question::DemandOn { offer: offer.clone(), arch },
+            None => Question::Demand(offer.clone()),
+        };
+        let demand = match self.operator.ask(&question).await? {
             Answer::Demand(Some(demand)) => demand,
             Answer::Demand(None) => return Ok(ControlFlow::Break(())),
             _ => return Err(AskError::Unexpected.into()),
@@ -272,7 +279,7 @@ impl Pool<'_> {
         let arguments =
             words[1..].iter().map(|word| word.replace(PLACEHOLDER, &path.to_string_lossy()));
         let mut command = Command::new(&words[0]);
-        command.args(arguments).stdin(File::open(&path)?).stdout(stderr());
+        command.args(arguments).env(NAME_VARIABLE, name).stdin(File::open(&path)?).stdout(stderr());
         command.spawn().map_err(|error| {
             anyhow!("cannot run `{}`: {error}; correct the command after `--`", words[0])
         })

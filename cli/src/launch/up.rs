@@ -8,15 +8,17 @@ use std::io::{IsTerminal as _, stdout};
 use std::sync::{Mutex, PoisonError};
 
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
-use allhands_os::proc::OWN_EXECUTABLE;
+
 use anyhow::{Context, anyhow, bail, ensure};
 
+use self::builds::Builds;
 use crate::args::{Arguments, Destination, Up, UpDir};
 use crate::exit::SomeHostsFailed;
 use crate::launch::host::{Facts, Report};
 use crate::launch::slurm;
 use crate::{directory, output};
 
+mod builds;
 mod folder;
 mod login;
 mod plan;
@@ -36,6 +38,8 @@ const ROOM_BYTES_MIN: usize = 128 << 20;
 struct Met {
     host: Host,
     facts: Facts,
+    /// The hash of its command.
+    hash: String,
     login: Login,
 }
 
@@ -69,6 +73,11 @@ fn check(worker_flags: &[String]) -> anyhow::Result<()> {
 }
 
 fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
+    if !command.archives.is_empty() {
+        folder.saved.archives =
+            command.archives.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
+    }
+    let builds = builds::read(&folder.saved.archives)?;
     folder.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
     let last_saved_number = folder.saved.numbers;
     let named = enrol(command, folder)?;
@@ -78,12 +87,8 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     );
     // Before any host has a file, so that `down` finds them all.
     folder.save()?;
-    let executable = std::fs::read(OWN_EXECUTABLE).context("cannot read this executable")?;
-    let hash = &blake3::hash(&executable).to_hex()[..16];
     let met = side_by_side(folder.saved.hosts.clone(), |host| {
-        meet(folder, &host, &executable, hash)
-            .inspect_err(|error| complain("start", &host, error))
-            .ok()
+        meet(folder, &host, &builds).inspect_err(|error| complain("start", &host, error)).ok()
     });
     let mut met: Vec<Met> = met.into_iter().flatten().collect();
     let wanted = settle(command, folder, &mut met, &named, last_saved_number);
@@ -91,7 +96,7 @@ fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     let wanted = wanted?;
     write_gateways(folder, &met)?;
 
-    let plans = met.iter().map(|one| folder.plan(&one.host, &one.facts, hash));
+    let plans = met.iter().map(|one| folder.plan(&one.host, &one.facts, &one.hash));
     let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
     let started = side_by_side(met.iter_mut().zip(plans).collect(), |(one, plan)| {
         let started = one.login.ask::<Report>(&plan);
@@ -137,18 +142,26 @@ fn enrol(command: &Up, folder: &mut Folder) -> anyhow::Result<Vec<u32>> {
     Ok(named)
 }
 
-fn meet(folder: &Folder, host: &Host, executable: &[u8], hash: &str) -> anyhow::Result<Met> {
-    let system = format!("Linux {}", rustix::system::uname().machine().to_string_lossy());
+fn meet(folder: &Folder, host: &Host, builds: &Builds) -> anyhow::Result<Met> {
+    let table = builds
+        .iter()
+        .map(|(machine, build)| format!("{machine} {} {} ", build.hash, build.bytes.len()));
     let variables = [
-        ("system", &*system),
-        ("hash", hash),
-        ("bytes", &executable.len().to_string()),
-        ("room", &((executable.len() + ROOM_BYTES_MIN) / 1024).to_string()),
+        ("builds", &*table.collect::<String>()),
+        ("version", env!("CARGO_PKG_VERSION")),
+        ("spare", &ROOM_BYTES_MIN.to_string()),
         ("address", host.address.as_deref().unwrap_or_default()),
     ];
     let script = include_str!("up/up.sh");
     let mut login = Login::run(host, &folder.saved.id, &folder.logs(), &variables, script)?;
-    Ok(Met { host: host.clone(), facts: login.hear(executable)?, login })
+    let build =
+        builds.get(&login.hear::<String>(&[])?).context("the host names an unknown processor")?;
+    Ok(Met {
+        host: host.clone(),
+        facts: login.hear(&build.bytes)?,
+        hash: build.hash.clone(),
+        login,
+    })
 }
 
 /// Decides which hosts belong to the cluster, and founds it unless it still exists. Hosts with numbers above
@@ -252,7 +265,7 @@ fn write_gateways(folder: &Folder, met: &[Met]) -> anyhow::Result<()> {
     let usable = |one: &&Met| one.host.job.is_none() && folder.coordinator_on(&one.host).is_some();
     let lines = met.iter().filter(usable).map(|one| {
         let command = output::quoted(&one.facts.dir.join("allhands"));
-        format!("{}\n", Gateway { host: one.host.name.clone(), command })
+        format!("{}\n", Gateway { host: Some(one.host.name.clone()), command })
     });
     match lines.collect::<String>() {
         text if text.is_empty() => Ok(()),

@@ -1,10 +1,11 @@
-//! `allhands dashboard`: a link from each coordinator that serves pages. Where only `ssh` reaches the cluster, it forwards
+//! `allhands dashboard`: a link from each coordinator that serves pages. Where only a gateway reaches the cluster, it forwards
 //! a port for one of them. Without a cluster, it serves the pages itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -51,12 +52,12 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
     })?;
     if let Some((coordinator, gateway)) = way {
         let link = &view.links[&coordinator];
-        return forward(
-            link,
-            &gateway.host,
-            |options| gateway.ssh(options),
-            |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json),
-        );
+        let show =
+            |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json);
+        return match &gateway.host {
+            Some(host) => forward(link, host, |options| Gateway::ssh(host, options), show),
+            None => forward_by_command(link, &gateway, show),
+        };
     }
     output::say("Open one of these login links. Each works once, within five minutes:");
     output::print(&view, query.json)
@@ -112,10 +113,7 @@ fn forward(
     mut show: impl FnMut(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     const READY: &str = "allhands-forwards";
-    let far = link
-        .split('/')
-        .nth(2)
-        .context("the dashboard's login link has no address: this is a bug in allhands")?;
+    let far = address_in(link)?;
     let near: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (ports, login) =
         (format!("{near}:{far}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
@@ -143,13 +141,40 @@ fn forward(
             output::say(output::printable(line));
             continue;
         }
-        output::say(format_args!(
-            "Open this login link. It works once, within five minutes, and goes through `ssh {host}` \
-             until Ctrl-C:"
-        ));
+        announce(&format!("ssh {host}"));
         show(link.replacen(far, &near.to_string(), 1))?;
     }
     bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
+}
+
+/// As [`forward`], with a run of the gateway's command for each connection.
+fn forward_by_command(
+    link: &str,
+    gateway: &Gateway,
+    show: impl FnOnce(String) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let (far, near) = (address_in(link)?, TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?);
+    announce(&gateway.name());
+    show(link.replacen(far, &near.local_addr()?.to_string(), 1))?;
+    loop {
+        let connection = OwnedFd::from(near.accept()?.0);
+        let mut command = gateway.run(&format!("tunnel --tcp {}", output::quote(far)));
+        let process = command.stdin(connection.try_clone()?).stdout(connection).spawn();
+        let mut process = process.with_context(|| format!("cannot start `{}`", gateway.name()))?;
+        std::thread::spawn(move || process.wait());
+    }
+}
+
+fn address_in(link: &str) -> anyhow::Result<&str> {
+    link.split('/')
+        .nth(2)
+        .context("the dashboard's login link has no address: this is a bug in allhands")
+}
+
+fn announce(gateway: &str) {
+    output::say(format_args!(
+        "Open this login link. It works once, within five minutes, and goes through `{gateway}` until Ctrl-C:"
+    ));
 }
 
 impl Display for LinksView {

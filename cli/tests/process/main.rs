@@ -6,6 +6,7 @@
 mod support;
 
 mod blobs;
+mod containers;
 mod crowd;
 mod daemons;
 mod dev;

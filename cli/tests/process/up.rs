@@ -133,6 +133,7 @@ fn up_command_leaves_nothing_behind_when_it_fails() {
     for (words, cause) in [
         ("", "cannot start a cluster without hosts"),
         ("riscv", "cannot start riscv: it runs Linux riscv64"),
+        ("a --archive /dev/null", "cannot use /dev/null: give an archive"),
         ("full", "hosts has 2 MiB free"),
         ("a -- --slots 0", "cannot pass the flags after `--` to workers"),
         ("--coordinators 3 a=127.0.0.1", "cannot start 3 coordinators"),

@@ -108,15 +108,8 @@ pub(super) fn start(
     slots: watch::Receiver<u32>,
 ) -> Result<(Embedded, ClientChannel, Why), Error> {
     let failed = |error: io::Error| Error::embedded(chain(&error));
-    let unmade = |error| {
-        let folder = std::env::temp_dir();
-        Error::embedded(format!(
-            "cannot create a directory in {}: {error}. Set TMPDIR to a writable directory",
-            folder.display()
-        ))
-    };
-    let data = Directory::temporary().map_err(unmade)?;
-    let scratch = Directory::for_sockets().map_err(unmade)?;
+    let data = Directory::temporary().map_err(failed)?;
+    let scratch = Directory::for_sockets().map_err(failed)?;
     let segments = data.path().join("segments");
     let boot = random::bytes().map_err(failed)?;
     let store = data.path().join("blobs");

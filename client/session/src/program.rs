@@ -29,6 +29,8 @@ pub struct Script {
     pub text: String,
     /// The program that an embedded cluster starts.
     pub interpreter: PathBuf,
+    /// Whether the script brings no machine code along, and so runs on any processor.
+    pub is_portable: bool,
 }
 
 /// Set before the first session, if this process is an interpreter.
@@ -59,7 +61,7 @@ impl Executable {
         let mut bytes = Vec::new();
         io::copy(&mut &file, &mut bytes)?;
         let glibc = match SCRIPT.get() {
-            Some(_) => None,
+            Some(script) => Platform::PORTABLE.filter(|_| script.is_portable),
             None => allhands_os::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
         };
         if let Some(appendix) = command_line::appendix() {

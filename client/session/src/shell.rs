@@ -457,7 +457,7 @@ impl Shell {
                 Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
                 Action::NoWorkers => notice(
                     "no worker is connected, so calls are waiting: start `allhands worker` on \
-                     some machine (`allhands status` lists the workers)",
+                     some machine, unless `allhands scale` does that (`allhands status` lists the workers)",
                 ),
                 Action::SendProgram { peer, piece, .. } => {
                     if let Some(link) = self.out.get(&peer) {

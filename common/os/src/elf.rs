@@ -34,12 +34,14 @@ const DT_VERNEED: u64 = 0x6fff_fffe;
 /// Most steps through a chain of records. No real file comes near it, but a chain may be circular.
 const RECORDS_MAX: usize = 10_000;
 
-/// The `e_machine` of this machine's files.
-const MACHINE: Option<u16> = match std::env::consts::ARCH.as_bytes() {
-    b"x86_64" => Some(62),
-    b"aarch64" => Some(183),
-    _ => None,
-};
+/// Processors by their `e_machine`.
+const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
+
+/// The processor that an ELF file is for, if it is one that releases are built for.
+pub fn arch(file: &[u8]) -> Option<&'static str> {
+    let machine = file.get(18..20).filter(|_| file.starts_with(b"\x7fELF"))?;
+    MACHINES.iter().find(|(number, _)| number.to_le_bytes() == machine).map(|(_, name)| *name)
+}
 
 /// What the dynamic loader has to find for a file.
 #[derive(Debug, Default)]
@@ -60,7 +62,8 @@ pub struct Needs {
 /// As [`glibc_needed`].
 pub fn needs(file: &[u8]) -> Result<Option<Needs>, ElfError> {
     let Some(dynamic) = Dynamic::of(file)? else { return Ok(None) };
-    if MACHINE.is_some_and(|machine| dynamic.u16(18) != Ok(machine)) {
+    let own = MACHINES.iter().map(|(_, name)| *name).find(|name| *name == std::env::consts::ARCH);
+    if arch(file) != own {
         return Ok(None);
     }
     let mut needs = Needs { glibc: glibc_needed(file)?, ..Needs::default() };

@@ -28,10 +28,12 @@ use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};
 
 mod error;
+mod fresh_ports;
 mod sockets;
 
 pub use super::tls::TlsError;
 pub use error::{AcceptError, BindError, ConnectError};
+use fresh_ports::FreshPorts;
 use sockets::Sockets;
 pub(super) use sockets::udp_socket;
 
@@ -54,13 +56,17 @@ pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 /// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands of peers to tell.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a dial waits for an answer over UDP before it also starts `ssh`: a round trip to another continent.
+/// How long a dial waits for an answer over UDP before it also opens a tunnel: a round trip to another continent.
 const UDP_HEAD_START: Duration = Duration::from_millis(300);
+
+/// What a handshake may take besides its round trips, with a peer that has just answered.
+const REDIAL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Accepts and dials connections. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     sockets: Arc<Sockets>,
+    fresh_ports: Arc<FreshPorts>,
     /// `None` unless the cluster's directory names gateways.
     tunnel: Option<Arc<Tunnel>>,
     client: ClientConfig,
@@ -115,6 +121,7 @@ impl Endpoint {
             Traffic::Bulk => Handle::current().metrics().num_workers().min(BULK_SOCKETS_MAX),
         };
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
+        let fresh_ports = Arc::new(FreshPorts::new(config.clone(), address));
         // Whoever has loaded the identity has warned.
         let gateways = Gateway::of(&identity, drop);
         let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
@@ -123,7 +130,8 @@ impl Endpoint {
         let client = ClientConfig::new(Arc::new(crypto));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         let (idle, is_open) = (transport::IDLE, false);
-        Self { sockets, tunnel, client, identity, traffic, idle, is_open, handshakes }.configured()
+        Self { sockets, fresh_ports, tunnel, client, identity, traffic, idle, is_open, handshakes }
+            .configured()
     }
 
     /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
@@ -217,6 +225,13 @@ impl Endpoint {
         &self,
         place: &Place,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
+        // This machine's name server may take seconds to fail again.
+        if let Some(tunnel) = self.tunnel.as_ref().filter(|tunnel| tunnel.knows(place.name())) {
+            let found = tunnel.lookup(place.name()).await;
+            if !found.is_empty() {
+                return Ok(found);
+            }
+        }
         match (place.addresses().await, &self.tunnel) {
             (Err(unknown), Some(tunnel)) => {
                 tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
@@ -238,7 +253,7 @@ impl Endpoint {
         expected: Expected<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
-        let direct = self.connect_from(self.sockets.next_to_dial(), address, expected, deadline);
+        let direct = self.connect_over_udp(address, expected, deadline);
         let Some(tunnel) = &self.tunnel else { return direct.await };
         let note =
             |is_needed| move |_: &Connection| tunnel.is_needed.store(is_needed, Ordering::Relaxed);
@@ -267,6 +282,33 @@ impl Endpoint {
                 false => first,
             },
         }
+    }
+
+    async fn connect_over_udp(
+        &self,
+        address: SocketAddr,
+        expected: Expected<'_>,
+        deadline: Duration,
+    ) -> Result<Connection, ConnectError> {
+        let (usual, fresh) = (self.sockets.next_to_dial(), self.fresh_ports.for_dial(address));
+        let dialled =
+            self.connect_from(fresh.as_ref().unwrap_or(usual), address, expected, deadline).await;
+        match &dialled {
+            Err(ConnectError::Failed { source: Cause::NoAnswer, .. }) => {
+                self.fresh_ports.set_due(address, fresh.is_none())
+            }
+            // The peer may only have been down. Coordinators serve each other first, and know each other by the usual port.
+            Ok(connection) if fresh.is_some() && self.identity.own().role == Role::Coordinator => {
+                let deadline = deadline.min(REDIAL_MARGIN + 2 * connection.round_trip());
+                if let Ok(better) = self.connect_from(usual, address, expected, deadline).await {
+                    connection.close(CloseCode::Done, "");
+                    self.fresh_ports.set_due(address, false);
+                    return Ok(better);
+                }
+            }
+            Ok(_) | Err(_) => {}
+        }
+        dialled
     }
 
     async fn connect_from(
@@ -338,7 +380,10 @@ impl Endpoint {
     }
 
     async fn close_as(&self, code: CloseCode, reason: &str) {
-        let all = || self.sockets.all().chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic));
+        let fresh = self.fresh_ports.open();
+        let all = || {
+            self.sockets.all().chain(&fresh).chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic))
+        };
         all().for_each(|one| one.close(code.wire(), reason.as_bytes()));
         for one in all() {
             one.wait_idle().await;

@@ -4,6 +4,7 @@
 //! ```text
 //! issuer.pem    its certificate, by the root: limited to the host names of these roles
 //! issuer.key    its private key (mode 0600)
+//! token-id      optional: the id of a standing token, which admits any number of workers from the cluster's start
 //! ```
 
 use std::io;
@@ -19,7 +20,7 @@ use super::access::Role;
 use super::authority::{self, AUTHORITY_DAYS, AuthorityError, Validity};
 use super::identity::{Identity, write_new};
 use super::peer::{self, PeerIdentity};
-use crate::id::ClusterId;
+use crate::id::{ClusterId, TokenId};
 use crate::trust::{JOINING, Serial};
 
 const CERTIFICATE: &str = "issuer.pem";
@@ -28,11 +29,15 @@ const KEY: &str = "issuer.key";
 /// The extra files in a coordinator's identity folder.
 pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 
+/// The file with the id of the standing token.
+pub const TOKEN_FILE: &str = "token-id";
+
 /// The intermediate authority, with its private key.
 pub struct Issuing {
     cluster: ClusterId,
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
+    standing_token: Option<TokenId>,
 }
 
 impl core::fmt::Debug for Issuing {
@@ -73,7 +78,12 @@ impl Issuing {
         let certificate_pem = made.pem();
         let key =
             KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generating)?;
-        Ok(Self { cluster, certificate_pem, issuer: Issuer::new(params, key) })
+        Ok(Self {
+            cluster,
+            certificate_pem,
+            issuer: Issuer::new(params, key),
+            standing_token: None,
+        })
     }
 
     /// Writes it into the folder of a coordinator's identity, or of the root.
@@ -109,7 +119,16 @@ impl Issuing {
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key).map_err(|source| {
             AuthorityError::Unusable { path: folder.join(CERTIFICATE), source }
         })?;
-        let issuing = Self { cluster: identity.own().cluster, certificate_pem, issuer };
+        let path = folder.join(TOKEN_FILE);
+        let standing_token = path.exists().then(|| {
+            read(TOKEN_FILE)?
+                .trim()
+                .parse()
+                .map_err(|error| AuthorityError::Read { path, source: io::Error::other(error) })
+        });
+        let standing_token = standing_token.transpose()?;
+        let issuing =
+            Self { cluster: identity.own().cluster, certificate_pem, issuer, standing_token };
         let now = SystemTime::now();
         let [role, ..] = JOINING;
         let trial =
@@ -118,6 +137,11 @@ impl Issuing {
             .verify_chain(trial.chain_pem.as_bytes(), now)
             .map_err(|source| AuthorityError::Foreign { path: folder.join(CERTIFICATE), source })?;
         Ok(Some(issuing))
+    }
+
+    /// Whether this is the standing token.
+    pub fn is_standing(&self, token: TokenId) -> bool {
+        self.standing_token == Some(token)
     }
 
     /// Certifies the key of a certificate request. Everything else in the request is ignored.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, ToSocketAddrs as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -67,6 +67,17 @@ pub fn cache_directory() -> PathBuf {
     };
     let folder = || of_user().unwrap_or_else(std::env::temp_dir).join("allhands");
     named(CACHE_VARIABLE).unwrap_or_else(folder)
+}
+
+/// The identity of programs in a cluster's directory: its folder [`CLIENT`], or else the directory itself if that has a
+/// certificate. A Kubernetes Secret has no folders.
+pub fn client_in(directory: &Path) -> PathBuf {
+    let folder = directory.join(CLIENT);
+    if !folder.exists() && directory.join("cert.pem").exists() {
+        directory.to_owned()
+    } else {
+        folder
+    }
 }
 
 /// `0` makes a program without a cluster keep no history.

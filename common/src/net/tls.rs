@@ -57,7 +57,7 @@ pub enum TlsError {
     deprecated,
     reason = "it has no key exchange that a quantum computer cannot break; aws-lc has, and takes a minute to build"
 )]
-pub(super) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 

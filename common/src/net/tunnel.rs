@@ -1,7 +1,8 @@
-//! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams of `ssh HOST allhands tunnel`.
+//! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams of `allhands tunnel`, which
+//! `ssh` or another command runs at a [`Gateway`].
 //!
-//! The [`exit`] on that host sends them on, and returns the answers. It sees only encrypted packets, so certificates and messages
-//! are the same as without it. Each endpoint has its own `ssh`, so that bulk never delays control traffic. It is started by the
+//! The [`exit`] there sends them on, and returns the answers. It sees only encrypted packets, so certificates and messages
+//! are the same as without it. Each endpoint has its own process, so that bulk never delays control traffic. It is started by the
 //! first dial that needs it, and again by the next dial after it has ended.
 
 use std::collections::BTreeMap;
@@ -17,13 +18,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub mod exit;
 mod gateway;
+mod login;
 mod socket;
-mod ssh;
 mod stream;
 
 pub use gateway::{GATEWAYS_FILE, Gateway};
-pub use ssh::LOGIN_DEADLINE;
-use ssh::Ssh;
+pub use login::LOGIN_DEADLINE;
+use login::Login;
 use stream::{Datagrams, Frame, Outbox, Queued};
 
 /// Waits after no gateway could be used. The longest is well within a session's lease.
@@ -99,7 +100,7 @@ impl Tunnel {
                 State::Closed => _ = self.wanted.try_send(()),
                 State::Opening => {}
             }
-            state.changed().await.map_err(|_| "the ssh tunnel has ended")?;
+            state.changed().await.map_err(|_| "the tunnel has ended")?;
         }
     }
 
@@ -112,6 +113,12 @@ impl Tunnel {
         }
     }
 
+    /// Whether the tunnel is open, and its exit has resolved this name before.
+    pub(super) fn knows(&self, name: &str) -> bool {
+        matches!(*self.state.borrow(), State::Open { .. })
+            && self.names.borrow().get(name).is_some_and(|found| !found.is_empty())
+    }
+
     /// Resolves `HOST:PORT` at the exit of the open tunnel. Empty if it is unknown there.
     pub(super) async fn lookup(&self, name: &str) -> Vec<SocketAddr> {
         self.outbox.send(Frame::Lookup(name.to_owned()));
@@ -121,7 +128,7 @@ impl Tunnel {
     }
 }
 
-/// The task that runs `ssh`.
+/// The task that runs the gateway's process.
 struct Driver {
     queued: Queued,
     received: mpsc::Sender<Datagrams>,
@@ -135,9 +142,9 @@ impl Driver {
         while wants.recv().await.is_some() {
             self.state.send_replace(State::Opening);
             match log_in(&mut gateways).await {
-                Ok((ssh, gateway)) => {
+                Ok((login, gateway)) => {
                     (pause, pause_max) = RETRY;
-                    self.carry(ssh, gateway).await;
+                    self.carry(login, gateway).await;
                 }
                 Err(cause) => {
                     self.state.send_replace(State::Failed(cause));
@@ -149,14 +156,17 @@ impl Driver {
         }
     }
 
-    async fn carry(&mut self, mut ssh: Ssh, gateway: Gateway) {
-        let host = gateway.host.clone();
-        tracing::info!(host, "UDP gets no answer, so the cluster is reached through ssh");
+    async fn carry(&mut self, mut login: Login, gateway: Gateway) {
+        let name = gateway.name();
+        tracing::info!(
+            gateway = name,
+            "UDP gets no answer, so the cluster is reached through a gateway"
+        );
         self.state.send_replace(State::Open { since: Instant::now(), gateway });
         let (received, names) = (&self.received, &self.names);
         let reading = async {
             loop {
-                match stream::read(&mut ssh.output, ssh::SILENCE_MAX).await? {
+                match stream::read(&mut login.output, login::SILENCE_MAX).await? {
                     // It fails once the endpoint is gone, which ends the writing too.
                     Frame::Datagrams(datagrams) => _ = received.send(datagrams).await,
                     Frame::Found(name, addresses) => {
@@ -168,23 +178,23 @@ impl Driver {
         };
         let ended: io::Result<()> = tokio::select! {
             ended = reading => ended,
-            ended = self.queued.write(&mut ssh.input) => ended,
+            ended = self.queued.write(&mut login.input) => ended,
         };
         if let Err(error) = ended {
-            tracing::info!(host, %error, "the ssh tunnel has broken");
+            tracing::info!(gateway = name, %error, "the tunnel has broken");
         }
     }
 }
 
 /// Tries each gateway once. One that was tried moves to the end, so that after a break the next one comes first.
-async fn log_in(gateways: &mut [Gateway]) -> Result<(Ssh, Gateway), String> {
+async fn log_in(gateways: &mut [Gateway]) -> Result<(Login, Gateway), String> {
     let mut causes = Vec::new();
     for _ in 0..gateways.len() {
         let gateway = gateways[0].clone();
         gateways.rotate_left(1);
-        match Ssh::start(&gateway).await {
-            Ok(ssh) => return Ok((ssh, gateway)),
-            Err(cause) => causes.push(format!("`ssh {}` fails: {cause}", gateway.host)),
+        match Login::start(&gateway).await {
+            Ok(login) => return Ok((login, gateway)),
+            Err(cause) => causes.push(format!("`{}` fails: {cause}", gateway.name())),
         }
     }
     Err(causes.join("; "))

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, Carries};
 use crate::caching::{CacheAnswer, CacheQuestion};
-use crate::frame::{DRAIN_VERSION, OLDEST_VERSION, SURROUNDINGS_VERSION};
+use crate::frame::{ARCH_VERSION, DRAIN_VERSION, OLDEST_VERSION, SURROUNDINGS_VERSION};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
@@ -102,6 +102,8 @@ pub enum Question {
     Drain { worker: WorkerId, now: bool },
     /// Which paths the files of programs have on each worker.
     Paths,
+    /// As [`Self::Demand`], for workers with this processor.
+    DemandOn { offer: Resources, arch: String },
 }
 
 impl Question {
@@ -110,6 +112,7 @@ impl Question {
         match self {
             Self::Drain { .. } => DRAIN_VERSION,
             Self::Paths => SURROUNDINGS_VERSION,
+            Self::DemandOn { .. } => ARCH_VERSION,
             _ => OLDEST_VERSION,
         }
     }

@@ -66,7 +66,7 @@ impl Directory {
     /// # Errors
     /// When it cannot be made.
     pub fn temporary() -> io::Result<Self> {
-        Self::within(&std::env::temp_dir())
+        Self::among_temporary(&std::env::temp_dir())
     }
 
     /// As [`Directory::temporary`], for sockets, whose paths must be short. Uses `/tmp` if `TMPDIR` is too long.
@@ -74,7 +74,17 @@ impl Directory {
     /// # Errors
     /// When it cannot be made.
     pub fn for_sockets() -> io::Result<Self> {
-        Self::within(&short(std::env::temp_dir()))
+        Self::among_temporary(&short(std::env::temp_dir()))
+    }
+
+    fn among_temporary(parent: &Path) -> io::Result<Self> {
+        Self::within(parent).map_err(|error| {
+            let text = format!(
+                "cannot create a directory in {}: {error}. Set TMPDIR to a writable directory",
+                parent.display()
+            );
+            io::Error::new(error.kind(), text)
+        })
     }
 
     /// As [`Directory::temporary`], in the existing directory `parent`.

@@ -130,3 +130,29 @@ async fn queued_messages_are_still_sent_after_the_link_handler_stops() {
     let (ended, rest) = soon(Box::pin(async { tokio::join!(served, far) })).await;
     assert!(ended.is_none() && rest.is_none());
 }
+
+#[tokio::test]
+async fn peer_behind_a_nat_that_drops_the_usual_port_is_reached_from_another() {
+    let authority = authority(1);
+    let server = serve_echo(identity(&authority, Role::Coordinator, "coordinator-7"));
+    let nat = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let addresses = [nat.local_addr().unwrap()];
+    let dialler = dialler(&authority, addresses[0]);
+    let usual = dialler.endpoint.local_address().unwrap().port();
+    let translate = async {
+        let (mut packet, mut inner) = (vec![0; 1 << 16], None::<SocketAddr>);
+        loop {
+            let (length, from) = nat.recv_from(&mut packet).await.unwrap();
+            if from == server.address {
+                nat.send_to(&packet[..length], inner.unwrap()).await.unwrap();
+            } else if from.port() != usual {
+                inner = Some(from);
+                nat.send_to(&packet[..length], server.address).await.unwrap();
+            }
+        }
+    };
+    tokio::select! {
+        () = translate => {}
+        heard = soon(until_heard(&dialler, &addresses)) => assert_eq!(heard.unwrap().peer().name, "coordinator-7"),
+    }
+}

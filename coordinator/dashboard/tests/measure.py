@@ -1,4 +1,4 @@
-"""The dashboard's figures of docs/reference/performance.md. No test: it prints them.
+"""The dashboard's figures of bench/README.md. No test: it prints them.
 
 cargo build --release --bin allhands --example shapes
 BUILD=target/release target/dashboard/bin/python coordinator/dashboard/tests/measure.py

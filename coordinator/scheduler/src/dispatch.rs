@@ -327,6 +327,7 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::Batches(_)
         | Question::Usage
         | Question::Demand(_)
+        | Question::DemandOn { .. }
         | Question::Dismiss
         | Question::Drain { .. }
         | Question::Paths

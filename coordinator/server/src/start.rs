@@ -83,7 +83,7 @@ pub struct ClusteredConfig {
     /// The address of the relay; port 0 is any.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.
-    pub reached_at: IpAddr,
+    pub reached_at: watch::Receiver<IpAddr>,
     /// Its cached results.
     pub cache: cache::Config,
     /// Its history.

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 #: Longer arrays are stored, as in joblib.
 INLINE_BYTES_MAX = 1 << 20
 
+#: NumPy's codes of the numbers that have one format on all processors.
+_NUMBERS = "?bhilqBHILQefdFD"
+
 #: A shorter part of what is stored already costs less as a copy than as a handle.
 PART_BYTES_MIN = 16 << 10
 
@@ -260,7 +263,7 @@ def plain_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | None:
     dtype, flags, base = value.dtype, value.flags, value.base
     # The pickler decides about views of files and of read-only data.
     is_own = flags.writeable and (base is None or (type(base) is kind and base.base is None))
-    if is_own and flags.forc and value.size and dtype.kind in "biufc" and dtype.isbuiltin == 1:
+    if is_own and flags.forc and value.size and dtype.char in _NUMBERS and dtype.isbuiltin == 1:
         return kind, value.shape, dtype.str, "C" if flags.c_contiguous else "F"
     return None
 

@@ -10,6 +10,7 @@ import hashlib
 import io
 import marshal
 import math
+import os
 import pickle
 import sys
 import typing
@@ -86,6 +87,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self.arrays.reduce_view(value)
         if kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
             return self.arrays.reduce_ndarray(value)
+        if type(kind).__name__ == "_DTypeMeta" and value.char in ("g", "G"):
+            return _long_double, (os.uname().machine, pickle.dumps(value))
         if kind.__module__ in ("functools", "typing"):
             return _reduce_helper(value)
         if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
@@ -124,6 +127,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             state = state[0], (state[1], own)
             rest = None, None, functools.partial(_fill_enum, rest[-1])
         return make, args, state, *rest
+
+
+def _long_double(machine: str, dtype: bytes) -> Any:
+    if machine != os.uname().machine:
+        raise ClusterError(f"a longdouble from {machine} has another format here: use float64")
+    return pickle.loads(dtype)
 
 
 def _is_of_script(cls: type) -> bool:

@@ -1,6 +1,7 @@
 """Builds the shell script and Python code that start a process for this program's tasks."""
 
 import hashlib
+import os
 import re
 import shlex
 import site
@@ -66,11 +67,13 @@ def arguments() -> list[str]:
     return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
 
 
-def script(metadata: str) -> str:
+def script(metadata: str, is_portable: bool) -> tuple[str, bool]:
     constraints = _constraints(metadata) if metadata else ""
     variables = {
         "interpreter": sys.executable,
         "version": PYTHON,
+        # The cluster takes equal scripts for one program, with one platform.
+        "machine": "any" if is_portable else os.uname().machine,
         "metadata": metadata,
         "constraints": constraints,
         "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
@@ -80,7 +83,7 @@ def script(metadata: str) -> str:
         "conda": sys.base_prefix if _environment.is_conda() else "",
     }
     head = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
-    return f"#!/bin/sh\n{head}{Path(__file__).with_name('launch.sh').read_text()}"
+    return f"#!/bin/sh\n{head}{Path(__file__).with_name('launch.sh').read_text()}", is_portable
 
 
 def metadata() -> str:

@@ -36,7 +36,7 @@ elif [ -n "$metadata" ]; then
     home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
     (umask 077 && mkdir -p "$home") || refuse "cannot create $home: set ALLHANDS_ENVIRONMENTS to another folder"
     [ "$(stat -c %u "$home")" = "$(id -u)" ] || refuse "$home belongs to another user: remove it"
-    folder=$home/$digest
+    folder=$home/$digest-$(uname -m)
     if [ ! -e "$folder/ready" ]; then
         uv=$(find_program uv) || refuse "the script declares dependencies, and this worker has no uv to install them: put it into /usr/local/bin"
         (

@@ -51,7 +51,8 @@ class Session:
         _missing.begin([*files.given, *files.by_variable])
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
-        script, arguments = _launcher.script(metadata), _launcher.arguments()
+        is_portable = bool(metadata) or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
+        script, arguments = _launcher.script(metadata, is_portable), _launcher.arguments()
         slots = slots if self.is_embedded else None
         _script.adopt_spawned_main()
         lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
@@ -72,7 +73,7 @@ class Session:
         # No other run of the program gets these executors, or their template.
         env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
-        stays = self.is_embedded or metadata or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
+        stays = self.is_embedded or is_portable
         self._observer = Observer(env, self.is_embedded, None if stays else Environment(), files)
 
     def add_slots(self, count: int) -> None:

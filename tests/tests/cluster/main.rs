@@ -92,6 +92,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         scale::only_the_pool_with_what_a_task_needs_starts_a_worker,
         scale::restarted_autoscaler_counts_workers_that_are_still_starting,
         scale::autoscaler_reports_a_worker_that_fails_to_start,
+        scale::sigterm_to_the_script_of_the_autoscaler_drains_its_worker,
         lost::coordinator_that_lost_its_data_does_not_vote,
         members::all_initial_coordinators_are_replaced_under_load,
         members::member_change_that_would_stop_the_cluster_is_refused,

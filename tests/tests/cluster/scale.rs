@@ -1,10 +1,11 @@
 //! `allhands scale` with commands that start workers on this machine, or pretend to.
 
 use std::fs;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 
 use allhands::prelude::*;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::batch::{connect, wait_for};
 use crate::support::{Again, Dev, eventually, processes_of};
@@ -13,9 +14,13 @@ use crate::support::{Again, Dev, eventually, processes_of};
 const WORDS: usize = 1 << 18;
 
 /// Shows that it runs, and waits for the file `gate`.
-fn stamped(gate: PathBuf, n: u64) -> Shared<[u64]> {
+fn pass(gate: PathBuf, n: u64) {
     fs::File::create(gate.with_extension(n.to_string())).unwrap();
     wait_for(gate);
+}
+
+fn stamped(gate: PathBuf, n: u64) -> Shared<[u64]> {
+    pass(gate, n);
     allhands::put(&vec![n; WORDS]).unwrap()
 }
 
@@ -133,4 +138,30 @@ pub(crate) fn autoscaler_reports_a_worker_that_fails_to_start() {
     let mut pool = Pool::start(&dev, "--max 1", &["no-such-command"]);
     assert_eq!(eventually("its end", || pool.process.0.try_wait().unwrap()).code(), Some(1));
     assert!(pool.logged().contains("cannot run `no-such-command`"), "{}", pool.logged());
+}
+
+/// A container signals only the script, and Slurm all its processes.
+pub(crate) fn sigterm_to_the_script_of_the_autoscaler_drains_its_worker() {
+    let dev = without_workers();
+    let (cluster, script) = (connect(&dev), dev.dir().join("script"));
+    let pool = Pool::start(&dev, "--max 1", &["sh", "-c", "cat >new && mv new script"]);
+    for (n, kill) in (0..).zip([kill_process, kill_process_group]) {
+        let [gate, log, taken] =
+            ["gate", "log", "taken"].map(|name| dev.dir().join(format!("{name}-{n}")));
+        let call = cluster.submit(delayed(pass)(gate.clone(), n)).unwrap();
+        eventually("a script", || fs::rename(&script, &taken).ok());
+        let mut job = std::process::Command::new("sh");
+        let mut job = Again::start(job.arg(taken).env("TMPDIR", dev.dir()).process_group(0), &log);
+        eventually("the task", || gate.with_extension(n.to_string()).exists().then_some(()));
+        eventually("the autoscaler sees it", || {
+            (pool.logged().matches("has joined").count() as u64 > n).then_some(())
+        });
+        kill(Pid::from_child(&job.0), Signal::TERM).unwrap();
+        eventually("the worker drains", || {
+            (dev.status()?["workers"][0]["state"] == "draining").then_some(())
+        });
+        fs::write(gate, "").unwrap();
+        call.result().unwrap();
+        assert!(eventually("the script's end", || job.0.try_wait().unwrap()).success());
+    }
 }

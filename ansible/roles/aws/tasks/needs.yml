@@ -52,13 +52,14 @@
 
     - name: Ask for the image
       amazon.aws.ec2_ami_info:
-        filters: "{{ _allhands_image_filters | combine({'architecture': 'x86_64'}) }}"
+        filters: "{{ _allhands_image_filters }}"
       register: _allhands_images
 
     - name: Check that there is one
       ansible.builtin.assert:
-        that: _allhands_images.images | length > 0
+        that: _allhands_fitting | length > 0
         fail_msg: >-
-          There is no image {{ allhands_image | default('of Debian 12') }} for x86_64 in {{ _allhands_region }}: set allhands_image to one that this
+          There is no image {{ allhands_image | default('of Debian 12') }} for {{ _allhands_arch }} in {{ _allhands_region }}: set allhands_image to one that this
           region has.
         quiet: true
+      loop: "{{ _allhands_missing }}"

@@ -26,13 +26,6 @@
     fail_msg: "A cluster without workers runs nothing: set allhands_worker_count to 1 or more."
     quiet: true
 
-- name: Check that the release runs on such machines
-  ansible.builtin.assert:
-    that: item is not match('a1\\.|[a-z]+[0-9]+g')
-    fail_msg: "{{ item }} is a machine with ARM, and the release is for x86_64: choose a type without a g after its number, such as m6i.large."
-    quiet: true
-  loop: ["{{ allhands_coordinator_type }}", "{{ allhands_worker_type }}"]
-
 - name: Check the networks that are let in
   ansible.builtin.assert:
     that: item is match('[0-9]+(\\.[0-9]+){3}/[0-9]+$')

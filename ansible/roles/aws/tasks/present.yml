@@ -33,7 +33,7 @@
   amazon.aws.ec2_instance:
     name: "{{ allhands_cluster_name }}-{{ item }}"
     count: 1
-    instance_type: "{{ allhands_coordinator_type if item in _allhands_coordinators else allhands_worker_type }}"
+    instance_type: "{{ _allhands_type }}"
     image_id: "{{ _allhands_image.image_id }}"
     vpc_subnet_id: "{{ _allhands_subnet.subnet_id }}"
     security_group: "{{ _allhands_security.group_id | default(omit) }}"

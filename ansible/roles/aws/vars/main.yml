@@ -4,10 +4,14 @@ _allhands_group: "allhands-cluster-{{ allhands_cluster_name }}"
 _allhands_region: "{{ _allhands_subnet.availability_zone | regex_search('^[a-z]+(-[a-z]+)+-[0-9]+') }}"
 
 _allhands_subnet: "{{ _allhands_subnets.subnets | sort(attribute='availability_zone') | first }}"
-_allhands_image: "{{ _allhands_images.images | sort(attribute='creation_date') | last }}"
+# Of the machine `item`. Graviton's types have a g after their number.
+_allhands_type: "{{ allhands_coordinator_type if item in _allhands_coordinators else allhands_worker_type }}"
+_allhands_arch: "{{ 'arm64' if _allhands_type is match('a1[.]|[a-z]+[0-9]+g') else 'x86_64' }}"
+_allhands_fitting: "{{ _allhands_images.images | selectattr('architecture', '==', _allhands_arch) | sort(attribute='creation_date') }}"
+_allhands_image: "{{ _allhands_fitting | last }}"
 # Debian's own account.
 _allhands_image_filters: >-
-  {{ {'image-id': allhands_image} if allhands_image is defined else {'owner-id': '136693071363', 'name': 'debian-12-amd64-*'} }}
+  {{ {'image-id': allhands_image} if allhands_image is defined else {'owner-id': '136693071363', 'name': 'debian-12-a??64-*'} }}
 
 _allhands_coordinators: "{{ range(1, allhands_coordinator_count | int + 1) | map('regex_replace', '^', 'coordinator-') }}"
 _allhands_workers: "{{ range(1, allhands_worker_count | int + 1) | map('regex_replace', '^', 'worker-') }}"

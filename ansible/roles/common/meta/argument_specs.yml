@@ -9,14 +9,14 @@ argument_specs:
         type: path
         default: ~/.allhands
       allhands_archive:
-        description: The release, allhands-VERSION-x86_64.tar.gz, on the controller. By default the newest that `just dist` has made.
+        description: The release, allhands-VERSION-ARCH.tar.gz, on the controller. By default the newest that `just dist` has made.
         type: path
       allhands_install:
         description: Whether the release is copied to the machines. Say false where their image has it, and set allhands_command.
         type: bool
         default: true
       allhands_command:
-        description: The command `allhands` on the controller. Another than that of the release where the controller is not Linux on x86_64.
+        description: The command `allhands` on the controller. Another than that of the release where the controller is not Linux.
         type: path
       allhands_state:
         description: Whether the machine has a worker that runs (present), one that was drained and stopped (drained), or none (absent).

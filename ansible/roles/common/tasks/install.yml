@@ -1,14 +1,18 @@
 ---
 - name: Install the release
   ansible.builtin.unarchive:
-    src: "{{ allhands_archive }}"
+    src: "{{ _allhands_machine_archive }}"
     dest: /
     owner: root
     group: root
     extra_opts: [--no-overwrite-dir]
   when:
     - allhands_install and _allhands_roles | length > 0
-    - lookup('pipe', 'cd ' ~ _allhands_release | quote ~ ' && ' ~ _allhands_sums) not in _allhands_look.stdout
+    - lookup('pipe', _allhands_unpack ~ ' && ' ~ _allhands_sums) not in _allhands_look.stdout
+  vars:
+    _allhands_unpack: >-
+      {% if _allhands_machine_archive == allhands_archive %}cd {{ _allhands_release | quote }}
+      {% else %}d=$(mktemp -d) && trap 'rm -rf "$d"' EXIT && tar -C "$d" -xzf {{ _allhands_machine_archive | quote }} && cd "$d"{% endif %}
 
 - name: Make the users that the release asks for
   ansible.builtin.command:

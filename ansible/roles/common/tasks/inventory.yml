@@ -51,5 +51,5 @@
     that: not allhands_install or allhands_archive is file
     fail_msg: >-
       There is no release at {{ allhands_archive | default('target/dist', true) }}: make one with `just dist`,
-      or set allhands_archive to the path of allhands-VERSION-x86_64.tar.gz.
+      or set allhands_archive to the path of allhands-VERSION-ARCH.tar.gz.
     quiet: true

@@ -6,12 +6,24 @@
   ansible.builtin.assert:
     that:
       - ansible_facts['system'] == 'Linux'
-      - ansible_facts['architecture'] == 'x86_64'
+      - ansible_facts['architecture'] in ['x86_64', 'aarch64']
       - ansible_facts['service_mgr'] == 'systemd'
     fail_msg: >-
       {{ inventory_hostname }} is {{ ansible_facts['system'] }} on {{ ansible_facts['architecture'] }} with {{ ansible_facts['service_mgr'] }},
-      and the release is for Linux on x86_64 with systemd: take this machine out of the inventory.
+      and the release is for Linux on x86_64 or aarch64 with systemd: take this machine out of the inventory.
     quiet: true
+
+# An archive whose name has no processor is for that of the controller.
+- name: Check that there is a release for its processor
+  ansible.builtin.assert:
+    that:
+      - _allhands_machine_archive is file
+      - ansible_facts['architecture'] == _allhands_own_arch or ansible_facts['architecture'] in _allhands_machine_archive | basename
+    fail_msg: >-
+      There is no release for {{ ansible_facts['architecture'] }}, the processor of {{ inventory_hostname }}, beside {{ allhands_archive }}: make one with
+      `just dist --arch {{ ansible_facts['architecture'] }}`.
+    quiet: true
+  when: allhands_install
 
 - name: Look at it
   ansible.builtin.import_tasks: look.yml

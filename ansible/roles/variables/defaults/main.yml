@@ -1,7 +1,7 @@
 ---
 # On this machine
 allhands_dir: "{{ '~/.allhands' | expanduser }}"
-allhands_archive: "{{ query('fileglob', playbook_dir ~ '/../../target/dist/allhands-*-x86_64.tar.gz') | sort | last | default('') }}"
+allhands_archive: "{{ query('fileglob', playbook_dir ~ '/../../target/dist/allhands-*-' ~ _allhands_own_arch ~ '.tar.gz') | sort | last | default('') }}"
 
 # On the machines of the cluster
 allhands_name: "{{ inventory_hostname }}"

@@ -57,6 +57,15 @@ _allhands_version: "{{ (_allhands_archive.stat.checksum | default('image'))[:12]
 _allhands_release: "{{ '~/.cache/allhands' | expanduser }}/{{ _allhands_version }}"
 _allhands_command: "{{ allhands_command | default(_allhands_release ~ '/usr/bin/allhands') }}"
 
+# A Mac says arm64. Its archive, which it cannot run, stays that for x86_64.
+_allhands_own_arch: "{{ 'aarch64' if lookup('pipe', 'uname -m') == 'aarch64' else 'x86_64' }}"
+# The archive for this machine is beside allhands_archive, and their names differ only in the processor.
+_allhands_machine_archive: >-
+  {{ allhands_archive | regex_replace('(x86_64|aarch64)(?=[^/]*$)', ansible_facts['architecture'] | default(_allhands_own_arch)) }}
+_allhands_machine_version: >-
+  {{ lookup('pipe', 'cksum < ' ~ _allhands_machine_archive | quote) if allhands_install and _allhands_machine_archive != allhands_archive
+     else _allhands_version }}
+
 # What tells whether a machine has that release. Every system has cksum, and here nobody wants to deceive.
 _allhands_sums: >-
   cksum usr/bin/allhands usr/lib/sysusers.d/allhands.conf

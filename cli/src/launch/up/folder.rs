@@ -43,6 +43,9 @@ pub(super) struct Saved {
     /// Whether the coordinators' hosts have no worker.
     pub(super) dedicated: bool,
     pub(super) idle_timeout: Duration,
+    /// Releases for other processors.
+    #[serde(default)]
+    pub(super) archives: Vec<PathBuf>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -112,6 +115,7 @@ impl Folder {
                 coordinators: vec![],
                 dedicated: false,
                 idle_timeout: IDLE_TIMEOUT,
+                archives: vec![],
             }
         };
         Ok(Self { dir, saved, _lock: lock })

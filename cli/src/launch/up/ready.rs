@@ -67,7 +67,7 @@ pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Resul
             }
         }
         if let Some(gateway) = operator.gateway().await {
-            output::say(format_args!("the coordinators do not answer over UDP, so programs go through `ssh {}`", gateway.host));
+            output::say(format_args!("the coordinators do not answer over UDP, so programs go through `{}`", gateway.name()));
         }
         operator.close().await;
         Ok(joined)

@@ -3,8 +3,14 @@ trap '[ -e "$dir/plan.json" ] || remove 2>/dev/null' EXIT
 trap 'exit 1' HUP PIPE TERM
 elsewhere="or give another --host-dir"
 
-[ "$(uname -sm)" = "$system" ] ||
-    fail "it runs $(uname -sm), and this command is built for $system; run \`allhands up\` on a machine of its kind"
+system=$(uname -sm)
+# shellcheck disable=SC2086 # a processor, a hash and a length for each build
+set -- $builds
+while [ $# -gt 0 ] && [ "Linux $1" != "$system" ]; do shift 3; done
+[ $# -gt 0 ] ||
+    fail "it runs $system, for which this command is not built; give a release for it as --archive, or run \`allhands up\` on a machine of its kind"
+say "ok \"$1\""
+hash=$2 bytes=$3 room=$((($3 + spare) / 1024))
 output=$({ mkdir -p "$base" && { [ -d "$dir" ] || mkdir -m 700 "$dir"; }; } 2>&1) || fail "$output; mend that, $elsewhere"
 
 command=$dir/allhands-$hash
@@ -20,6 +26,7 @@ if [ ! -e "$command" ]; then
     126) fail "programs cannot run in $base, which may be mounted noexec; give another --host-dir, as in /var/tmp" ;;
     *) fail "the command does not run there ($output); use the command of a release, which needs only glibc 2.28" ;;
     esac
+    [ "${output##* }" = "$version" ] || fail "the --archive for $system has $output; give that of $version"
     rm -f "$dir"/allhands-*
     mv "$dir/new" "$command"
 fi

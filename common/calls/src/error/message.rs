@@ -34,12 +34,19 @@ impl fmt::Display for Kind {
         match self {
             Self::NoCluster { causes } => {
                 f.write_str("no cluster: ")?;
-                for (place, (address, cause)) in causes.iter().enumerate() {
-                    let gap = if place == 0 { "" } else { "; " };
-                    let cause = cause.as_ref().map(|cause| cause.cause.as_str());
-                    let cause =
-                        cause.unwrap_or("the coordinator is reachable, but is not the leader");
-                    write!(f, "{gap}{address}: {cause}")?;
+                let text =
+                    |at: usize| Some(causes.get(at)?.1.as_ref().map(|cause| cause.cause.as_str()));
+                for (at, (address, _)) in causes.iter().enumerate() {
+                    // A gateway fails for all in the same words.
+                    if text(at) == text(at + 1) {
+                        write!(f, "{address}, ")?;
+                        continue;
+                    }
+                    let gap = if at + 1 == causes.len() { "" } else { "; " };
+                    let cause = text(at)
+                        .flatten()
+                        .unwrap_or("the coordinator is reachable, but is not the leader");
+                    write!(f, "{address}: {cause}{gap}")?;
                 }
                 f.write_str(match can_come(causes) {
                     true => {

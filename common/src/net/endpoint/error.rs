@@ -43,7 +43,7 @@ pub enum ConnectError {
     Invalid { address: SocketAddr, source: quinn::ConnectError },
     #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
-    #[error("cannot reach the cluster over UDP, or through ssh: {cause}")]
+    #[error("cannot reach the cluster over UDP, or through a gateway: {cause}")]
     Tunnel { cause: String },
     #[error("cannot authenticate {address}")]
     Stranger { address: SocketAddr, source: PeerIdentityError },

@@ -1,16 +1,20 @@
 //! The far end of a tunnel: it sends the datagrams of a stream from a UDP socket, and writes back what that socket receives.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime};
+use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::lookup_host;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::socket::mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
@@ -18,6 +22,44 @@ use crate::net::endpoint::udp_socket;
 
 /// After so long a silence the near end is gone, although `sshd` may not know for hours.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// A peer that has not answered for so long has no connection any more, and is dialled from a fresh port.
+const UNANSWERED_MAX: Duration = Duration::from_secs(3);
+
+/// Most fresh ports, each of which is an open file.
+const PORTS_MAX: usize = 256;
+
+/// Since when each peer has left datagrams unanswered.
+type Unanswered = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
+
+/// A socket, and the task that receives on it.
+struct Port {
+    socket: Arc<dyn AsyncUdpSocket>,
+    writable: Pin<Box<dyn UdpPoller>>,
+    has_ipv6: bool,
+    _receiving: JoinSet<()>,
+}
+
+impl Port {
+    fn open(outbox: &Outbox, unanswered: &Unanswered) -> io::Result<Self> {
+        let socket = udp_socket((Ipv6Addr::UNSPECIFIED, 0).into(), false)
+            .or_else(|_| udp_socket((Ipv4Addr::UNSPECIFIED, 0).into(), false))?;
+        let socket = TokioRuntime.wrap_udp_socket(socket.into())?;
+        let mut _receiving = JoinSet::new();
+        _receiving.spawn(receive(Arc::clone(&socket), outbox.clone(), Arc::clone(unanswered)));
+        let (writable, has_ipv6) =
+            (Arc::clone(&socket).create_io_poller(), socket.local_addr()?.is_ipv6());
+        Ok(Self { socket, writable, has_ipv6, _receiving })
+    }
+}
+
+/// Notes that something is sent to `peer`. Returns whether it is time for another port.
+fn is_stuck(unanswered: &Unanswered, peer: SocketAddr) -> bool {
+    let (mut unanswered, now) =
+        (unanswered.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+    let since = unanswered.entry(mapped(peer)).or_insert(now);
+    (now - *since > UNANSWERED_MAX).then(|| *since = now).is_some()
+}
 
 /// Serves until `input` ends. Must be called inside a tokio runtime.
 ///
@@ -27,26 +69,18 @@ pub async fn serve(
     input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let socket = udp_socket((Ipv6Addr::UNSPECIFIED, 0).into(), false)
-        .or_else(|_| udp_socket((Ipv4Addr::UNSPECIFIED, 0).into(), false))?;
-    let socket = TokioRuntime.wrap_udp_socket(socket.into())?;
     output.write_all(GREETING).await?;
     let (outbox, mut queued) = stream::queue();
     let ended = tokio::select! {
-        ended = send(BufReader::with_capacity(BUFFER_BYTES, input), &socket, &outbox) => ended,
-        ended = receive(&*socket, &outbox) => ended,
+        ended = send(BufReader::with_capacity(BUFFER_BYTES, input), &outbox) => ended,
         ended = queued.write(&mut output) => ended,
     };
     ended.or_else(|error| (error.kind() == io::ErrorKind::UnexpectedEof).then_some(()).ok_or(error))
 }
 
-async fn send(
-    mut input: impl AsyncRead + Unpin,
-    socket: &Arc<dyn AsyncUdpSocket>,
-    outbox: &Outbox,
-) -> io::Result<()> {
-    let has_ipv6 = socket.local_addr()?.is_ipv6();
-    let mut writable = Arc::clone(socket).create_io_poller();
+async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<()> {
+    let unanswered = Unanswered::default();
+    let (mut usual, mut fresh) = (Port::open(outbox, &unanswered)?, BTreeMap::new());
     loop {
         let Datagrams { peer, stride, bytes } = match stream::read(&mut input, SILENCE_MAX).await? {
             Frame::Datagrams(datagrams) => datagrams,
@@ -56,6 +90,13 @@ async fn send(
             }
             Frame::Beat | Frame::Found(..) => continue,
         };
+        if is_stuck(&unanswered, peer) {
+            fresh.remove(&peer);
+            if fresh.len() < PORTS_MAX {
+                fresh.insert(peer, Port::open(outbox, &unanswered)?);
+            }
+        }
+        let Port { socket, writable, has_ipv6, .. } = fresh.get_mut(&peer).unwrap_or(&mut usual);
         let destination = match has_ipv6 {
             true => mapped(peer),
             false => SocketAddr::new(peer.ip().to_canonical(), peer.port()),
@@ -77,12 +118,16 @@ async fn look_up(name: String, outbox: Outbox) {
     outbox.send(Frame::Found(name, addresses));
 }
 
-async fn receive(socket: &dyn AsyncUdpSocket, outbox: &Outbox) -> io::Result<()> {
+/// If the socket fails, its peers seem silent, and get other ports.
+async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Unanswered) {
     let (mut buffer, mut metas) = (vec![0; DATAGRAMS_BYTES_MAX], [RecvMeta::default()]);
     loop {
         let mut buffers = [IoSliceMut::new(&mut buffer)];
-        poll_fn(|context| socket.poll_recv(context, &mut buffers, &mut metas)).await?;
+        if poll_fn(|context| socket.poll_recv(context, &mut buffers, &mut metas)).await.is_err() {
+            return;
+        }
         let [RecvMeta { addr: peer, len, stride, .. }] = metas;
+        unanswered.lock().unwrap_or_else(PoisonError::into_inner).remove(&mapped(peer));
         let bytes = Bytes::copy_from_slice(&buffer[..len]);
         outbox.send(Frame::Datagrams(Datagrams { peer, stride, bytes }));
     }

@@ -1,4 +1,4 @@
-//! The SSH hosts through which a cluster can be reached, as its directory names them.
+//! The SSH hosts and the commands through which a cluster can be reached, as its directory names them.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,17 +6,17 @@ use std::{fmt, fs, io};
 
 use crate::net::access::Role;
 use crate::net::identity::Identity;
-use crate::net::place::ADDRESSES_FILE;
+use crate::net::place::{ADDRESSES_FILE, command_of};
 
-/// The file in a cluster's directory that has a gateway on each line: `HOST`, or `HOST COMMAND`.
+/// The file in a cluster's directory that has a gateway on each line: `HOST`, `HOST COMMAND` or `exec:COMMAND`.
 pub const GATEWAYS_FILE: &str = "ssh";
 
-/// A host that `ssh` reaches, and from which UDP reaches the cluster.
+/// A way to run `allhands` in a place from which UDP reaches the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
-    /// As `ssh` takes it.
-    pub host: String,
-    /// What starts `allhands` in a shell there.
+    /// As `ssh` takes it. Without a host, the command runs on this machine.
+    pub host: Option<String>,
+    /// What starts `allhands` in a shell, as in `kubectl exec -i POD -- allhands`.
     pub command: String,
 }
 
@@ -30,13 +30,33 @@ impl Gateway {
         directory.map(|one| read(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
     }
 
-    /// `ssh` with `options` to this host. It never asks: nobody may be there to answer.
-    pub fn ssh(&self, options: &[&str]) -> Command {
+    /// The process that runs `allhands WORDS` at the gateway. A shell reads the words.
+    pub fn run(&self, words: &str) -> Command {
+        let (mut process, prefix) = match &self.host {
+            Some(host) => (Self::ssh(host, &["-o", "ClearAllForwardings=yes"]), ""),
+            None => {
+                let mut shell = Command::new("sh");
+                shell.arg("-c");
+                // No shell stays in between, so killing the process ends the command.
+                (shell, "exec env ")
+            }
+        };
+        process.arg(format!("{prefix}{} {words}", self.command));
+        process
+    }
+
+    /// How messages name it.
+    pub fn name(&self) -> String {
+        self.host.as_ref().map_or_else(|| self.command.clone(), |host| format!("ssh {host}"))
+    }
+
+    /// `ssh` with `options` to a host. It never asks: nobody may be there to answer.
+    pub fn ssh(host: &str, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
         // It uses a master that exists. If it became one, its end would end the user's other sessions.
         ssh.args(["-o", "RemoteCommand=none", "-o", "ControlMaster=no"]);
-        ssh.args(options).args(["--", &self.host]);
+        ssh.args(options).args(["--", host]);
         ssh
     }
 }
@@ -44,7 +64,10 @@ impl Gateway {
 /// Its line in the file.
 impl fmt::Display for Gateway {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.host, self.command)
+        match &self.host {
+            Some(host) => write!(f, "{host} {}", self.command),
+            None => write!(f, "exec:{}", self.command),
+        }
     }
 }
 
@@ -52,7 +75,7 @@ fn read(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
     let name = file.display();
     let bytes = fs::read(file).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
-            warn(format!("no SSH gateway is used, because {name} cannot be read: {error}; make it readable, or remove it"));
+            warn(format!("no gateway is used, because {name} cannot be read: {error}; make it readable, or remove it"));
         }
         Vec::new()
     });
@@ -64,12 +87,15 @@ fn read(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
         lines.partition(|line| line.contains(['\0', char::REPLACEMENT_CHARACTER]));
     if !garbled.is_empty() {
         warn(format!(
-            "SSH gateways in {name} are skipped, because their lines are not UTF-8; save the file as UTF-8"
+            "gateways in {name} are skipped, because their lines are not UTF-8; save the file as UTF-8"
         ));
     }
     let gateways = lines.into_iter().map(|line| {
+        if let Some(command) = command_of(line) {
+            return Gateway { host: None, command: command.trim().to_owned() };
+        }
         let (host, command) = line.split_once(char::is_whitespace).unwrap_or((line, "allhands"));
-        Gateway { host: host.to_owned(), command: command.trim().to_owned() }
+        Gateway { host: Some(host.to_owned()), command: command.trim().to_owned() }
     });
     gateways.collect()
 }
@@ -116,6 +142,13 @@ mod tests {
     }
 
     #[test]
+    fn gateway_may_be_any_command() {
+        assert_eq!(lines(b"exec: A=1 tool 'a b' # a pod").0, ["exec:A=1 tool 'a b'"]);
+        let gateway = Gateway { host: None, command: "A=1 printf %s, 'a b'".into() };
+        assert_eq!(gateway.run("tunnel").output().unwrap().stdout, b"a b,tunnel,");
+    }
+
+    #[test]
     fn unreadable_ssh_gateway_file_is_reported_and_a_missing_one_is_not() {
         let (gateways, said) = lines(b"\xff\xfea\0\r\0\n\0");
         assert!(gateways.is_empty() && said.contains("save the file as UTF-8"), "{said}");
@@ -128,7 +161,7 @@ mod tests {
 
     #[test]
     fn ssh_to_a_gateway_never_becomes_the_master_of_other_sessions() {
-        let ssh = Gateway { host: "a".into(), command: String::new() }.ssh(&[]);
+        let ssh = Gateway::ssh("a", &[]);
         assert!(ssh.get_args().any(|word| word == "ControlMaster=no"));
     }
 }

@@ -116,8 +116,8 @@ pub(super) async fn read(
         let length = from.read_u32_le().await? as usize;
         if length > FRAME_BYTES_MAX {
             return Err(io::Error::other(
-                "invalid data in the ssh tunnel: something else on the remote host, such as a \
-                 login script, may be writing to the ssh session's output",
+                "invalid data in the tunnel: something else on the remote host, such as a \
+                 login script, may be writing to the tunnel's output",
             ));
         }
         let mut bytes = vec![0; length];

@@ -84,7 +84,7 @@ pub(super) struct Workers {
     /// Idle workers whose blobs go to others, so that they can leave.
     leaving: BTreeSet<WorkerId>,
     /// What the workers of each pool have, and until when the pool counts.
-    pools: SortedMap<Resources, Instant>,
+    pools: SortedMap<(Resources, Option<String>), Instant>,
 }
 
 /// A worker that has registered.

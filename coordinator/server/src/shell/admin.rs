@@ -68,10 +68,15 @@ impl Shell {
                 }
                 Answer::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
-            Question::Demand(offer) => {
+            asked @ (Question::Demand(offer) | Question::DemandOn { offer, .. }) => {
+                let arch = if let Question::DemandOn { arch, .. } = asked {
+                    Some(arch.as_str())
+                } else {
+                    None
+                };
                 let now = self.now();
                 let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.are_dismissed);
-                Answer::Demand(dispatcher.map(|it| it.demand(now, state, offer)))
+                Answer::Demand(dispatcher.map(|it| it.demand(now, state, offer, arch)))
             }
             Question::Dismiss => {
                 self.links.dismiss();
@@ -216,6 +221,7 @@ impl Shell {
             Question::Status
             | Question::Usage
             | Question::Demand(_)
+            | Question::DemandOn { .. }
             | Question::Dismiss
             | Question::Drain { .. }
             | Question::Paths

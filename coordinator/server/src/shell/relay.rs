@@ -29,6 +29,7 @@ use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{self, Options, Transfer};
 use allhands_transfer::store::WithPrograms;
 use tokio::runtime::{Handle, Runtime};
+use tokio::sync::watch;
 
 use self::cache::Cache;
 use self::pass_through::{PassThrough, Sources};
@@ -41,7 +42,7 @@ pub(crate) struct Relay {
     /// Where it listens; port 0 is any.
     listen: SocketAddr,
     /// Where others reach this machine.
-    reached_at: IpAddr,
+    reached_at: watch::Receiver<IpAddr>,
     /// The coordinator's folder of programs.
     programs: PathBuf,
     running: Option<Running>,
@@ -79,17 +80,18 @@ impl Relay {
     pub(crate) const fn new(
         identity: Identity,
         listen: SocketAddr,
-        reached_at: IpAddr,
+        reached_at: watch::Receiver<IpAddr>,
         programs: PathBuf,
     ) -> Self {
         Self { identity, listen, reached_at, programs, running: None }
     }
 
     fn running(&mut self) -> Result<&Running, RelayError> {
-        let running = match self.running.take() {
+        let mut running = match self.running.take() {
             Some(running) => running,
             None => self.start()?,
         };
+        running.holder.addresses[0].set_ip(*self.reached_at.borrow());
         Ok(self.running.insert(running))
     }
 
@@ -105,7 +107,7 @@ impl Relay {
         let bound = endpoint.local_address()?;
         let sources = Arc::new(Sources::default());
         handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs.clone()));
-        let address = SocketAddr::new(self.reached_at, bound.port());
+        let address = SocketAddr::new(*self.reached_at.borrow(), bound.port());
         tracing::info!(%address, "relay listening");
         Ok(Running { sources, holder: Holder { node, addresses: vec![address] }, _threads })
     }

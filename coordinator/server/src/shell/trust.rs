@@ -16,7 +16,7 @@ use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest};
 use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::{
-    Change, IDENTITIES_SHOWN_MAX, Issued, JOINING, TrustError, UnixSeconds, is_name,
+    Change, IDENTITIES_SHOWN_MAX, Issued, JOINING, Token, TrustError, UnixSeconds, is_name,
 };
 use allhands_common::wire::admin::{Answer, Identities, IdentityView};
 use allhands_common::wire::worker::ToWorker;
@@ -31,6 +31,9 @@ use crate::shell::{Shell, proposals};
 
 /// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks are off too.
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// How long the certificates for the standing token last. Pods come and go, and the cluster remembers each for so long.
+const STANDING_DAYS: u32 = 7;
 
 /// The identity and issuer with which this coordinator admits and rejects peers.
 #[derive(Debug)]
@@ -177,21 +180,54 @@ impl Shell {
 
     /// Handles a request to trade a token for a certificate.
     pub(crate) fn join(&mut self, request: &JoinRequest, answer: oneshot::Sender<JoinReply>) {
-        match self.certify(request) {
-            Ok((change, reply)) => self.propose_trust(change, TrustWaiter::Joiner(answer, reply)),
-            Err(refusal) => _ = answer.send(JoinReply::Refused(refusal)),
-        }
+        let (id, at) = (request.token(), now());
+        let standing = self.standing_token(request, at);
+        let (change, reply) = match self.certify(request, standing.as_ref(), at) {
+            Ok(certified) => certified,
+            Err(refusal) => return drop(answer.send(JoinReply::Refused(refusal))),
+        };
+        let waiter = TrustWaiter::Joiner(answer, reply);
+        let Some(token) = standing else { return self.propose_trust(change, waiter) };
+        // The state has the standing token only for this one use, so it ends when the coordinators' files no longer name it.
+        _ = self.proposals.push(
+            self.now(),
+            Command::Trust(Change::AddToken { id, token, at }),
+            Urgency::Awaited,
+        );
+        self.propose_trust(change, waiter);
+        _ = self.proposals.push(
+            self.now(),
+            Command::Trust(Change::RemoveToken { id }),
+            Urgency::Awaited,
+        );
+    }
+
+    /// The terms of the request's token, if that is the standing token.
+    fn standing_token(&self, request: &JoinRequest, at: UnixSeconds) -> Option<Token> {
+        let is_standing = self.credentials.as_ref()?.issuing.as_ref()?.is_standing(request.token());
+        let until = UnixSeconds(at.0 + 1);
+        is_standing.then_some(Token {
+            role: Role::Worker,
+            name: None,
+            uses: u32::MAX,
+            until,
+            days: STANDING_DAYS,
+        })
     }
 
     /// Issues a certificate. It must not be sent until the log has accepted the returned change.
-    fn certify(&self, request: &JoinRequest) -> Result<(Change, JoinReply), JoinRefusal> {
+    fn certify(
+        &self,
+        request: &JoinRequest,
+        standing: Option<&Token>,
+        at: UnixSeconds,
+    ) -> Result<(Change, JoinReply), JoinRefusal> {
         let credentials = self.credentials.as_ref().filter(|_| self.dispatcher.is_some());
         let Some(credentials) = credentials else {
             let leader = self.leadership.leader.map(|leader| leader.id);
             return Err(JoinRefusal::NotLeader { leader: leader.filter(|one| *one != self.id) });
         };
         let coordinator = || credentials.identity.own().name.clone();
-        let at = now();
         let seconds = at.0.abs_diff(request.clock.0);
         if seconds > CLOCKS_APART_MAX.as_secs() {
             return Err(JoinRefusal::Clocks { coordinator: coordinator(), seconds });
@@ -200,7 +236,7 @@ impl Shell {
         let issuing =
             issuing.ok_or_else(|| JoinRefusal::NoIssuer { coordinator: coordinator() })?;
         let id = request.token();
-        let token = self.state.trust.tokens.get(&id);
+        let token = standing.or_else(|| self.state.trust.tokens.get(&id));
         let token = token.ok_or(JoinRefusal::Trust(TrustError::UnknownToken))?;
         let name = token.name.as_ref().unwrap_or(&request.name).clone();
         self.check_name(&name).map_err(JoinRefusal::Trust)?;
@@ -218,7 +254,9 @@ impl Shell {
             until: UnixSeconds(until.as_secs()),
         };
         let change = Change::Issue { id, name: name.clone(), issued, at };
-        self.state.trust.check(&change).map_err(JoinRefusal::Trust)?;
+        if standing.is_none() {
+            self.state.trust.check(&change).map_err(JoinRefusal::Trust)?;
+        }
         if let Some(role) = self.connected().get(&name) {
             return Err(JoinRefusal::Trust(TrustError::Taken { name, role: *role }));
         }

@@ -1,6 +1,8 @@
 //! How many more workers the waiting tasks can use.
 
+use allhands_common::id::{JobId, ProgramId, RequestId};
 use allhands_common::policy::Policy;
+use allhands_common::program::{Platform, Program};
 use allhands_common::resources::Resources;
 use allhands_common::wire::admin::Demand;
 use allhands_common::wire::client::FromClient;
@@ -8,7 +10,7 @@ use allhands_common::wire::client::FromClient;
 use crate::support::*;
 
 fn demand(leader: &mut Leader, offer: &Resources) -> Demand {
-    leader.dispatcher.demand(leader.now, &leader.state, offer)
+    leader.dispatcher.demand(leader.now, &leader.state, offer, None)
 }
 
 fn needing(resources: Resources) -> Policy {
@@ -56,4 +58,19 @@ fn task_that_no_worker_can_run_waits_while_an_autoscaler_could_start_one_for_it(
         assert_eq!(ten_seconds(&mut leader), []);
     }
     assert_eq!([(); 3].map(|()| ten_seconds(&mut leader)).concat(), [(0, range(0, 1))]);
+}
+
+#[test]
+fn program_waits_for_a_pool_with_its_processor_and_starts_no_other() {
+    let mut leader = Leader::with_workers(1, 1);
+    let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
+    let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
+    let (request, name) = (RequestId(1), "job".into());
+    leader.client(FromClient::OpenJob { request, program: foreign, name, detached: None });
+    leader.submit_in(JobId(1), 0, 1, Policy::default());
+    let workers = ["x86_64", "aarch64"].map(|arch| {
+        leader.dispatcher.demand(leader.now, &leader.state, &Resources::cpus(1), Some(arch)).workers
+    });
+    assert_eq!(workers, [0, 1]);
+    assert_eq!(delivered(&leader.live(&[1], 10_000)), []);
 }

@@ -85,6 +85,8 @@ impl Strays {
         let folders =
             private.filter_map(|it| Some((entries(&within(site.root.as_ref()?, &it)), it)));
         let relocates = site.relocates.is_some() && site.root.is_some();
+        // For `has_searched`.
+        site.root.iter().filter(|_| relocates).for_each(|root| drop(entries(root)));
         let unmoved = site.outputs.iter().chain([&site.directory]).filter(|_| relocates);
         Self {
             folders: folders.map(|(entries, folder)| (folder, entries)).collect(),
@@ -152,17 +154,18 @@ impl Strays {
 
     /// Whether a task has listed its directory, or has started a command, in a program that has named no files.
     fn has_searched(&self, site: &Site, root: &Path) -> bool {
-        let is_listed = || {
-            let stat = within(root, &site.directory).metadata();
-            stat.is_ok_and(|stat| {
+        let is_listed = |folder: &Path| {
+            folder.metadata().is_ok_and(|stat| {
                 stat.atime() > UNTOUCHED.as_secs() as i64
                     && stat.mtime() == UNTOUCHED.as_secs() as i64
             })
         };
+        // Kubernetes lists all folders each minute, from above, to measure a pod's use of the disk.
+        let has_listed = || is_listed(&within(root, &site.directory)) && !is_listed(root);
         // A command that fills the outputs is no sign of a missing input.
         let has_started = || site.outputs.is_empty() && children::page_faults() > 0;
         std::env::var_os(FILES_TREE).is_none()
-            && (self.watches(&site.directory) && is_listed() || has_started())
+            && (self.watches(&site.directory) && has_listed() || has_started())
     }
 
     fn find_left(

@@ -22,9 +22,16 @@ struct Runnable {
 }
 
 impl Dispatcher {
-    /// The demand for a pool's workers, each of which has `offer`. Notes that such workers can come.
-    pub fn demand(&mut self, now: Instant, state: &State, offer: &Resources) -> Demand {
-        self.workers.note_pool(now, offer);
+    /// The demand for a pool's workers, each of which has `offer`, and the processor `arch` if that is known. Notes
+    /// that such workers can come.
+    pub fn demand(
+        &mut self,
+        now: Instant,
+        state: &State,
+        offer: &Resources,
+        arch: Option<&str>,
+    ) -> Demand {
+        self.workers.note_pool(now, offer, arch);
         let runnable = self.runnable(state);
         let batches =
             || runnable.iter().filter_map(|(id, tasks)| Some((state.batches.get(id)?, tasks)));
@@ -39,6 +46,9 @@ impl Dispatcher {
             let class =
                 state.job_of(batch).and_then(|job| self.workers.known_class(&job.program, need));
             let Some(class) = class.and_then(|id| self.workers.class(id)) else { continue };
+            if arch.is_some_and(|arch| !class.program.platform.suits(arch)) {
+                continue;
+            }
             if !need.fits(offer) {
                 if class.able.is_empty() {
                     demand.unmet.get_or_insert_with(|| need.clone());

@@ -78,7 +78,7 @@ impl TaskHandler<'_> {
             return;
         }
         let Some(class) = self.workers.class(id) else { return };
-        if self.workers.awaits_pool(now, &class.need) {
+        if self.workers.awaits_pool(now, &class.program.platform, &class.need) {
             return;
         }
         let cause =

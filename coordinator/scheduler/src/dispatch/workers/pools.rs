@@ -2,6 +2,7 @@
 
 use core::time::Duration;
 
+use allhands_common::program::Platform;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
@@ -11,14 +12,30 @@ use super::Workers;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 impl Workers {
-    pub(in crate::dispatch) fn note_pool(&mut self, now: Instant, offer: &Resources) {
+    pub(in crate::dispatch) fn note_pool(
+        &mut self,
+        now: Instant,
+        offer: &Resources,
+        arch: Option<&str>,
+    ) {
         self.pools.retain(|_, until| now < *until);
-        self.pools.insert(offer.clone(), now + SILENCE_MAX);
+        self.pools.insert((offer.clone(), arch.map(Into::into)), now + SILENCE_MAX);
     }
 
-    /// Whether a pool has the resources that all present workers lack. It is no help against other obstacles.
-    pub(in crate::dispatch) fn awaits_pool(&self, now: Instant, need: &Resources) -> bool {
-        self.pools.iter().any(|(offer, until)| now < *until && need.fits(offer))
-            && !self.values().any(|worker| worker.usable() && need.fits(&worker.total))
+    /// Whether a pool has the resources or the processor that all present workers lack. It is no help against other obstacles.
+    pub(in crate::dispatch) fn awaits_pool(
+        &self,
+        now: Instant,
+        platform: &Platform,
+        need: &Resources,
+    ) -> bool {
+        self.pools.iter().any(|((offer, arch), until)| {
+            let mut able =
+                self.values().filter(|worker| worker.usable() && need.fits(&worker.total));
+            now < *until
+                && need.fits(offer)
+                && arch.as_ref().is_none_or(|arch| platform.suits(arch))
+                && !able.any(|worker| arch.is_none() || platform.suits(&worker.platform.arch))
+        })
     }
 }

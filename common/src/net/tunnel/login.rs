@@ -1,4 +1,4 @@
-//! The `ssh` process of a tunnel. It ends when its standard input closes, so also when this process is killed.
+//! The process of a tunnel, such as `ssh`. It ends when its standard input closes, so also when this process is killed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -22,8 +22,8 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The most that is read of a banner, or kept of an error.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// An `ssh` whose exit has greeted.
-pub(super) struct Ssh {
+/// A process whose exit has greeted.
+pub(super) struct Login {
     pub(super) input: UnixStream,
     pub(super) output: BufReader<UnixStream>,
     _process: Process,
@@ -31,23 +31,24 @@ pub(super) struct Ssh {
 
 struct Process(Child);
 
-impl Ssh {
-    /// The error is the last line that `ssh` has printed.
+impl Login {
+    /// The error is the last line that the process has printed.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
-        let (mut ssh, errors) = Self::spawn(gateway)
-            .map_err(|error| format!("cannot start ssh ({error}); is it installed?"))?;
+        let (mut login, errors) = Self::spawn(gateway)
+            .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
         let last_error = tokio::spawn(last_line(errors));
         let deadline = Instant::now() + LOGIN_DEADLINE;
         let late = |_| format!("the tunnel did not open within {} s", LOGIN_DEADLINE.as_secs());
-        if timeout_at(deadline, ssh.skip_banner()).await.map_err(late)? {
-            return Ok(ssh);
+        if timeout_at(deadline, login.skip_banner()).await.map_err(late)? {
+            return Ok(login);
         }
-        drop(ssh);
+        drop(login);
         let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
         let reason = reason
             .unwrap_or_else(|| format!("`{} tunnel` ended without answering", gateway.command));
         // `allhands up` copies the command, and an idle cluster removes it.
-        match gateway.command.contains('/')
+        match gateway.host.is_some()
+            && gateway.command.contains('/')
             && (reason.contains("No such file") || reason.contains("not found"))
         {
             true => {
@@ -65,10 +66,10 @@ impl Ssh {
             io::Result::Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
         };
         let ((input, stdin), (output, stdout), (errors, stderr)) = (pair()?, pair()?, pair()?);
-        let mut ssh = gateway.ssh(&["-o", "ClearAllForwardings=yes"]);
-        ssh.arg(format!("{} tunnel", gateway.command)).stdin(stdin).stdout(stdout).stderr(stderr);
+        let mut command = gateway.run("tunnel");
+        command.stdin(stdin).stdout(stdout).stderr(stderr);
         // Ctrl-C must not end it: the program still has to cancel its job.
-        let process = Process(ssh.process_group(0).spawn()?);
+        let process = Process(command.process_group(0).spawn()?);
         let output = BufReader::with_capacity(BUFFER_BYTES, output);
         Ok((Self { input, output, _process: process }, errors))
     }

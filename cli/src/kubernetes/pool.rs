@@ -1,0 +1,69 @@
+//! Starts a worker for `allhands scale`, as a Job. It joins with the standing token, so no pod's specification has a secret.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use serde_json::{Value, json};
+
+use super::api::{self, BATCH, CORE};
+use crate::args::StartPod;
+
+/// The label with the name of a Job's template.
+const LABEL: &str = "allhands/template";
+
+/// How long the log of a worker that has ended can be read.
+const KEPT_SECONDS: u32 = 900;
+
+pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> anyhow::Result<()> {
+    // `scale` no longer counts these. If they got a node after all, the pool would exceed its maximum.
+    let jobs =
+        api::call(&Method::GET, BATCH, &format!("jobs?labelSelector={LABEL}%3D{template}"), None)?;
+    for late in
+        jobs["items"].as_array().into_iter().flatten().filter_map(|job| late(job, *start_timeout))
+    {
+        api::call(
+            &Method::DELETE,
+            BATCH,
+            &format!("jobs/{late}?propagationPolicy=Background"),
+            None,
+        )?;
+    }
+    let pod = api::call(&Method::GET, CORE, &format!("podtemplates/{template}"), None)?;
+    // With this owner, `helm uninstall` removes the Job.
+    let owner = json!({"apiVersion": "v1", "kind": "PodTemplate", "name": template, "uid": pod["metadata"]["uid"]});
+    let job = json!({
+        "metadata": {"name": name, "labels": {LABEL: template}, "ownerReferences": [owner]},
+        "spec": {"template": pod["template"], "backoffLimit": 0, "ttlSecondsAfterFinished": KEPT_SECONDS},
+    });
+    api::call(&Method::POST, BATCH, "jobs", Some(job)).map(drop)
+}
+
+/// The name of a Job whose worker has neither joined within `timeout` nor ended.
+fn late(job: &Value, timeout: Duration) -> Option<&str> {
+    let (metadata, status) = (&job["metadata"], &job["status"]);
+    let age =
+        humantime::parse_rfc3339(metadata["creationTimestamp"].as_str()?).ok()?.elapsed().ok()?;
+    let is_waiting = status["ready"] != 1 && status["succeeded"] != 1 && status["failed"] != 1;
+    metadata["name"].as_str().filter(|_| is_waiting && age > timeout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_job_that_still_waits_is_late() {
+        for (year, status, is_late) in [
+            (2020, json!({}), true),
+            (2020, json!({"active": 1, "ready": 0}), true),
+            (2020, json!({"active": 1, "ready": 1}), false),
+            (2020, json!({"failed": 1, "ready": 0}), false),
+            (9000, json!({}), false),
+        ] {
+            let metadata =
+                json!({"name": "a", "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
+            let job = json!({"metadata": metadata, "status": status});
+            assert_eq!(late(&job, Duration::from_secs(600)).is_some(), is_late, "{job}");
+        }
+    }
+}

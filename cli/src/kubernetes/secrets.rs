@@ -1,0 +1,230 @@
+//! Makes a cluster's directory, and copies its identities into Secrets. `ca.key` is in none of them.
+//!
+//! ```text
+//! DIR/…                  as `allhands init` makes it, with the chart's gateways in `ssh`
+//! DIR/kubernetes.json    where the release is
+//! DIR/worker-token       the standing token, with which each pod gets its own identity
+//! ```
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use allhands_common::net::access::Role;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::issuing::TOKEN_FILE;
+use allhands_common::net::join::JoinToken;
+use allhands_common::net::place::{ADDRESSES_FILE, ADMIN};
+use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
+use anyhow::{Context as _, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::args::InitKubernetes;
+use crate::directory::{self, PRIVATE};
+use crate::init::{self, Issuer};
+use crate::output::{self, quote};
+
+const SAVED: &str = "kubernetes.json";
+const TOKEN: &str = "worker-token";
+
+/// The coordinators' port in the chart.
+const PORT: u16 = 7100;
+
+/// An installation of the chart.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Release {
+    name: String,
+    context: String,
+    namespace: String,
+    coordinators: u32,
+}
+
+pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
+    let dir = &command.dir;
+    let saved = (!init::is_vacant(dir)?).then(|| Release::load(dir)).transpose()?;
+    let defaults = saved.clone().map_or_else(|| Release::usual(command.context.as_deref()), Ok)?;
+    let release = Release {
+        name: command.release.clone().unwrap_or(defaults.name),
+        context: command.context.clone().unwrap_or(defaults.context),
+        namespace: command.namespace.clone().unwrap_or(defaults.namespace),
+        coordinators: command.coordinators.unwrap_or(defaults.coordinators),
+    };
+    match saved {
+        Some(saved) => ensure!(
+            saved == release,
+            "the flags differ from those in {}: leave them out, or give a new directory",
+            dir.join(SAVED).display()
+        ),
+        None => create(&release, dir, command.days)?,
+    }
+    let cluster = Issuer::load(dir, command.days)?.cluster();
+    release.check(&cluster)?;
+    release.store(dir, &cluster)?;
+    let Release { name, context, namespace, coordinators } = release;
+    output::say(format_args!(
+        "The Secrets are stored. Keep {}/ca.key secret: anyone who has it controls the cluster. Start the cluster with:\n  \
+         helm install {name} packaging/chart --kube-context {} --namespace {namespace} --set coordinators.count={coordinators} \
+         --set image=IMAGE --wait\nFor programs and for `allhands status`:",
+        dir.display(),
+        quote(&context),
+    ));
+    output::line(output::export(&dir.canonicalize()?))
+}
+
+pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
+    let (release, issuer) = (Release::load(dir)?, Issuer::load(dir, days)?);
+    release.check(&issuer.cluster())?;
+    for (role, name) in init::names(release.coordinators, 0) {
+        issuer.reissue(role, &name)?;
+    }
+    release.store(dir, &issuer.cluster())?;
+    let coordinators =
+        format!("--selector={},app.kubernetes.io/component=coordinator", release.selector());
+    // A selector is no error if the chart is not installed.
+    release.kubectl(&["rollout", "restart", "statefulset", &coordinators], "")?;
+    output::line(format_args!(
+        "the certificates are valid for {days} days; the coordinators restart one at a time"
+    ))
+}
+
+fn create(release: &Release, dir: &Path, days: u32) -> anyhow::Result<()> {
+    release.check("new")?;
+    directory::make(dir, PRIVATE)?;
+    Issuer::create(dir, days)?.complete(init::names(release.coordinators, 0))?;
+    let Release { name, context, namespace, coordinators } = release;
+    let addresses =
+        (1..=*coordinators).map(|n| format!("{name}-coordinator-{n}.{namespace}.svc:{PORT}"));
+    init::write_addresses(dir, &addresses.collect::<Vec<_>>())?;
+    let gateways = [1, 2].map(|n| {
+        let command = format!(
+            "kubectl --context {} -n {namespace} exec -i {name}-gateway-{n} -- allhands",
+            quote(context)
+        );
+        format!("{}\n", Gateway { host: None, command })
+    });
+    directory::write_private(&dir.join(GATEWAYS_FILE), gateways.concat().as_bytes())?;
+    directory::write_private(&dir.join(SAVED), &serde_json::to_vec_pretty(release)?)
+}
+
+impl Release {
+    /// The defaults of the flags.
+    fn usual(context: Option<&str>) -> anyhow::Result<Self> {
+        let words = [
+            "config",
+            "view",
+            "--minify",
+            "--output=json",
+            "--context",
+            context.unwrap_or_default(),
+        ];
+        let config: Value =
+            serde_json::from_str(&kubectl(&words, "")?).context("cannot read your kubeconfig")?;
+        let current = &config["contexts"][0];
+        Ok(Self {
+            name: "allhands".into(),
+            context: current["name"]
+                .as_str()
+                .context("your kubeconfig has no current context: give --context")?
+                .into(),
+            namespace: current["context"]["namespace"].as_str().unwrap_or("default").into(),
+            coordinators: 3,
+        })
+    }
+
+    fn load(dir: &Path) -> anyhow::Result<Self> {
+        let read = || anyhow::Ok(serde_json::from_slice(&fs::read(dir.join(SAVED))?)?);
+        read().with_context(|| {
+            format!(
+                "cannot use {}, which `allhands kubernetes init` has not made: {SAVED}",
+                dir.display()
+            )
+        })
+    }
+
+    fn selector(&self) -> String {
+        format!("app.kubernetes.io/name=allhands,app.kubernetes.io/instance={}", self.name)
+    }
+
+    /// Checks that Secrets can be written, and that none of another cluster would be overwritten.
+    fn check(&self, cluster: &str) -> anyhow::Result<()> {
+        let (Self { name, namespace, .. }, selector) = (self, self.selector());
+        let others = format!("--selector={selector},allhands/cluster!={cluster}");
+        ensure!(
+            self.kubectl(&["get", "secrets", "--output=name", &others], "")?.trim().is_empty(),
+            "the namespace {namespace} has the Secrets of another cluster named {name}: choose another --release, or remove that \
+             cluster with `kubectl delete secrets,pvc --namespace {namespace} --selector {selector}`"
+        );
+        let trial = self.secret("volumes", cluster, BTreeMap::new());
+        self.kubectl(&["apply", "--server-side", "--dry-run=server", "--filename=-"], &trial)
+            .map(drop)
+    }
+
+    fn store(&self, dir: &Path, cluster: &str) -> anyhow::Result<()> {
+        let read =
+            |path: &Path| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
+        let file = dir.join(TOKEN);
+        if !file.exists() {
+            let token = JoinToken::draw(&Identity::load(&dir.join(ADMIN))?)?;
+            directory::write_private(&file, format!("{token}\n").as_bytes())?;
+        }
+        let token = String::from_utf8_lossy(&read(&file)?).trim().parse::<JoinToken>();
+        let token = token.with_context(|| format!("{} is damaged", file.display()))?;
+        let worker = [("worker.toml".into(), format!("token = \"{token}\"\n").into())];
+        let mut secrets = vec![
+            self.secret("volumes", cluster, BTreeMap::new()),
+            self.secret("worker", cluster, worker.into()),
+        ];
+        for (role, name) in init::names(self.coordinators, 0) {
+            let mut files = BTreeMap::from([match role {
+                Role::Coordinator => (TOKEN_FILE.to_owned(), token.id().to_string().into()),
+                _ => (ADDRESSES_FILE.to_owned(), read(&dir.join(ADDRESSES_FILE))?),
+            }]);
+            let folder = dir.join(&name);
+            for file in fs::read_dir(&folder)
+                .with_context(|| format!("cannot read {}", folder.display()))?
+            {
+                let file = file?;
+                files.insert(file.file_name().to_string_lossy().into_owned(), read(&file.path())?);
+            }
+            secrets.push(self.secret(&name, cluster, files));
+        }
+        // Applied by the server, so that no annotation gets a copy of the keys.
+        self.kubectl(
+            &["apply", "--server-side", "--force-conflicts", "--filename=-"],
+            &secrets.join("\n"),
+        )
+        .map(drop)
+    }
+
+    fn secret(&self, part: &str, cluster: &str, files: BTreeMap<String, Vec<u8>>) -> String {
+        let labels = json!({"app.kubernetes.io/name": "allhands", "app.kubernetes.io/instance": self.name, "allhands/cluster": cluster});
+        let metadata = json!({"name": format!("{}-{part}", self.name), "labels": labels});
+        let data: Value =
+            files.into_iter().map(|(name, bytes)| (name, BASE64_STANDARD.encode(bytes))).collect();
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
+            .to_string()
+    }
+
+    fn kubectl(&self, words: &[&str], input: &str) -> anyhow::Result<String> {
+        kubectl(
+            &[words, &["--context", &self.context, "--namespace", &self.namespace]].concat(),
+            input,
+        )
+    }
+}
+
+fn kubectl(words: &[&str], input: &str) -> anyhow::Result<String> {
+    let mut command = Command::new("kubectl");
+    // It may ask for a login on its standard error.
+    command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut process = command.spawn().context("cannot run kubectl, which must be installed")?;
+    // If it has ended early, its status tells.
+    _ = process.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
+    let output = process.wait_with_output()?;
+    ensure!(output.status.success(), "`kubectl {}` has failed; its own message is above", words[0]);
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}

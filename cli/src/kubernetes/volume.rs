@@ -1,0 +1,39 @@
+//! Prepares a coordinator's pod, so that an emptied volume founds no second cluster.
+//!
+//! A pod keeps nothing but its volume. So a Secret, which outlives the volume and the chart, names each coordinator's first one.
+
+use std::fs;
+
+use allhands_common::net::identity::Identity;
+use allhands_coordinator::guard_founding;
+use anyhow::Context as _;
+use axum::http::Method;
+use serde_json::json;
+
+use super::api::{self, CORE};
+use crate::args::Prepare;
+use crate::directory::{self, PRIVATE};
+
+pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> anyhow::Result<()> {
+    let own = Identity::load(secret).context(
+        "cannot use this coordinator's Secret, which `allhands kubernetes renew` replaces",
+    )?;
+    // The coordinator writes beside its identity.
+    for file in fs::read_dir(secret)? {
+        let file = file?;
+        directory::write_private(&identity.join(file.file_name()), &fs::read(file.path())?)?;
+    }
+    directory::make(dir, PRIVATE)?;
+    let (record, key) = (format!("secrets/{volumes}"), format!("allhands/{}", own.own().name));
+    guard_founding(dir, identity, |incarnation| {
+        // Only this pod writes this key.
+        if let Some(first) =
+            api::call(&Method::GET, CORE, &record, None)?["metadata"]["annotations"][&key].as_str()
+        {
+            return Ok(first.to_owned());
+        }
+        let patch = json!({"metadata": {"annotations": {key: incarnation}}});
+        api::call(&Method::PATCH, CORE, &record, Some(patch))?;
+        Ok(incarnation.to_owned())
+    })
+}

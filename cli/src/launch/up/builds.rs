@@ -1,0 +1,47 @@
+//! The builds of this command that `up` can install, one for each kind of processor.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use allhands_os::elf;
+use allhands_os::proc::OWN_EXECUTABLE;
+use anyhow::{Context as _, ensure};
+
+#[derive(Debug)]
+pub(super) struct Build {
+    pub(super) bytes: Vec<u8>,
+    pub(super) hash: String,
+}
+
+/// By what `uname -m` prints.
+pub(super) type Builds = BTreeMap<String, Build>;
+
+/// This executable, and the commands in `archives` that are for other processors.
+pub(super) fn read(archives: &[PathBuf]) -> anyhow::Result<Builds> {
+    let others = archives.iter().map(|archive| {
+        unpack(archive).with_context(|| {
+            format!(
+                "cannot use {}: give an archive of `packaging/dist` as --archive",
+                archive.display()
+            )
+        })
+    });
+    let own = std::fs::read(OWN_EXECUTABLE).context("cannot read this executable")?;
+    let machine = rustix::system::uname().machine().to_string_lossy().into_owned();
+    let all = others.chain([Ok((machine, own))]).map(|one| {
+        let (machine, bytes) = one?;
+        Ok((machine, Build { hash: blake3::hash(&bytes).to_hex()[..16].to_owned(), bytes }))
+    });
+    all.collect()
+}
+
+fn unpack(archive: &Path) -> anyhow::Result<(String, Vec<u8>)> {
+    let mut tar = Command::new("tar");
+    tar.args(["-xzOf", "-", "usr/bin/allhands"]).stdin(std::fs::File::open(archive)?);
+    let output = tar.output().context("cannot run tar")?;
+    ensure!(output.status.success(), "it has no usr/bin/allhands");
+    let machine =
+        elf::arch(&output.stdout).context("its command is for neither x86_64 nor aarch64")?;
+    Ok((machine.to_owned(), output.stdout))
+}

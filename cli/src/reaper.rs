@@ -1,0 +1,44 @@
+//! The duties of a container's first process. It inherits every orphan, such as a task's `sleep 1 &`, and must wait for them.
+//!
+//! A worker cannot do that itself, since it would take the exit codes of its executors from their threads. So it runs as a child.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
+
+use anyhow::Context as _;
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+
+pub(crate) fn is_first_process() -> bool {
+    getpid().is_init()
+}
+
+/// Runs this command again as a child, passes signals on, and ends with it.
+pub(crate) fn run() -> anyhow::Result<ExitCode> {
+    Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut ended = signal(SignalKind::child())?;
+        let mut command = Command::new(std::env::current_exe()?);
+        // In its own group, so that it does not get a Ctrl-C twice.
+        command.args(std::env::args_os().skip(1)).process_group(0);
+        let child = Pid::from_child(
+            &command.spawn().context("cannot start this command as a child of process 1")?,
+        );
+        loop {
+            tokio::select! {
+                _ = terminate.recv() => kill_process(child, Signal::TERM)?,
+                _ = interrupt.recv() => kill_process(child, Signal::INT)?,
+                _ = ended.recv() => {}
+            }
+            while let Some((process, status)) = wait(WaitOptions::NOHANG)? {
+                if process == child {
+                    let code =
+                        status.exit_status().or_else(|| Some(128 + status.terminating_signal()?));
+                    return Ok(code.map_or(ExitCode::FAILURE, |code| ExitCode::from(code as u8)));
+                }
+            }
+        }
+    })
+}

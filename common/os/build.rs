@@ -1,0 +1,12 @@
+//! Refuses other systems with one message, before the compiler finds hundreds of errors.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    let target = |key| std::env::var(format!("CARGO_CFG_TARGET_{key}")).unwrap_or_default();
+    if target("OS") != "linux" || target("POINTER_WIDTH") != "64" {
+        println!(
+            "cargo::error=allhands runs only on 64-bit Linux: on macOS or Windows, work in its dev container \
+             (.devcontainer), or in WSL 2"
+        );
+    }
+}

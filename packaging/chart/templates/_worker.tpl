@@ -1,0 +1,69 @@
+{{/* The flags that say what each worker of a pool offers. `allhands scale` takes the same. */}}
+{{- define "allhands.offer" -}}
+{{- $cpu := toString .amounts.cpu -}}
+- --slots={{ divf (trimSuffix "m" $cpu) (ternary 1000 1 (hasSuffix "m" $cpu)) | floor | max 1 }}
+- --resource=memory={{ .amounts.memory }}B
+{{- range $resource, $count := .amounts }}
+{{- if and (hasSuffix "/gpu" $resource) (int $count) }}
+- --resource=gpu={{ $count }}
+{{- end }}
+{{- end }}
+{{- range $resource, $count := .offers }}
+- --resource={{ $resource }}={{ int $count }}
+{{- end }}
+{{- end }}
+
+{{/* The template of a worker's pod, of (list $ POOL COMPONENT IS_JOB). */}}
+{{- define "allhands.worker" -}}
+{{- $root := first . }}{{ $pool := index . 1 }}{{ $isJob := last . -}}
+{{ include "allhands.pod" (initial .) }}
+  automountServiceAccountToken: false
+  restartPolicy: {{ ternary "Never" "Always" $isJob }}
+  terminationGracePeriodSeconds: {{ int $pool.terminationGracePeriodSeconds }}
+  containers:
+    - name: worker
+      {{- include "allhands.container" (list $root $pool.image) | nindent 6 }}
+      args:
+        - worker
+        - --config=/run/allhands/worker.toml
+        - --name=$(NAME)
+        - --dir=/var/lib/allhands/worker
+        - --data-listen=0.0.0.0:7102
+        - --http=0.0.0.0:9100
+        - --store-bytes={{ include "allhands.half" (get $pool.amounts "ephemeral-storage") }}
+        {{- include "allhands.offer" $pool | nindent 8 }}
+        {{- range until (int $root.Values.coordinators.count) }}
+        - --coordinators={{ include "allhands.address" (list $root (add1 .)) }}
+        {{- end }}
+        {{- if $isJob }}
+        - --idle-timeout={{ $pool.idleTimeout }}
+        {{- end }}
+        {{- range $pool.flags }}
+        - {{ quote . }}
+        {{- end }}
+      env:
+        - name: NAME
+          valueFrom: {fieldRef: {fieldPath: {{ ternary "metadata.labels['batch.kubernetes.io/job-name']" "metadata.name" $isJob | quote }}}}
+      # Tasks may use up the pod's share of the processor, so a late answer means little.
+      readinessProbe: {httpGet: {path: /healthz, port: 9100}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 30}
+      resources: {{ toJson $pool.resources }}
+      volumeMounts:
+        - {name: allhands-token, mountPath: /run/allhands, readOnly: true}
+        {{- $taken := list }}
+        {{- range $pool.volumeMounts }}{{ $taken = append $taken .mountPath }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- range $name, $path := dict "data" "/var/lib/allhands" "tmp" "/tmp" "var-tmp" "/var/tmp" }}
+        {{- if not (has $path $taken) }}
+        - {name: allhands-{{ $name }}, mountPath: {{ $path }}}
+        {{- end }}
+        {{- end }}
+  volumes:
+    - {name: allhands-token, secret: {secretName: {{ $root.Release.Name }}-worker}}
+    - {name: allhands-data, emptyDir: {}}
+    - {name: allhands-tmp, emptyDir: {}}
+    - {name: allhands-var-tmp, emptyDir: {}}
+    {{- range $pool.volumes }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}

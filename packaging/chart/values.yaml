@@ -1,0 +1,78 @@
+# The image that packaging/Containerfile builds, with its tag.
+image: ""
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Of all pods. On OpenShift, set the three ids to null.
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65534
+  runAsGroup: 65534
+  fsGroup: 65534
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+coordinators:
+  # 1, 3 or 5, as given to `allhands kubernetes init`. It cannot change later.
+  count: 3
+  # Each coordinator's volume. Cached results take up to half of it. Neither value can change later.
+  storage: 20Gi
+  storageClass: null
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+  # More flags of `allhands coordinator`.
+  flags: []
+  # These five apply to the gateways and the autoscalers too.
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  podLabels: {}
+  priorityClassName: ""
+
+# The two pods through which programs outside reach the cluster.
+gateways:
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+
+# The pod of each pool that runs `allhands scale`.
+scalers:
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+
+# Pools of workers, by name. Each takes the settings of `workers`, and inherits those that it leaves out.
+pools:
+  default: {min: 2}
+
+workers:
+  # So many workers always run.
+  min: 0
+  # If this is above `min`, further workers start while tasks wait.
+  max: 0
+  # Such a worker leaves after this long without a task.
+  idleTimeout: 5min
+  # It is replaced if it has not joined after this long.
+  startTimeout: 10min
+  # A worker offers the limit of each resource, or else its request: a slot for each whole core (at least one), the memory, and any */gpu.
+  # Arrays and Python environments take up to half of ephemeral-storage. What you leave out is requested as
+  # {cpu: 250m, memory: 2Gi, ephemeral-storage: 10Gi}, which is small enough for a laptop.
+  resources: {}
+  # amd64 or arm64. Set it if your nodes differ.
+  arch: ""
+  # Instead of the image above, as for CUDA's libraries.
+  image: ""
+  # How long running tasks may take once their pod is deleted.
+  terminationGracePeriodSeconds: 600
+  # More flags of `allhands worker`.
+  flags: []
+  # Resources that tasks can ask for besides GPUs, as in {licence: 2}.
+  offers: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podAnnotations: {}
+  podLabels: {}
+  priorityClassName: ""
+  runtimeClassName: ""
+  serviceAccountName: ""
+  volumes: []
+  volumeMounts: []
