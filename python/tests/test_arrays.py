@@ -6,6 +6,7 @@ import pickle
 import traceback
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import joblib
 import numpy as np
@@ -215,3 +216,13 @@ def test_returned_arrays_keep_their_layout_and_are_writable(rows):
         assert got.flags.fnc == want.flags.fnc
         assert got.flags.writeable
         assert got.flags.aligned
+
+
+def test_long_double_arrives_equal_but_is_refused_on_another_processor(monkeypatch):
+    for value in np.longdouble(1) / 3, np.ones(100_000, "G"), np.ones(2, [("x", "g")]):
+        assert np.all(call(np.copy, value) == value)
+        parcel = pack(value, Arrays())
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "uname", lambda: SimpleNamespace(machine="another"))
+            with pytest.raises(allhands.ClusterError, match="longdouble"):
+                unpack(parcel)

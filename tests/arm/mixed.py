@@ -13,7 +13,8 @@ allhands.init(env={"UV_OFFLINE": "1", "UV_FIND_LINKS": os.environ["WHEELS"]})
 
 
 def double(pair):
-    return [*pair[0], platform.machine()], pair[1] * 2
+    seen, numbers = pair if isinstance(pair, tuple) else pair.result()
+    return [*seen, platform.machine()], numbers * 2
 
 
 def on(arch, pair):

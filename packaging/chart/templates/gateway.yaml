@@ -15,7 +15,8 @@ spec:
   template:
     {{- include "allhands.pod" (list $ .Values.coordinators "gateway") | nindent 4 }}
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 1
+      # An upgrade stops a coordinator and a worker at the same moment. Programs recover from that before they lose their tunnel.
+      terminationGracePeriodSeconds: 7
       {{- include "allhands.spread" $own | nindent 6 }}
       containers:
         - name: gateway

@@ -18,6 +18,8 @@ kind: Deployment
 metadata: {{ include "allhands.metadata" (list $ $fixed) }}
 spec:
   replicas: {{ $pool.min }}
+  # Time for a new worker to fetch programs, before the next old one stops.
+  minReadySeconds: 10
   # One may stop first, for a pool that fills its nodes. A lone worker stays until its successor can take its arrays.
   strategy: {rollingUpdate: {maxSurge: 25%, maxUnavailable: {{ ternary 1 0 (gt (int $pool.min) 1) }}}}
   selector: {matchLabels: {{ include "allhands.labels" (list $ $fixed) }}}
