@@ -33,7 +33,7 @@ pub(crate) use kubernetes::{InitKubernetes, Kubernetes, Prepare, StartPod};
 pub(crate) use launch::{Destination, OnHost, Up, UpDir};
 pub(crate) use member::{Drain, Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
-pub(crate) use scale::Scale;
+pub(crate) use scale::{NAME_VARIABLE, Scale};
 pub(crate) use target::{Batch, Target, Tasks};
 pub(crate) use trust::{
     CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, Spot, Token,

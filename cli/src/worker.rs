@@ -69,7 +69,6 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     }
     // Before a token is spent.
     fitness::check_programs(&command.dir.join("programs"))?;
-
     let scratch = Directory::for_sockets()?;
     if changes_user(command) {
         scratch

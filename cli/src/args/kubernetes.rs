@@ -7,8 +7,7 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::trust::is_name;
 use clap::{Args, Subcommand};
 
-use super::{days, resource, voters};
-use crate::launch::scale::NAME_VARIABLE;
+use super::{NAME_VARIABLE, days, resource, voters};
 
 /// The names of pods begin with the release's and the pool's, and must be those of identities.
 const RELEASE_BYTES_MAX: usize = 20;

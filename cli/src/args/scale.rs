@@ -10,6 +10,9 @@ use super::{Query, Resource, Spot, resource};
 /// The longest name of a pool. Its workers' names are nine bytes longer, and must be those of identities.
 const POOL_BYTES_MAX: usize = 50;
 
+/// Tells the command the worker's name. A worker of that name counts as started, however it has joined.
+pub(crate) const NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
+
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
     /// The maximum number of workers in this pool, counting those that are starting

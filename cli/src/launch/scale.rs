@@ -21,7 +21,7 @@ use humantime::format_duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::args::{Resource, Scale};
+use crate::args::{NAME_VARIABLE, Resource, Scale};
 use crate::operator::{AskError, Operator};
 use crate::output::{quote, say};
 use crate::query::{add_token, change_trust, now, until, with_operator};
@@ -33,9 +33,6 @@ use census::{Census, DIGITS};
 
 /// Stands for the script's path in the command.
 const PLACEHOLDER: &str = "{script}";
-
-/// Tells the command the worker's name. A worker of that name counts as started, however it has joined.
-pub(crate) const NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
 
 /// The pause between two looks at the cluster. Tasks count if they wait at two in a row.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);

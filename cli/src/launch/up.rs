@@ -8,7 +8,6 @@ use std::io::{IsTerminal as _, stdout};
 use std::sync::{Mutex, PoisonError};
 
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
-
 use anyhow::{Context, anyhow, bail, ensure};
 
 use self::builds::Builds;
