@@ -59,7 +59,7 @@
       ansible.builtin.assert:
         that: _allhands_fitting | length > 0
         fail_msg: >-
-          There is no image {{ allhands_image | default('of Debian 12') }} for {{ _allhands_arch }} in {{ _allhands_region }}: set allhands_image to one that this
-          region has.
+          There is no image {{ allhands_image | default('of Debian 12') }} for {{ _allhands_arch }} in {{ _allhands_region }}: set allhands_image to one
+          that this region has.
         quiet: true
       loop: "{{ _allhands_missing }}"
