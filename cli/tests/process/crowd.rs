@@ -59,8 +59,6 @@ fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
             }
         }
     };
-    // Real workers have their own processors, and take none from the leader.
-    allhands_os::priority::lower();
     local::run(async move { tokio::time::timeout(DEADLINE, crowd).await }).unwrap().unwrap();
     assert_eq!(leadership(), before, "{}", dev.logged());
 }
