@@ -39,12 +39,12 @@ scalers:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
-# Pools of workers, by name. Each takes the settings of `workers`, and inherits those that it leaves out.
+# Pools of workers, by name. Each takes the settings of `workers`, and inherits those that it leaves out. A pool with `resources` inherits no part of them.
 pools:
   default: {min: 2}
 
 workers:
-  # So many workers always run.
+  # So many workers always run. The pool `default` has a `min` of its own, above.
   min: 0
   # If this is above `min`, further workers start while tasks wait.
   max: 0
@@ -53,8 +53,8 @@ workers:
   # It is replaced if it has not joined after this long.
   startTimeout: 10min
   # A worker offers the limit of each resource, or else its request: a slot for each whole core (at least one), the memory, and any */gpu.
-  # Arrays and Python environments take up to half of ephemeral-storage. What you leave out is requested as
-  # {cpu: 250m, memory: 2Gi, ephemeral-storage: 10Gi}, which is small enough for a laptop.
+  # Arrays and the Python environments that programs send take up to half of ephemeral-storage. Installed dependencies take more.
+  # What you leave out is requested as {cpu: 250m, memory: 2Gi, ephemeral-storage: 10Gi}, which is small enough for a laptop.
   resources: {}
   # amd64 or arm64. Set it if your nodes differ.
   arch: ""

@@ -21,12 +21,11 @@ pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> an
     for late in
         jobs["items"].as_array().into_iter().flatten().filter_map(|job| late(job, *start_timeout))
     {
-        api::call(
-            &Method::DELETE,
-            BATCH,
-            &format!("jobs/{late}?propagationPolicy=Background"),
-            None,
-        )?;
+        let pods = format!("pods?labelSelector=batch.kubernetes.io/job-name%3D{late}");
+        if !has_started(&api::call(&Method::GET, CORE, &pods, None)?) {
+            let job = format!("jobs/{late}?propagationPolicy=Background");
+            api::call(&Method::DELETE, BATCH, &job, None)?;
+        }
     }
     let pod = api::call(&Method::GET, CORE, &format!("podtemplates/{template}"), None)?;
     // With this owner, `helm uninstall` removes the Job.
@@ -38,13 +37,18 @@ pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> an
     api::call(&Method::POST, BATCH, "jobs", Some(job)).map(drop)
 }
 
-/// The name of a Job whose worker has neither joined within `timeout` nor ended.
+/// The name of a Job that is older than `timeout`, and neither ready nor ended.
 fn late(job: &Value, timeout: Duration) -> Option<&str> {
     let (metadata, status) = (&job["metadata"], &job["status"]);
     let age =
         humantime::parse_rfc3339(metadata["creationTimestamp"].as_str()?).ok()?.elapsed().ok()?;
     let is_waiting = status["ready"] != 1 && status["succeeded"] != 1 && status["failed"] != 1;
     metadata["name"].as_str().filter(|_| is_waiting && age > timeout)
+}
+
+/// Whether one of a Job's `pods` has got to run. A busy worker is not ready either while its node is out of reach.
+fn has_started(pods: &Value) -> bool {
+    pods["items"].as_array().into_iter().flatten().any(|pod| pod["status"]["phase"] != "Pending")
 }
 
 #[cfg(test)]
@@ -64,6 +68,15 @@ mod tests {
                 json!({"name": "a", "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
             let job = json!({"metadata": metadata, "status": status});
             assert_eq!(late(&job, Duration::from_secs(600)).is_some(), is_late, "{job}");
+        }
+    }
+
+    #[test]
+    fn job_has_started_once_its_pod_is_no_longer_pending() {
+        assert!(!has_started(&json!({"items": []})));
+        for (phase, started) in [("Pending", false), ("Running", true), ("Unknown", true)] {
+            let pods = json!({"items": [{"status": {"phase": phase}}]});
+            assert_eq!(has_started(&pods), started, "{phase}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! DIR/…                  as `allhands init` makes it, with the chart's gateways in `ssh`
 //! DIR/kubernetes.json    where the release is
 //! DIR/worker-token       the standing token, with which each pod gets its own identity
+//! DIR/secrets-stored     empty; it says that the cluster may have been founded
 //! ```
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use crate::output::{self, quote};
 
 const SAVED: &str = "kubernetes.json";
 const TOKEN: &str = "worker-token";
+const STORED: &str = "secrets-stored";
 
 /// The coordinators' port in the chart.
 const PORT: u16 = 7100;
@@ -158,7 +160,7 @@ impl Release {
             "the namespace {namespace} has the Secrets of another cluster named {name}: choose another --release, or remove that \
              cluster with `kubectl delete secrets,pvc --namespace {namespace} --selector {selector}`"
         );
-        let trial = self.secret("volumes", cluster, BTreeMap::new());
+        let trial = self.secret("volumes", cluster, BTreeMap::new()).to_string();
         self.kubectl(&["apply", "--server-side", "--dry-run=server", "--filename=-"], &trial)
             .map(drop)
     }
@@ -173,6 +175,9 @@ impl Release {
         }
         let token = String::from_utf8_lossy(&read(&file)?).trim().parse::<JoinToken>();
         let token = token.with_context(|| format!("{} is damaged", file.display()))?;
+        if dir.join(STORED).exists() {
+            self.restore_volumes(cluster)?;
+        }
         let worker = [("worker.toml".into(), format!("token = \"{token}\"\n").into())];
         let mut secrets = vec![
             self.secret("volumes", cluster, BTreeMap::new()),
@@ -193,20 +198,36 @@ impl Release {
             secrets.push(self.secret(&name, cluster, files));
         }
         // Applied by the server, so that no annotation gets a copy of the keys.
-        self.kubectl(
-            &["apply", "--server-side", "--force-conflicts", "--filename=-"],
-            &secrets.join("\n"),
-        )
-        .map(drop)
+        let secrets: String = secrets.iter().map(|secret| format!("{secret}\n")).collect();
+        self.kubectl(&["apply", "--server-side", "--force-conflicts", "--filename=-"], &secrets)?;
+        directory::write_private(&dir.join(STORED), b"")
     }
 
-    fn secret(&self, part: &str, cluster: &str, files: BTreeMap<String, Vec<u8>>) -> String {
+    /// If the [record of first volumes](super::volume) is lost, replaces it with one in which no volume is the first.
+    fn restore_volumes(&self, cluster: &str) -> anyhow::Result<()> {
+        let name = format!("secret/{}-volumes", self.name);
+        if !self.kubectl(&["get", &name, "--ignore-not-found", "--output=name"], "")?.is_empty() {
+            return Ok(());
+        }
+        let mut record = self.secret("volumes", cluster, BTreeMap::new());
+        record["metadata"]["annotations"] = (1..=self.coordinators)
+            .map(|n| (format!("allhands/coordinator-{n}"), "lost"))
+            .collect();
+        // Not applied, or the next `apply` would remove the annotations.
+        self.kubectl(&["create", "--filename=-"], &record.to_string())?;
+        output::say(
+            "This cluster's Secrets were gone, so its coordinators start only if their volumes still have their data. \
+             For a new cluster, give `allhands kubernetes init` a new directory.",
+        );
+        Ok(())
+    }
+
+    fn secret(&self, part: &str, cluster: &str, files: BTreeMap<String, Vec<u8>>) -> Value {
         let labels = json!({"app.kubernetes.io/name": "allhands", "app.kubernetes.io/instance": self.name, "allhands/cluster": cluster});
         let metadata = json!({"name": format!("{}-{part}", self.name), "labels": labels});
         let data: Value =
             files.into_iter().map(|(name, bytes)| (name, BASE64_STANDARD.encode(bytes))).collect();
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
-            .to_string()
     }
 
     fn kubectl(&self, words: &[&str], input: &str) -> anyhow::Result<String> {

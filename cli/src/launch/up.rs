@@ -72,7 +72,10 @@ fn check(worker_flags: &[String]) -> anyhow::Result<()> {
 }
 
 fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
-    if !command.archives.is_empty() {
+    if command.archives.is_empty() {
+        // Only a host that needs such an archive fails for want of it.
+        folder.saved.archives.retain(|archive| archive.exists());
+    } else {
         folder.saved.archives =
             command.archives.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
     }

@@ -14,12 +14,13 @@ use serde_json::Value;
 
 use crate::support::{Again, Dev, allhands, eventually, kill_9, output, run, with_stand_in};
 
-/// Keeps what was last applied. The namespace `taken` has another cluster.
+/// Keeps what was last applied or created, and finds no Secret of ours. The namespace `taken` has another cluster.
 const KUBECTL: &str = r#"
 case $* in
 config*) echo '{"contexts": [{"name": "lab", "context": {"namespace": "team"}}]}' ;;
 get*taken) echo secret/allhands-admin ;;
 apply*) cat >applied ;;
+create*) cat >created ;;
 esac
 "#;
 
@@ -41,7 +42,11 @@ fn secrets_have_one_identity_each_and_change_only_at_a_renewal() {
         command
     };
     let [first, again, renewed] = ["init c", "init c", "renew c"].map(|words| {
+        let is_new = !home.path().join("c").exists();
         output(&mut kubernetes(words));
+        // Restored Secrets must not let new volumes found the cluster again.
+        let created = fs::read_to_string(home.path().join("created")).unwrap_or_default();
+        assert_eq!(created.contains(r#""allhands/coordinator-3":"lost""#), !is_new, "{created}");
         let applied = fs::read_to_string(home.path().join("applied")).unwrap();
         applied.lines().map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<Value>>()
     });

@@ -30,7 +30,9 @@
         - --dir=/var/lib/allhands/worker
         - --data-listen=0.0.0.0:7102
         - --http=0.0.0.0:9100
+        {{- if not (contains "--store-bytes" (join " " $pool.flags)) }}
         - --store-bytes={{ include "allhands.half" (get $pool.amounts "ephemeral-storage") }}
+        {{- end }}
         {{- include "allhands.offer" $pool | nindent 8 }}
         {{- range until (int $root.Values.coordinators.count) }}
         - --coordinators={{ include "allhands.address" (list $root (add1 .)) }}

@@ -11,6 +11,7 @@
 {{- if $pool.arch }}{{ $_ := set $pool.nodeSelector "kubernetes.io/arch" $pool.arch }}{{ end }}
 {{- $more := sub $pool.max $pool.min }}
 {{- if and (int $pool.max) (lt $more 0) }}{{ fail (printf "the pool %s has a max below its min of %d" $key (int $pool.min)) }}{{ end }}
+{{- if contains "--slots" (join " " $pool.flags) }}{{ fail (printf "the pool %s has --slots among its flags: set the cpu of its resources instead" $key) }}{{ end }}
 {{- $fixed := printf "worker-%s" $key }}{{ $scaled := printf "scaled-%s" $key }}{{ $scaler := printf "scaler-%s" $key }}
 ---
 apiVersion: apps/v1
@@ -25,16 +26,16 @@ spec:
   selector: {matchLabels: {{ include "allhands.labels" (list $ $fixed) }}}
   template:
     {{- include "allhands.worker" (list $ $pool $fixed false) | nindent 4 }}
-{{- if gt $more 0 }}{{ $scales = true }}
 {{- $_ := merge $pool.podAnnotations (dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "false" "karpenter.sh/do-not-disrupt" "true") }}
 ---
 # Each further worker is a Job, which ends when the worker is idle. Scaling the Deployment down would pick busy ones too,
-# and so would an autoscaler of nodes, without these annotations.
+# and so would an autoscaler of nodes, without these annotations. The Jobs go with this template, so it stays if the pool stops growing.
 apiVersion: v1
 kind: PodTemplate
 metadata: {{ include "allhands.metadata" (list $ $scaled) }}
 template:
   {{- include "allhands.worker" (list $ $pool $scaled true) | nindent 2 }}
+{{- if gt $more 0 }}{{ $scales = true }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -75,5 +76,6 @@ spec:
 {{ include "allhands.account" (list $ "scaler") }}
 rules:
   - {apiGroups: [""], resources: [podtemplates], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
   - {apiGroups: [batch], resources: [jobs], verbs: [create, list, delete]}
 {{- end }}

@@ -13,8 +13,12 @@ say "ok \"$1\""
 hash=$2 bytes=$3 room=$((($3 + spare) / 1024))
 output=$({ mkdir -p "$base" && { [ -d "$dir" ] || mkdir -m 700 "$dir"; }; } 2>&1) || fail "$output; mend that, $elsewhere"
 
+check_version() { [ "${1##* }" = "$version" ] || fail "the --archive for $system has $1; give that of $version"; }
 command=$dir/allhands-$hash
-if [ ! -e "$command" ]; then
+if [ -e "$command" ]; then
+    # The archive of last time may be that of an older release.
+    check_version "$("$command" --version 2>&1)"
+else
     free=$(df -Pk "$dir" | { read -r _ && read -r _ _ _ free _ && echo "$free"; })
     [ "${free:-$room}" -ge "$room" ] ||
         fail "$base has $((free / 1024)) MiB free, and $((room / 1024)) are needed; make room, $elsewhere"
@@ -26,7 +30,7 @@ if [ ! -e "$command" ]; then
     126) fail "programs cannot run in $base, which may be mounted noexec; give another --host-dir, as in /var/tmp" ;;
     *) fail "the command does not run there ($output); use the command of a release, which needs only glibc 2.28" ;;
     esac
-    [ "${output##* }" = "$version" ] || fail "the --archive for $system has $output; give that of $version"
+    check_version "$output"
     rm -f "$dir"/allhands-*
     mv "$dir/new" "$command"
 fi
