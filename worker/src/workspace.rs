@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_agent::Spawn;
 use allhands_common::options::surroundings::{
-    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_FOLDERS, RELOCATES, VIEW, WORKSPACE,
+    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_FOLDERS, RELOCATES, STRANGER, VIEW, WORKSPACE,
     WORKSPACE_PRIVATE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
@@ -31,7 +31,7 @@ use allhands_common::wire::measured::Paths;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::scratch::Directory;
-use allhands_store::tree::stamp::User;
+use allhands_store::tree::stamp::{User, may_enter};
 use allhands_store::tree::{Style, is_of_system, within};
 
 use crate::trees::{Copied, Provided, blocking};
@@ -49,6 +49,8 @@ pub(crate) struct Workspace {
 struct Plan {
     /// Empty unless it is private. The first is the program's directory.
     private: Vec<PathBuf>,
+    /// Whether the worker sees the program's very directory. It may have another at that path.
+    is_shared: bool,
     outputs: Vec<PathBuf>,
     copies: Vec<Copied>,
     /// Folders of the worker that the executor needs.
@@ -78,12 +80,14 @@ impl Workspace {
         let list = |digits: Option<&str>| {
             hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
         };
+        let is_shared = directory.is_shared;
         let directory = is_private.then(|| directory.path.clone());
         let plan = Plan {
             private: directory
                 .into_iter()
                 .chain(list(spawn.options.variable(MODULE_FOLDERS)))
                 .collect(),
+            is_shared,
             outputs: list(spawn.options.outputs.as_deref()),
             copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
             own,
@@ -110,7 +114,7 @@ impl Workspace {
     }
 
     fn fill(&mut self, folder: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private, outputs, copies, own, user, relocates } = plan;
+        let Plan { private, is_shared, outputs, copies, own, user, relocates } = plan;
         prepare(&folder)?;
         self.folder = Some(Directory::make(folder.clone())?);
         let (root, mut wants) = (folder.join(WORKSPACE_ROOT), Wants::default());
@@ -122,6 +126,11 @@ impl Workspace {
             // The store of blobs, the trees and this workspace are beside the programs.
             let own = [own[0].parent().unwrap_or(&own[0]), &own[1]];
             own.iter().try_for_each(|path| wants.add(&path.canonicalize()?, Want::Own))?;
+        }
+        // Every machine has its own `/`.
+        let directory = private.first().filter(|path| !is_shared && path.parent().is_some());
+        if let Some(path) = directory.and_then(|directory| stranger(directory, &wants, *user)) {
+            self.set(STRANGER, &[path]);
         }
         let mut layout = Layout::new(&root, &wants, *user, *relocates);
         if !relocates || !private.is_empty() {
@@ -168,6 +177,23 @@ impl Drop for Workspace {
             _ = std::thread::Builder::new().name("allhands-remove".into()).spawn(|| drop(folder));
         }
     }
+}
+
+/// A file or folder of the worker's in `folder` that nothing of the program's covers. Hidden ones and Python's modules do not count.
+fn stranger(folder: &Path, wants: &Wants, user: Option<User>) -> Option<PathBuf> {
+    let entries = fs::read_dir(folder).ok().filter(|_| may_enter(user, folder))?;
+    entries.flatten().find_map(|entry| {
+        let (path, name) = (entry.path(), entry.file_name());
+        let is_module = name == "__pycache__" || name.as_bytes().ends_with(b".py");
+        if is_module || name.as_bytes().starts_with(b".") || wants.is_output(&path) {
+            return None;
+        }
+        match wants.get(&path) {
+            None if wants.names_in(&path).is_empty() => Some(path),
+            None | Some(Want::Folder) => stranger(&path, wants, user),
+            Some(_) => None,
+        }
+    })
 }
 
 /// Describes a view in which all stays as it is.

@@ -11,6 +11,7 @@ use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
+use allhands_os::variables;
 use allhands_session::data_plane::trees::digest_files;
 use allhands_session::program;
 
@@ -80,6 +81,11 @@ impl Keys {
         }
         if !options.outputs.is_empty() {
             shared.update(format!("{:?}", options.outputs).as_bytes());
+        }
+        // An interpreter has put its variables into the keys already.
+        if program::SCRIPT.get().is_none() {
+            let assigned = BTreeSet::from_iter(variables::assigned());
+            assigned.iter().for_each(|one| _ = shared.update(format!("{one:?}").as_bytes()));
         }
         let shared = shared.finalize().to_string();
         let earlier = Earlier::new(&name, options, &shared);

@@ -33,6 +33,9 @@ pub const WORKSPACE_ROOT: &str = "root";
 /// In that folder: the paths of the folders in which a task's new files would be lost, each ended by a zero byte.
 pub const WORKSPACE_PRIVATE: &str = "private";
 
+/// From the worker: one of its own files that tasks see in the program's directory, if it has another folder at that path.
+pub const STRANGER: &str = "ALLHANDS_STRANGER";
+
 /// From the worker: the folder that describes the mounts by which the program's files get their own paths.
 pub const VIEW: &str = "ALLHANDS_VIEW";
 

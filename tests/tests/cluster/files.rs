@@ -11,7 +11,7 @@ use allhands::prelude::*;
 use allhands::{Failure, JobId};
 
 use crate::laptop::{Program, Project, with_both_kinds_of_workers};
-use crate::support::{Dev, eventually, kill_9, output};
+use crate::support::{Dev, eventually, kill_9, output, run};
 
 pub(crate) const PROGRAMS: &[Program] = &[
     ("writer", writer),
@@ -22,6 +22,8 @@ pub(crate) const PROGRAMS: &[Program] = &[
     ("opener", opener),
     ("collector", collector),
     ("filler", filler),
+    ("forwarder", forwarder),
+    ("tuner", tuner),
 ];
 
 fn contents(n: u8, bytes: usize) -> Vec<u8> {
@@ -159,6 +161,76 @@ pub(crate) fn files_have_the_paths_of_the_program_unless_the_worker_relocates() 
         let (out, _) = Project::new(dev).run("absolute", &[]);
         assert_eq!(out, format!("({0}, {0}, true)\n", !relocates));
     });
+}
+
+/// As when the project was once copied to the workers.
+pub(crate) fn program_is_told_of_a_workers_own_files_in_its_directory() {
+    with_both_kinds_of_workers(|dev, _| {
+        let folder = tempfile::tempdir().unwrap();
+        let warnings_with = |name: &str| {
+            fs::write(folder.path().join(name), "old").unwrap();
+            let project = Project::new(dev);
+            let (program, mut command) =
+                (project.command("absolute"), project.enter(Command::new("unshare")));
+            let own = r#"mount -t tmpfs none "$0" && cd "$0" && exec "$@""#;
+            command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(folder.path());
+            let (code, _, errors) =
+                run(command.arg(program.get_program()).args(program.get_args()));
+            assert_eq!(code, Some(0), "{errors}");
+            errors
+                .lines()
+                .filter(|line| line.contains("its own folder"))
+                .map(String::from)
+                .collect::<Vec<_>>()
+        };
+        // The program names the first.
+        for harmless in ["input", ".profile", "script.py"] {
+            assert_eq!(warnings_with(harmless), [""; 0]);
+        }
+        let warnings = warnings_with("config");
+        assert!(
+            matches!(&warnings[..], [one] if one.contains("ALLHANDS_FILES=config")),
+            "{warnings:?}"
+        );
+    });
+}
+
+fn save_and_forward(n: u8) -> Result<Execution<u128>, Failure> {
+    save(n, 1)?;
+    Ok(delayed(save_and_stamp)(n + 1, 1).submit()?)
+}
+
+fn forwarder() {
+    let follow = |n: u8| delayed(save_and_forward)(n).submit().unwrap().flatten().result().unwrap();
+    saving().map([1], follow).unwrap();
+    assert!(is_saved(2, 1));
+}
+
+pub(crate) fn program_is_told_of_outputs_in_the_middle_of_a_chain_of_executions() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let (_, errors) = Project::new(&dev).run("forwarder", &[]);
+    assert!(errors.contains("out/deep/1, and has returned an execution"), "{errors}");
+}
+
+/// Sets a variable itself, as from its command line.
+fn tuner() {
+    // SAFETY: no thread of this program reads variables through libc meanwhile.
+    #[expect(unsafe_code, reason = "that is how a program sets one")]
+    unsafe {
+        std::env::set_var("TOLERANCE", std::env::var("WANTED").unwrap());
+    }
+    let read = |()| (std::env::var("TOLERANCE").unwrap(), std::process::id());
+    println!("{:?}", Parallel::new().resume("tuning").map([()], read).unwrap()[0]);
+}
+
+pub(crate) fn named_run_is_not_resumed_with_other_variables_of_the_program() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let project = Project::new(&dev);
+    let [first, other, again] = ["a", "b", "a"].map(|it| project.run("tuner", &[("WANTED", it)]).0);
+    assert!(other.starts_with("(\"b\"") && again == first, "{first}{other}{again}");
 }
 
 /// Returns a number that shows whether it has run again.

@@ -235,6 +235,8 @@ pub(crate) struct TaskEnd<'a> {
     pub(crate) has_value: bool,
     /// Whether it is to run another round.
     pub(crate) recurs: bool,
+    /// Whether its result is an execution, which takes its place.
+    pub(crate) forwards: bool,
     pub(crate) has_panicked: bool,
     /// The executions in its result.
     pub(crate) named: &'a [TaskId],

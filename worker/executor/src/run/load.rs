@@ -13,7 +13,8 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
-    AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment, is_value,
+    AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, Segment,
+    is_value,
 };
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
@@ -386,9 +387,10 @@ impl Load {
         executor: &Executor,
     ) {
         let (task, tag, is_native) = (current.begun(), ended.tag, executor.is_native);
-        let (has_value, recurs) = (is_value(tag), tag == AGAIN);
+        let (has_value, recurs, forwards) = (is_value(tag), tag == AGAIN, tag == FORWARDED);
         let (has_panicked, named) = (matches!(tag, ERROR | ERROR_FOR_GOOD), &ended.named[..]);
-        let end = TaskEnd { task, has_value, recurs, has_panicked, named, is_last, is_native };
+        let end =
+            TaskEnd { task, has_value, recurs, forwards, has_panicked, named, is_last, is_native };
         if workspace.is_due() {
             super::tasks::has_returned();
         }

@@ -116,6 +116,17 @@ impl Outputs {
         let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
         let first = files.peek().map(|(path, _)| site.shown(path).display());
         let open = first.as_ref().map(|_| proc::open_for_writing()).unwrap_or_default();
+        if let Some(path) = first.as_ref().filter(|_| end.forwards) {
+            // Whoever follows a chain of executions gets only its last outcome.
+            warn(
+                "forwarded",
+                format!(
+                    "a task has written {path}, and has returned an execution. If another task has \
+                     called it, the file may not come back: let it wait for that execution, and \
+                     return the value"
+                ),
+            );
+        }
         if let Some(path) = first.filter(|_| end.recurs) {
             warn(
                 "round",

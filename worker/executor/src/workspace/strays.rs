@@ -1,5 +1,5 @@
 //! Looks between tasks for what would be lost or wrong without a word: files that were left outside the outputs, files that were
-//! missing, and libraries that are not the program's.
+//! missing, and files and libraries that are not the program's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
+use allhands_common::options::surroundings::STRANGER;
 use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
 };
@@ -79,6 +80,20 @@ fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
+/// Programs may count on a worker's own files in their directory, so those stay visible. Nobody sees whether a task uses them.
+fn stranger(site: &Site, end: &TaskEnd<'_>) -> Option<Warning> {
+    let path = PathBuf::from(std::env::var_os(STRANGER)?);
+    let text = format!(
+        "a worker has its own folder at {}, so tasks see its files there, such as {}. They may \
+         differ from the program's, and what tasks write to them does not come back. Remove that \
+         folder from the worker, or name the files that tasks use, as in {}",
+        site.directory.display(),
+        site.shown(&path).display(),
+        end.argument("files", site.shown(&path))
+    );
+    Some(Warning { about: "stranger".into(), text })
+}
+
 impl Strays {
     pub(super) fn new(site: &Site, private: Vec<PathBuf>) -> Self {
         let private = private.into_iter().filter(|folder| !site.is_output(folder));
@@ -124,6 +139,9 @@ impl Strays {
         let is_due = |(ended, took): (Instant, Duration)| {
             end.is_last && took < LOOK_MAX || ended.elapsed() > SHARE_OF_TIME * took
         };
+        if self.last.is_none() {
+            warnings.extend(stranger(site, end));
+        }
         let mut has_searched = false;
         if self.last.is_none_or(is_due) {
             let begun = Instant::now();
