@@ -89,12 +89,15 @@ def test_timeline_responds_to_keyboard_and_mouse(cluster, page, survey):
     expect(page.locator(".label")).to_have_count(19)
     axis = page.evaluate("document.querySelector('.axis').getBoundingClientRect().toJSON()")
     whole = int(page.locator(".timeline").get_attribute("data-to"))
-    page.mouse.move(axis["x"] + axis["width"] / 4, axis["y"] + 40)
+    # The zoom must contain a bar, and these calls may have run at any time of the job.
+    start = (page.locator(".bars rect").first.bounding_box()["x"] - axis["x"]) / axis["width"]
+    end = (start + 1) / 2
+    page.mouse.move(axis["x"] + axis["width"] * start + 1, axis["y"] + 40)
     page.mouse.down()
-    page.mouse.move(axis["x"] + axis["width"] / 2, axis["y"] + 40, steps=3)
+    page.mouse.move(axis["x"] + axis["width"] * end, axis["y"] + 40, steps=3)
     page.mouse.up()
     page.wait_for_url(re.compile("under.*from"))
-    assert int(page.locator(".timeline").get_attribute("data-to")) == pytest.approx(whole / 2, rel=0.02)
+    assert int(page.locator(".timeline").get_attribute("data-to")) == pytest.approx(whole * end, rel=0.02)
 
 
 def test_pages_show_what_tasks_are_waiting_for(cluster, page):
