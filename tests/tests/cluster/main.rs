@@ -233,9 +233,5 @@ fn main() {
         _ => {}
     }
     let trials = all().into_iter().map(trial).collect();
-    let mut arguments = Arguments::from_args();
-    // They wait for most of their time: for a new leader, for a lease, for each other's processes.
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    arguments.test_threads.get_or_insert(2 * cores);
-    libtest_mimic::run(&arguments, trials).exit();
+    libtest_mimic::run(&Arguments::from_args(), trials).exit();
 }
