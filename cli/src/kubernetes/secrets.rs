@@ -24,6 +24,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::volume;
 use crate::args::InitKubernetes;
 use crate::directory::{self, PRIVATE};
 use crate::init::{self, Issuer};
@@ -203,7 +204,7 @@ impl Release {
         directory::write_private(&dir.join(STORED), b"")
     }
 
-    /// If the [record of first volumes](super::volume) is lost, replaces it with one in which no volume is the first.
+    /// If the [record of first volumes](volume) is lost, replaces it with one in which no volume is the first.
     fn restore_volumes(&self, cluster: &str) -> anyhow::Result<()> {
         let name = format!("secret/{}-volumes", self.name);
         if !self.kubectl(&["get", &name, "--ignore-not-found", "--output=name"], "")?.is_empty() {
@@ -211,7 +212,7 @@ impl Release {
         }
         let mut record = self.secret("volumes", cluster, BTreeMap::new());
         record["metadata"]["annotations"] = (1..=self.coordinators)
-            .map(|n| (format!("allhands/coordinator-{n}"), "lost"))
+            .map(|n| (volume::annotation(&init::coordinator_name(n)), "lost"))
             .collect();
         // Not applied, or the next `apply` would remove the annotations.
         self.kubectl(&["create", "--filename=-"], &record.to_string())?;

@@ -14,6 +14,11 @@ use super::api::{self, CORE};
 use crate::args::Prepare;
 use crate::directory::{self, PRIVATE};
 
+/// The annotation of that Secret which names a coordinator's first volume.
+pub(super) fn annotation(coordinator: &str) -> String {
+    format!("allhands/{coordinator}")
+}
+
 pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> anyhow::Result<()> {
     let own = Identity::load(secret).context(
         "cannot use this coordinator's Secret, which `allhands kubernetes renew` replaces",
@@ -24,7 +29,7 @@ pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> a
         directory::write_private(&identity.join(file.file_name()), &fs::read(file.path())?)?;
     }
     directory::make(dir, PRIVATE)?;
-    let (record, key) = (format!("secrets/{volumes}"), format!("allhands/{}", own.own().name));
+    let (record, key) = (format!("secrets/{volumes}"), annotation(&own.own().name));
     guard_founding(dir, identity, |incarnation| {
         // Only this pod writes this key.
         if let Some(first) =

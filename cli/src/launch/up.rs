@@ -73,7 +73,7 @@ fn check(worker_flags: &[String]) -> anyhow::Result<()> {
 
 fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
     if command.archives.is_empty() {
-        // Only a host that needs such an archive fails for want of it.
+        // A saved archive may be gone, as after `cargo clean`. Only the hosts that need it should fail.
         folder.saved.archives.retain(|archive| archive.exists());
     } else {
         folder.saved.archives =
