@@ -27,7 +27,6 @@ pub use crate::named::Named;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
-pub use allhands_calls::outputs::was_created;
 pub use allhands_common::chain::chain;
 pub use allhands_common::options::CacheStep;
 pub use allhands_common::policy::{Backoff, Policy};
@@ -36,6 +35,7 @@ pub use allhands_executor::last_error::{note_failed_call, note_verbatim as note_
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
 pub use allhands_executor::tasks::retire;
 pub use allhands_executor::{is_executor, store_pieces, workspace};
+pub use allhands_os::observe::follow_loader;
 pub use allhands_os::variables;
 pub use allhands_session::data_plane::trees;
 pub use allhands_session::plan::{Plan, exit_with};
@@ -302,8 +302,8 @@ pub struct Hooks {
     pub forget: fn([u8; 16]),
     /// Calls its argument with the interpreter's lock.
     pub locked: fn(&mut dyn FnMut()),
-    /// Takes what tasks have looked for; see [`workspace::note_lookup`].
-    pub lookups: fn() -> Vec<String>,
+    /// The folders of the interpreter and its packages.
+    pub installation: fn() -> Vec<PathBuf>,
 }
 
 impl Program for Hooks {
@@ -320,8 +320,8 @@ impl Program for Hooks {
         (self.locked)(tasks);
     }
 
-    fn lookups(&self) -> Vec<String> {
-        (self.lookups)()
+    fn installation(&self) -> Option<Vec<PathBuf>> {
+        Some((self.installation)())
     }
 }
 

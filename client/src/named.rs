@@ -6,6 +6,7 @@ use std::path::{self, PathBuf};
 use std::sync::LazyLock;
 
 use allhands_common::options::BatchOptions;
+use allhands_common::options::surroundings::REMOVALS;
 use allhands_common::policy::Policy;
 use allhands_os::hex;
 use allhands_session::data_plane::trees;
@@ -93,6 +94,7 @@ pub(crate) fn name_files(
 ) -> crate::Result<()> {
     if !outputs.is_empty() {
         options.outputs = Some(hex::encode_paths(&trees::resolved(outputs)?));
+        options.env.push((REMOVALS.into(), allhands_calls::outputs::removals().to_string()));
     }
     if !files.is_empty() || !outputs.is_empty() {
         options.trees.files.stamp = Some(trees::files(files, outputs)?);

@@ -32,8 +32,6 @@ pub struct Entry {
     pub path: Vec<u8>,
     /// `None` for a folder.
     pub file: Option<Contents>,
-    /// Whether the task lacked this file, and may have opened it to append. Only an interpreter can tell.
-    pub may_be_appended: bool,
 }
 
 /// Describes the contents of a file.

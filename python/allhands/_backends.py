@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from allhands._policy import Policy
-from allhands._submit import _missing, _session
+from allhands._submit import _session, _warnings
 
 #: joblib's classes of backends, by the names that stand for them.
 _NAMED = {
@@ -45,7 +45,7 @@ def options_of(backend: Any, given: dict[str, Any]) -> dict[str, Any]:
         options["env"] = env | dict(options.get("env", {}))
     if kind_of(backend) in ("allhands", "loky"):
         unknown = {name: one is not None for name, one in options.items() if name not in _KNOWN}
-        _missing.ignore("it has no such option", **unknown)
+        _warnings.ignore("it has no such option", **unknown)
     return options
 
 
@@ -53,7 +53,7 @@ def may_use_threads(needs_processes: object) -> bool:
     """Whether calls that prefer threads run in this process. If not, the program is told."""
     if not needs_processes and _session.is_plain():
         return True
-    _missing.tell(
+    _warnings.tell(
         'despite prefer="threads", these calls run in other processes, because of the cluster or '
         "another option. They change copies of the program's objects. To share those, use "
         'require="sharedmem"',

@@ -26,7 +26,7 @@ from allhands import _backends, _policy
 from allhands._errors import TaskTimeoutError
 from allhands._serialize._arrays import Folder
 from allhands._serialize._globals import Lifetime
-from allhands._submit import _coroutines, _missing, _session
+from allhands._submit import _coroutines, _session, _warnings
 from allhands._submit._calls import Call, Caller, checked, name_of
 from allhands._submit._chunking import run_all
 from allhands._submit._pool import Future, Pool, cap
@@ -49,7 +49,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         effective = self.effective_n_jobs(n_jobs)
         if effective == 1:
-            _missing.ignore(_backends.INLINE, False, **self.backend_kwargs)
+            _warnings.ignore(_backends.INLINE, False, **self.backend_kwargs)
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         if not self._is_own and parallel is not None:
             # All calls within a `with` share a backend, and each must abort only its own batches.

@@ -15,7 +15,7 @@ from allhands._caching import _cache
 from allhands._caching._entry import Entry
 from allhands._caching._pending import Pending, PendingPair
 from allhands._errors import ClusterError
-from allhands._submit import _coroutines, _missing, _session
+from allhands._submit import _coroutines, _session, _warnings
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, names_of
 
@@ -91,9 +91,9 @@ def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | N
 def _ignore(backend: object, mmap_mode: object, verbose: int, **others: object) -> None:
     """Warn of joblib's options that have no effect. A task's imports would only repeat that."""
     if _session.entered is None:
-        _missing.ignore("results are in its own cache", backend=backend != "local", **others)
-        _missing.ignore("large arrays are always 'c'", mmap_mode=mmap_mode and mmap_mode != "c")
-        _missing.ignore("Memory is silent below 20", verbose=verbose in range(2, 20))
+        _warnings.ignore("results are in its own cache", backend=backend != "local", **others)
+        _warnings.ignore("large arrays are always 'c'", mmap_mode=mmap_mode and mmap_mode != "c")
+        _warnings.ignore("Memory is silent below 20", verbose=verbose in range(2, 20))
 
 
 class MemorizedResult(Generic[T]):

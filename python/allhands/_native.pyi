@@ -335,20 +335,26 @@ def assignments() -> int:
 def assigned() -> list[str]:
     """The variables that this process has set, even to the value that they had."""
 
-def take_findings() -> list[tuple[bool, str]]:
-    """What executors have reported: each a warning, or else encoded lookups."""
-
-def was_created(path: str) -> bool:
-    """Whether the file came from a task, and has replaced none of the program's."""
+def take_warnings() -> list[str]:
+    """The new warnings about the files and variables of tasks."""
 
 def enter_view() -> None:
     """In a fork of a template: give the program's files their paths."""
 
-def note_lookup(is_news: bool) -> None:
-    """Note that a task has used a file. `is_news`: the runner has lookups to be taken."""
+def note_variable(name: bytes) -> None:
+    """Note that a task has read a variable which is not set."""
 
-def is_private(folder: str) -> bool:
-    """Whether this is a private folder that stands for one of the program."""
+def note_pattern(folder: str, pattern: str) -> None:
+    """Note that a task searches `folder` for a pattern of `glob`."""
+
+def note_command() -> None:
+    """Note that a task starts a command, whose files nobody sees."""
+
+def skip_listing() -> None:
+    """Do not note the next folder that this thread lists."""
+
+def follow_loader() -> None:
+    """Also observe the shared libraries that were loaded since the last call."""
 
 def add_module(path: str, text: bytes) -> None:
     """Write a module of the program to its path, if that is in a private folder and free."""

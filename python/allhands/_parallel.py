@@ -20,7 +20,7 @@ from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import Folder
 from allhands._serialize._globals import Lifetime
-from allhands._submit import _coroutines, _missing, _reduce, _session
+from allhands._submit import _coroutines, _reduce, _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of, named, read_piece
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
@@ -209,7 +209,7 @@ class Parallel:
         self._temp_folder = temp_folder or config.get("temp_folder")
         self._prefers_threads = prefer == "threads"
         self._shares_memory = kind == "threading"
-        _missing.ignore("these calls need threads", prefer=insists and prefer == "processes")
+        _warnings.ignore("these calls need threads", prefer=insists and prefer == "processes")
         if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
         if keep is not None and name is None:
@@ -218,7 +218,7 @@ class Parallel:
         #: After so many failed calls the first exception is raised.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
         _policy.read("Parallel", policy, _policy.SharedPolicy)
-        _missing.ignore("workers end idle processes", idle_worker_timeout=idle_worker_timeout)
+        _warnings.ignore("workers end idle processes", idle_worker_timeout=idle_worker_timeout)
         given = _backends.options_of(backend, {**policy})
         self._policy = _policy.among("Parallel", given)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
@@ -331,9 +331,9 @@ class Parallel:
         14
         """
         if self._name or self._fail_after != 1:
-            _missing.tell("reduce ignores name, on_error and fail_after: call the Parallel instead")
+            _warnings.tell("reduce ignores name, on_error and fail_after: call Parallel instead")
         is_lazy = self.return_as != "list"
-        _missing.ignore("reduce gets only one value", verbose=self.verbose, return_as=is_lazy)
+        _warnings.ignore("reduce gets only one value", verbose=self.verbose, return_as=is_lazy)
         if backend := self._backend_of_joblib():
             values = self._by_joblib(
                 backend, calls, "generator" if backend == "threading" else "list"
@@ -380,7 +380,7 @@ class Parallel:
         ):
             lack = "a cluster, in a task, or with init(env=...) or generators"
         if lack:
-            _missing.tell(
+            _warnings.tell(
                 f"the backend {kind!r}, from backend= or parallel_config, does not work with "
                 f"{lack}. So these calls run in processes of allhands, which import modules anew "
                 "and change copies of the program's objects"
@@ -391,7 +391,7 @@ class Parallel:
         from allhands._joblib import Delegate
 
         if backend == "threading" and self._settings["initializer"]:
-            _missing.tell("initializer is ignored, because threads start no process: call it first")
+            _warnings.tell("initializer is ignored, since threads start no process: call it first")
         options = self.verbose, self.timeout, self.pre_dispatch, self.batch_size, self._temp_folder
         settings = dict(self._settings)
         if settings["initializer"] is None:
@@ -475,7 +475,7 @@ class Parallel:
         return TaskTimeoutError(f"no result arrived within the timeout of {self.timeout} s")
 
     def _prepare_inline(self) -> None:
-        _missing.ignore(_backends.INLINE, **self._policy | {"timeout": self.timeout})
+        _warnings.ignore(_backends.INLINE, **self._policy | {"timeout": self.timeout})
         if self._settings["initializer"]:
             self._settings["initializer"](*self._settings["initargs"])
 
@@ -640,7 +640,7 @@ class _Outcomes:
     def read(self) -> list[Piece]:
         with self._lock:
             read, self._early = self._early + self._run.read(), []
-        _missing.warn()
+        _warnings.warn()
         pieces = [(index * self._each, read_piece(piece)) for index, piece in read]
         if self._each == 1:
             return pieces

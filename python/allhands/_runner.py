@@ -179,9 +179,6 @@ class _Runner:
             self._ready = None
             _leave()
 
-    def lookups(self) -> list[str]:
-        return _lookups.take()
-
     def _finish(self, loaded: Loaded, result: Any, has_returned: bool) -> EndedRow:
         captured = _output.thread.captured or _output.Said()
         try:
@@ -232,7 +229,6 @@ class _Runner:
         self._tasks_left -= depth == 0
         if self._tasks_left == 0:
             _native.retire()
-        _lookups.begin()
 
     def _adopt_settings(self) -> None:
         """Copy the program's warning filters and assignments like `config.DEBUG = True`, once.

@@ -19,9 +19,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from joblib import Parallel, delayed
-
 import allhands
+from joblib import Parallel, delayed
 
 
 def transform(item):

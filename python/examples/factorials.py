@@ -2,9 +2,8 @@
 
 import math
 
-from joblib import Parallel, delayed
-
 import allhands
+from joblib import Parallel, delayed
 
 with allhands.joblib():
     results = Parallel(n_jobs=-1)(delayed(math.factorial)(n) for n in range(10_000))

@@ -1,6 +1,7 @@
 //! Runs tasks in an executor. `allhands/_runner.py` does the work, except for plain calls that follow another of their batch.
 
 use std::cell::RefCell;
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -37,7 +38,8 @@ struct Ready {
 
 #[pyfunction]
 pub(crate) fn enter(py: Python<'_>, runner: Py<PyAny>) -> PyResult<bool> {
-    static HOOKS: Hooks = Hooks { forget, lookups, locked: |tasks| Python::attach(|_| tasks()) };
+    static HOOKS: Hooks =
+        Hooks { forget, installation, locked: |tasks| Python::attach(|_| tasks()) };
     _ = RUNNER.set((runner, py.import("sys")?.dict().unbind()));
     Ok(py.detach(|| interpreter::enter(&HOOKS)))
 }
@@ -92,9 +94,9 @@ fn forget(batch: [u8; 16]) {
     });
 }
 
-fn lookups() -> Vec<String> {
-    Python::attach(|py| runner(py).call_method0(intern!(py, "lookups"))?.extract())
-        .unwrap_or_default()
+fn installation() -> Vec<PathBuf> {
+    let folder = |name| Python::attach(|py| py.import("sys")?.getattr(name)?.extract());
+    ["prefix", "base_prefix"].into_iter().flat_map(folder).collect()
 }
 
 /// Runs a single call.

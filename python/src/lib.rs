@@ -57,8 +57,8 @@ mod _native {
     use crate::session::{Lines, directory, resize, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
     use crate::surroundings::{
-        add_module, assigned, assignments, enter_view, is_of_machine, is_private,
-        named_by_variables, note_lookup, take_findings, was_created,
+        add_module, assigned, assignments, enter_view, follow_loader, is_of_machine,
+        named_by_variables, note_command, note_pattern, note_variable, skip_listing, take_warnings,
     };
     #[pymodule_export]
     use crate::trees::{digest_files, name_environment, name_files};

@@ -3,8 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use allhands::interpreter::warnings::{self, Finding};
-use allhands::interpreter::{self, Named, variables, workspace};
+use allhands::interpreter::{self, Named, variables, warnings, workspace};
 use pyo3::prelude::*;
 
 #[pyfunction]
@@ -30,17 +29,8 @@ pub(crate) fn assigned() -> Vec<OsString> {
 }
 
 #[pyfunction]
-pub(crate) fn take_findings() -> Vec<(bool, String)> {
-    let pair = |finding| match finding {
-        Finding::Warning(text) => (true, text),
-        Finding::Lookups(text) => (false, text),
-    };
-    warnings::take().into_iter().map(pair).collect()
-}
-
-#[pyfunction]
-pub(crate) fn was_created(path: PathBuf) -> bool {
-    interpreter::was_created(&path)
+pub(crate) fn take_warnings() -> Vec<String> {
+    warnings::take()
 }
 
 #[pyfunction]
@@ -49,13 +39,28 @@ pub(crate) fn enter_view() -> PyResult<()> {
 }
 
 #[pyfunction]
-pub(crate) fn note_lookup(is_news: bool) {
-    workspace::note_lookup(is_news);
+pub(crate) fn note_variable(name: &[u8]) {
+    workspace::note_variable(name);
 }
 
 #[pyfunction]
-pub(crate) fn is_private(folder: PathBuf) -> bool {
-    workspace::is_private(&folder)
+pub(crate) fn note_pattern(folder: PathBuf, pattern: PathBuf) {
+    workspace::note_pattern(&folder, &pattern);
+}
+
+#[pyfunction]
+pub(crate) fn note_command() {
+    workspace::note_command();
+}
+
+#[pyfunction]
+pub(crate) fn skip_listing() {
+    workspace::skip_listing();
+}
+
+#[pyfunction]
+pub(crate) fn follow_loader() {
+    interpreter::follow_loader();
 }
 
 #[pyfunction]

@@ -6,9 +6,8 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from support import Laptop
-
 from allhands._shipping._environment import _editable, _packages_in
+from support import Laptop
 
 SHOW_ERROR = """
             try:

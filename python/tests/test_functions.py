@@ -3,9 +3,8 @@
 import concurrent.futures.thread
 import xml.dom.minidom
 
-from cloudpickle.cloudpickle import _find_imported_submodules
-
 from allhands._serialize._functions import submodules
+from cloudpickle.cloudpickle import _find_imported_submodules
 
 
 def test_function_brings_the_submodules_that_it_names():

@@ -7,10 +7,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+import allhands
 import pytest
 from support import COMMAND, DevCluster
-
-import allhands
 
 ROOT = Path(__file__).parents[2]
 

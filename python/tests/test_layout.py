@@ -7,10 +7,9 @@ import pickle
 import pickletools
 from pathlib import Path
 
+import allhands
 import pytest
 import released
-
-import allhands
 from allhands._aliases import SUBPACKAGES
 
 ROOT = Path(allhands.__file__).parent

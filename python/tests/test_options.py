@@ -7,20 +7,19 @@ import time
 import warnings
 from pathlib import Path
 
+import allhands
 import joblib
 import numpy as np
 import pytest
-
-import allhands
 from allhands import Parallel, delayed
-from allhands._submit import _missing
+from allhands._submit import _warnings
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
 @pytest.fixture(autouse=True)
 def _nothing_told(monkeypatch):
-    monkeypatch.setattr(_missing, "_told", set())
+    monkeypatch.setattr(_warnings, "_told", set())
 
 
 def is_here(parallel):

@@ -14,12 +14,11 @@ import time
 import warnings
 import weakref
 
+import allhands
 import joblib
 import pytest
-from support import alone, fail_if_first, meet, until
-
-import allhands
 from allhands import delayed
+from support import alone, fail_if_first, meet, until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

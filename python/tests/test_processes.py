@@ -10,11 +10,10 @@ import time
 from concurrent import futures
 from pathlib import Path
 
-import pytest
-from support import until
-
 import allhands
+import pytest
 from allhands import Executor, Parallel, _nesting, delayed, task
+from support import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

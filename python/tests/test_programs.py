@@ -8,11 +8,10 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import allhands
 import pytest
 from jupyter_client.manager import KernelManager
 from support import until
-
-import allhands
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -8,9 +8,8 @@ import textwrap
 import uuid
 
 import pytest
-from support import COMMAND, until
-
 from allhands import Parallel, delayed
+from support import COMMAND, until
 
 KILLED = """
 import os, sys, time

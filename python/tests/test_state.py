@@ -2,9 +2,8 @@
 
 import sys
 
-import pytest
-
 import allhands
+import pytest
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -32,6 +32,11 @@ def warnings(laptop):
     return [line.partition("Warning: ")[2] for line in lines if "Warning: " in line]
 
 
+def advice(laptop):
+    """What the warnings say to name."""
+    return sorted(warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(laptop))
+
+
 def test_outputs_are_there_before_the_results(either):
     printed = either.run("""
         import os, allhands
@@ -117,7 +122,7 @@ def test_file_left_outside_the_outputs_gives_one_warning(either):
         allhands.Parallel()(map(allhands.delayed(save), range(20)))
     """)
     [warning] = warnings(either)
-    assert "outputs=['frames']" in warning.replace('"', "'")
+    assert 'outputs=["frames"]' in warning
     assert not (either.project / "frames").exists()
 
 
@@ -137,8 +142,57 @@ def test_file_or_folder_that_only_the_program_has_gives_a_warning_even_if_handle
             list(pathlib.Path("searched").rglob("*.txt"))
         allhands.Parallel()([allhands.delayed(look)()] * 4)
     """)
-    advised = [warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(either)]
-    assert sorted(advised) == sorted(names)
+    assert advice(either) == sorted(names)
+
+
+@needs_compiler
+def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(either):
+    source = '#include <stdio.h>\nint has() { return !!fopen("in_c.ini", "r"); }'
+    library(either.packages / "native/has.so", source)
+    either.write(either.packages / "native/__init__.py", "")
+    names = ["forked", "in_c.ini", "step.sh", "trials.db"]
+    for name in [*names, "named", "unused"]:
+        either.write(name, "")
+    either.run("""
+        import ctypes, importlib.resources, os, subprocess, allhands
+        allhands.init(files=["named"], outputs=["trials.db"])
+        @allhands.task
+        def look():
+            import sqlite3
+            sqlite3.connect("trials.db").close()
+            ctypes.CDLL(importlib.resources.files("native") / "has.so").has()
+            if not (child := os.fork()):
+                os._exit(os.path.exists("forked"))
+            os.waitpid(child, 0)
+            subprocess.run("cat step.sh", shell=True, capture_output=True)
+            open("named").close()
+        look()
+    """)
+    assert advice(either) == names
+
+
+def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(laptop):
+    text = """
+        import os, allhands
+        allhands.Parallel()(map(allhands.delayed(os.system), ["true"] * 4))
+    """
+    laptop.run(text)
+    assert laptop.stderr == ""
+    laptop.write("settings.ini", "")
+    laptop.run(text)
+    assert advice(laptop) == ["NAME"]
+
+
+def test_state_that_tasks_of_an_earlier_round_have_saved_gives_a_warning(laptop):
+    laptop.run("""
+        import pathlib, allhands
+        allhands.init(outputs=["state"])
+        @allhands.task
+        def step(file=pathlib.Path("state")):
+            file.write_text((file.read_text() if file.exists() else "") + "step")
+        step(), step()
+    """)
+    assert advice(laptop) == ["state"]
 
 
 def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
@@ -155,8 +209,8 @@ def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
         work()
     """)
     told = " ".join(warnings(either))
-    assert "files=['log.txt']" in told
-    assert "files=['frames']" in told
+    assert 'files=["log.txt"]' in told
+    assert 'files=["frames"]' in told
 
 
 def test_no_warning_for_a_file_that_a_task_waits_for_or_a_folder_that_it_removes(laptop, tmp_path):

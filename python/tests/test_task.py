@@ -5,11 +5,10 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-from support import until
-
 import allhands
+import pytest
 from allhands import task
+from support import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

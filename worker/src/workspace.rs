@@ -4,6 +4,8 @@
 //! ```text
 //! DIR/work/NAME/root/        stands for `/`: the folders that the worker lacks, or that must be private
 //! DIR/work/NAME/private      lists those in which a new file would be lost
+//! DIR/work/NAME/foreign      lists what the worker itself has in those
+//! DIR/work/NAME/copies       lists the copies of the program's files and folders
 //! DIR/work/NAME/binds        the mounts of its view
 //! DIR/work/NAME/libraries/   links to the system libraries of the program that this machine lacks
 //! DIR/work/NAME/covered/     the worker's own Python packages, where those of the program have their path
@@ -23,15 +25,15 @@ use std::path::{Path, PathBuf};
 
 use allhands_agent::Spawn;
 use allhands_common::options::surroundings::{
-    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_FOLDERS, RELOCATES, STRANGER, VIEW, WORKSPACE,
-    WORKSPACE_PRIVATE, WORKSPACE_ROOT,
+    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_FOLDERS, RELOCATES, VIEW, WORKSPACE,
+    WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
 use allhands_common::wire::measured::Paths;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::scratch::Directory;
-use allhands_store::tree::stamp::{User, may_enter};
+use allhands_store::tree::stamp::User;
 use allhands_store::tree::{Style, is_of_system, within};
 
 use crate::trees::{Copied, Provided, blocking};
@@ -49,8 +51,6 @@ pub(crate) struct Workspace {
 struct Plan {
     /// Empty unless it is private. The first is the program's directory.
     private: Vec<PathBuf>,
-    /// Whether the worker sees the program's very directory. It may have another at that path.
-    is_shared: bool,
     outputs: Vec<PathBuf>,
     copies: Vec<Copied>,
     /// Folders of the worker that the executor needs.
@@ -80,14 +80,12 @@ impl Workspace {
         let list = |digits: Option<&str>| {
             hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
         };
-        let is_shared = directory.is_shared;
         let directory = is_private.then(|| directory.path.clone());
         let plan = Plan {
             private: directory
                 .into_iter()
                 .chain(list(spawn.options.variable(MODULE_FOLDERS)))
                 .collect(),
-            is_shared,
             outputs: list(spawn.options.outputs.as_deref()),
             copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
             own,
@@ -114,7 +112,7 @@ impl Workspace {
     }
 
     fn fill(&mut self, folder: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private, is_shared, outputs, copies, own, user, relocates } = plan;
+        let Plan { private, outputs, copies, own, user, relocates } = plan;
         prepare(&folder)?;
         self.folder = Some(Directory::make(folder.clone())?);
         let (root, mut wants) = (folder.join(WORKSPACE_ROOT), Wants::default());
@@ -127,16 +125,11 @@ impl Workspace {
             let own = [own[0].parent().unwrap_or(&own[0]), &own[1]];
             own.iter().try_for_each(|path| wants.add(&path.canonicalize()?, Want::Own))?;
         }
-        // Every machine has its own `/`.
-        let directory = private.first().filter(|path| !is_shared && path.parent().is_some());
-        if let Some(path) = directory.and_then(|directory| stranger(directory, &wants, *user)) {
-            self.set(STRANGER, &[path]);
-        }
         let mut layout = Layout::new(&root, &wants, *user, *relocates);
         if !relocates || !private.is_empty() {
             layout.lay_out()?;
         }
-        let Layout { mut binds, private: lost_in, .. } = layout;
+        let Layout { mut binds, private: lost_in, foreign, .. } = layout;
         if binds.iter().any(|bind| bind.from != bind.to) {
             let covered =
                 laid_out().flat_map(covered_packages).enumerate().map(|(number, from)| {
@@ -151,9 +144,9 @@ impl Workspace {
             self.set(VIEW, std::slice::from_ref(&folder));
         }
         if !private.is_empty() {
-            let list = lost_in.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"]);
-            fs::write(folder.join(WORKSPACE_PRIVATE), list.collect::<Vec<_>>().concat())?;
-            fs::set_permissions(folder.join(WORKSPACE_PRIVATE), Permissions::from_mode(0o644))?;
+            write_paths(&folder.join(WORKSPACE_PRIVATE), lost_in.iter())?;
+            write_paths(&folder.join(WORKSPACE_FOREIGN), foreign.iter())?;
+            write_paths(&folder.join(WORKSPACE_COPIES), wants.copies())?;
             self.set(WORKSPACE, std::slice::from_ref(&folder));
             self.set(&root_variable(FILES_TREE), relocates.then_some(root).as_slice());
         }
@@ -179,21 +172,10 @@ impl Drop for Workspace {
     }
 }
 
-/// A file or folder of the worker's in `folder` that nothing of the program's covers. Hidden ones and Python's modules do not count.
-fn stranger(folder: &Path, wants: &Wants, user: Option<User>) -> Option<PathBuf> {
-    let entries = fs::read_dir(folder).ok().filter(|_| may_enter(user, folder))?;
-    entries.flatten().find_map(|entry| {
-        let (path, name) = (entry.path(), entry.file_name());
-        let is_module = name == "__pycache__" || name.as_bytes().ends_with(b".py");
-        if is_module || name.as_bytes().starts_with(b".") || wants.is_output(&path) {
-            return None;
-        }
-        match wants.get(&path) {
-            None if wants.names_in(&path).is_empty() => Some(path),
-            None | Some(Want::Folder) => stranger(&path, wants, user),
-            Some(_) => None,
-        }
-    })
+fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io::Result<()> {
+    let list = paths.flat_map(|path| [path.as_os_str().as_bytes(), b"\0"]);
+    fs::write(file, list.collect::<Vec<_>>().concat())?;
+    fs::set_permissions(file, Permissions::from_mode(0o644))
 }
 
 /// Describes a view in which all stays as it is.

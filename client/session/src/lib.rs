@@ -24,6 +24,7 @@ pub mod libraries;
 pub mod lineage;
 pub mod link;
 pub mod listeners;
+mod lookups;
 pub mod notice;
 mod outputs;
 pub mod plan;

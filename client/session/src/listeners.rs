@@ -1,21 +1,15 @@
 //! Passes the notes of tasks to the program's callbacks. Each callback has its own thread, so a slow one blocks nothing else.
 //! Without callbacks, log lines become `tracing` events. Forwarded output of tasks is printed.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{Level, Line, Note, PRINTED, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
-
-use crate::warnings::{self, Finding};
 
 /// Most notes queued for one callback, or for the printer. Further ones are dropped.
 const WAITING_MAX: usize = 1024;
-
-/// Most warnings about the surroundings of tasks. Nobody reads more.
-const WARNINGS_MAX: usize = 16;
 
 /// The callbacks of a session, and the thread that prints the tasks' output.
 #[derive(Debug, Default)]
@@ -24,8 +18,6 @@ pub struct Listeners {
     printer: Mutex<Option<Printer>>,
     /// Each note that waits for the printer holds a clone.
     printing: Arc<()>,
-    /// What the program was warned about.
-    warned: Mutex<BTreeSet<String>>,
 }
 
 impl Listeners {
@@ -57,24 +49,17 @@ impl Listeners {
         }
     }
 
-    /// Handles a note that is not for callbacks. Returns whether it is one.
+    /// Prints a note that has a task's output. Returns whether it is one.
     fn takes(&self, note: &Note) -> bool {
-        let TaskMessage::Line(Line { text, .. }) = &note.said else { return false };
-        if let Some(stream) = note.field(PRINTED).next() {
-            if !note.is_copy() && Arc::strong_count(&self.printing) <= WAITING_MAX {
-                let (is_error, bytes) = (stream == "stderr", format!("{text}\n").into());
-                let waits = Arc::clone(&self.printing);
-                self.print(Piece { stream: 0, is_error, is_last: true, bytes }, || drop(waits));
-            }
-        } else if note.field(LOOKED_FOR).next().is_some() {
-            warnings::add(Finding::Lookups(text.clone()));
-        } else if let Some(about) = note.field(ABOUT).next() {
-            let mut warned = lock(&self.warned);
-            if warned.len() < WARNINGS_MAX && warned.insert(about.into()) {
-                warnings::add(Finding::Warning(text.clone()));
-            }
-        } else {
+        let (TaskMessage::Line(Line { text, .. }), Some(stream)) =
+            (&note.said, note.field(PRINTED).next())
+        else {
             return false;
+        };
+        if !note.is_copy() && Arc::strong_count(&self.printing) <= WAITING_MAX {
+            let (is_error, bytes) = (stream == "stderr", format!("{text}\n").into());
+            let waits = Arc::clone(&self.printing);
+            self.print(Piece { stream: 0, is_error, is_last: true, bytes }, || drop(waits));
         }
         true
     }

@@ -1,12 +1,13 @@
 //! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through it
-//! on their way to the caller, so a file is there before its result is.
+//! on their way to the caller, so a file is there before its result is. So is the warning about a file that a task has missed.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
 use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::lookups::Lookup;
 use allhands_calls::outputs::Receiver;
 use allhands_common::blob::BlobRef;
 use allhands_common::end::End;
@@ -17,7 +18,7 @@ use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 
-use crate::notice::notice;
+use crate::warnings::Warnings;
 
 /// What arrives for callers, each with the arrays that it refers to.
 #[derive(Debug)]
@@ -32,6 +33,8 @@ pub(super) enum Arrival {
     Given(Given, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, End),
+    /// What tasks have looked for, which their outcomes must not overtake.
+    Lookups(Vec<Lookup>),
 }
 
 #[derive(Debug)]
@@ -44,7 +47,10 @@ pub(super) enum Order {
 }
 
 /// Starts the thread, which ends with the sender. `done` gets each arrival back, in order. The leader's credit limits how many wait.
-pub(super) fn start(done: impl Fn(Arrival) + Send + 'static) -> io::Result<Sender<Order>> {
+pub(super) fn start(
+    warnings: Arc<Warnings>,
+    done: impl Fn(Arrival) + Send + 'static,
+) -> io::Result<Sender<Order>> {
     let (orders, ordered) = channel();
     let serve = move || {
         let mut receiver = Receiver::default();
@@ -53,14 +59,7 @@ pub(super) fn start(done: impl Fn(Arrival) + Send + 'static) -> io::Result<Sende
                 Order::Allow(outputs) => receiver.allow(outputs),
                 Order::Open(batch) => receiver.open(batch),
                 Order::Close(batch) => receiver.close(batch),
-                Order::Write(arrival) => {
-                    let was_told = receiver.replaced_unseen().is_some();
-                    let arrival = write(&mut receiver, arrival);
-                    if let Some(path) = receiver.replaced_unseen().filter(|_| !was_told) {
-                        tell_of_replaced(path);
-                    }
-                    done(arrival);
-                }
+                Order::Write(arrival) => done(write(&mut receiver, &warnings, arrival)),
             }
         }
     };
@@ -68,15 +67,7 @@ pub(super) fn start(done: impl Fn(Arrival) + Send + 'static) -> io::Result<Sende
     Ok(orders)
 }
 
-fn tell_of_replaced(path: &Path) {
-    notice(format!(
-        "a task has replaced {}, whose contents its worker did not have. If tasks append to a file, \
-         name it in `Parallel::files` too, or in ALLHANDS_FILES",
-        path.display()
-    ));
-}
-
-fn write(receiver: &mut Receiver, mut arrival: Arrival) -> Arrival {
+fn write(receiver: &mut Receiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
     match &mut arrival {
         Arrival::Outcomes { batch, range, segment, named } => {
             let first = TaskId { batch: *batch, index: range.start };
@@ -92,6 +83,7 @@ fn write(receiver: &mut Receiver, mut arrival: Arrival) -> Arrival {
             given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
         }
         Arrival::End(..) => {}
+        Arrival::Lookups(lookups) => warnings.check(lookups, |path| receiver.is_output(path)),
     }
     arrival
 }

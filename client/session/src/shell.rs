@@ -416,7 +416,7 @@ impl Shell {
                         self.session.attached.notify_all();
                     }
                 }
-                Action::Notes(notes) => self.session.listeners.tell(notes),
+                Action::Notes(notes) => self.hear(notes),
                 Action::Workers(names) => self.session.workers().learn(names),
                 Action::Wanted { by: node, .. } => {
                     self.session.order_dial(DialOrder { node, link: None })

@@ -1,42 +1,96 @@
-//! What executors have found out about the surroundings of tasks. A Rust program prints it. An interpreter takes it, on a thread of
-//! its user, and warns in its own way.
+//! Warnings about the surroundings of tasks. A Rust program prints them. An interpreter takes them, on a thread of its user, and
+//! warns in its own way.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use allhands_calls::lookups::{Kind, Lookup};
+
+use crate::lookups::{judge, judge_variable};
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
-/// Most findings that wait for an interpreter. Each has up to 4 KiB.
-const WAITING_MAX: usize = 4096;
+/// Most warnings of a session about files. Nobody reads more.
+const WARNINGS_MAX: usize = 16;
+
+/// Most variables that are checked in a session.
+const VARIABLES_MAX: usize = 4096;
 
 static WAITING: Mutex<Vec<Finding>> = Mutex::new(Vec::new());
 static HAS_ANY: AtomicBool = AtomicBool::new(false);
 
-#[derive(Debug)]
-pub enum Finding {
-    Warning(String),
-    /// What a task has looked for, as its interpreter has encoded it.
-    Lookups(String),
+/// What a session has warned about.
+#[derive(Debug, Default)]
+pub(crate) struct Warnings {
+    subjects: Mutex<BTreeSet<String>>,
+    variables: Mutex<BTreeSet<String>>,
 }
 
-pub(crate) fn add(finding: Finding) {
-    match finding {
-        Finding::Warning(text) if SCRIPT.get().is_none() => notice(text),
-        finding => {
-            let mut waiting = WAITING.lock().unwrap_or_else(PoisonError::into_inner);
-            if waiting.len() < WAITING_MAX {
-                waiting.push(finding);
-                HAS_ANY.store(true, Ordering::Release);
+#[derive(Debug)]
+enum Finding {
+    Warning(String),
+    /// A task has read this variable in vain. An interpreter sets variables without Rust's lock, so only its thread may read them.
+    Variable(String),
+}
+
+impl Warnings {
+    /// Warns, unless the subject `about` has had its warning.
+    pub(crate) fn warn(&self, about: String, text: String) {
+        if is_new(&self.subjects, about, WARNINGS_MAX) {
+            add(Finding::Warning(text));
+        }
+    }
+
+    /// Takes the lookups of variables out of an executor's note, and returns those of files.
+    pub(crate) fn sort(&self, note: &str) -> Vec<Lookup> {
+        let mut all: Vec<_> = note.lines().filter_map(Lookup::decode).collect();
+        for variable in all.extract_if(.., |lookup| lookup.kind == Kind::Variable) {
+            let name = variable.path.display().to_string();
+            if is_new(&self.variables, name.clone(), VARIABLES_MAX) {
+                add(Finding::Variable(name));
             }
+        }
+        all
+    }
+
+    /// Warns of the files that only this program has. `is_output` knows the named outputs. Blocks.
+    pub(crate) fn check(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
+        let warnings = lookups.iter().filter_map(|lookup| judge(lookup, &is_output));
+        warnings.for_each(|(about, text)| self.warn(about, text));
+    }
+}
+
+impl Finding {
+    fn into_text(self) -> Option<String> {
+        match self {
+            Self::Warning(text) => Some(text),
+            Self::Variable(name) => judge_variable(&name),
         }
     }
 }
 
-/// The findings since the last call. They arrive before the outcomes of their tasks.
-pub fn take() -> Vec<Finding> {
-    match HAS_ANY.swap(false, Ordering::Acquire) {
-        true => std::mem::take(&mut WAITING.lock().unwrap_or_else(PoisonError::into_inner)),
-        false => Vec::new(),
+fn is_new(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
+    let mut all = lock(all);
+    all.len() < most && all.insert(one)
+}
+
+fn add(finding: Finding) {
+    if SCRIPT.get().is_none() {
+        return finding.into_text().into_iter().for_each(notice);
     }
+    lock(&WAITING).push(finding);
+    HAS_ANY.store(true, Ordering::Release);
+}
+
+/// The warnings since the last call. They arrive before the outcomes of their tasks.
+pub fn take() -> Vec<String> {
+    let waiting =
+        HAS_ANY.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&WAITING)));
+    waiting.into_iter().flatten().filter_map(Finding::into_text).collect()
+}
+
+fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,7 +4,7 @@
 //! * [`outbox`], [`inbox`]: the arguments of a batch go out, and its outcomes come in.
 //! * [`submission`], [`promise`]: the same for a single call.
 //! * [`arrays`]: the mappings behind array handles.
-//! * [`outputs`]: the files that come with outcomes.
+//! * [`outputs`]: the files that come with outcomes. [`lookups`]: those that tasks have looked for.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are byte strings.
 
@@ -14,6 +14,7 @@ pub mod context;
 pub mod error;
 pub mod inbox;
 pub mod keep_alive;
+pub mod lookups;
 pub mod needs;
 pub mod outbox;
 pub mod outcomes;

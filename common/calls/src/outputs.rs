@@ -31,12 +31,19 @@ use place::Place;
 /// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
 const ORIGINALS_MAX: usize = 256;
 
-/// Hashes of the paths at which this process had no file before an output arrived.
-static CREATED: Mutex<BTreeSet<[u8; 16]>> = Mutex::new(BTreeSet::new());
+/// Most folders from tasks whose removal is noticed. An executor keeps far fewer.
+const FOLDERS_MAX: usize = 1024;
 
-/// Whether the file at `path` came from a task, and has replaced none of the program's own.
-pub fn was_created(path: &Path) -> bool {
-    CREATED.lock().unwrap_or_else(PoisonError::into_inner).contains(&key(path))
+/// The folders that this program has got from its tasks, and how often some were gone.
+static FOLDERS: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
+
+/// Counts the calls of this function before which the program has removed a folder that a task had made. Blocks.
+pub fn removals() -> u64 {
+    let (folders, removals) = &mut *FOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let before = folders.len();
+    folders.retain(|folder| folder.is_dir());
+    *removals += u64::from(folders.len() < before);
+    *removals
 }
 
 fn key(path: &Path) -> [u8; 16] {
@@ -58,7 +65,6 @@ pub struct Receiver {
     written: BTreeMap<[u8; 16], Written>,
     /// What the program had at some of those paths.
     originals: BTreeMap<[u8; 16], File>,
-    replaced_unseen: Option<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -79,9 +85,9 @@ impl Receiver {
         self.named.extend(outputs);
     }
 
-    /// The first file that got other contents from a task which [may have meant to append](Entry::may_be_appended).
-    pub fn replaced_unseen(&self) -> Option<&Path> {
-        self.replaced_unseen.as_deref()
+    /// Whether tasks may write to `path`.
+    pub fn is_output(&self, path: &Path) -> bool {
+        self.output_of(path).is_ok()
     }
 
     /// Notes that the calls of `batch` are made now.
@@ -192,19 +198,14 @@ impl Receiver {
         archive: &mut dyn Read,
     ) -> io::Result<()> {
         let place = Place::open(&self.root, self.output_of(path)?, path)?;
-        let Some(contents) = entry.file else { return place.make_folder() };
+        let Some(contents) = entry.file else {
+            place.make_folder()?;
+            let (folders, _) = &mut *FOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
+            folders.extend((folders.len() < FOLDERS_MAX).then(|| path.to_owned()));
+            return Ok(());
+        };
         let (key, original) = (key(path), place.file());
-        if original.is_none() {
-            CREATED.lock().unwrap_or_else(PoisonError::into_inner).insert(key);
-        }
         place.write(&mut archive.take(contents.bytes), Some(contents))?;
-        let differs = |file| archive::measure(file).is_ok_and(|(_, it)| it != contents.digest);
-        if entry.may_be_appended
-            && self.replaced_unseen.is_none()
-            && original.as_ref().is_some_and(differs)
-        {
-            self.replaced_unseen = Some(path.to_owned());
-        }
         let written = Written { digest: contents.digest, at: self.clock, by };
         let called = self.open.get(&by.batch).copied().unwrap_or(self.newest);
         let is_first = self.written.insert(key, written).is_none_or(|earlier| earlier.at <= called);

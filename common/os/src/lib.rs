@@ -14,8 +14,10 @@
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this process has.
 //! * [`variables`] tells which ones the program has set itself. [`view`] gives files other paths, and [`printer`] prints for tasks.
 //!   [`c_output`] keeps what C code prints from waiting in a buffer.
+//! * [`observe`] tells which files a process asks for, with the help of `interpose`. A [`journal`] can note them.
 //!
-//! Only `c_output`, `cell`, `children`, `futexes`, `last_words`, `loaded`, `room`, `stack`, `variables` and `view` use `unsafe`.
+//! Only `c_output`, `cell`, `children`, `futexes`, `interpose`, `journal`, `last_words`, `loaded`, `observe`, `room`, `stack`,
+//! `variables` and `view` use `unsafe`.
 
 pub mod asleep;
 pub mod c_output;
@@ -28,11 +30,14 @@ pub mod file_system;
 pub mod futexes;
 pub mod glibc;
 pub mod hex;
+mod interpose;
+pub mod journal;
 pub mod last_words;
 pub mod loaded;
 pub mod lock;
 pub mod machine;
 pub mod moment;
+pub mod observe;
 pub mod open_files;
 pub mod own_threads;
 pub mod passing;

@@ -21,6 +21,9 @@ pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 /// printed output on a [direct link](crate::wire::direct) sets it.
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
+/// How often the program has removed folders that its tasks had made. Executors keep such folders, so it needs new ones then.
+pub const REMOVALS: &str = "ALLHANDS_REMOVALS";
+
 /// The end of [`SESSION`] if the job goes on without its program.
 pub const DETACHED: &str = " detached";
 
@@ -33,8 +36,11 @@ pub const WORKSPACE_ROOT: &str = "root";
 /// In that folder: the paths of the folders in which a task's new files would be lost, each ended by a zero byte.
 pub const WORKSPACE_PRIVATE: &str = "private";
 
-/// From the worker: one of its own files that tasks see in the program's directory, if it has another folder at that path.
-pub const STRANGER: &str = "ALLHANDS_STRANGER";
+/// Likewise what the worker itself has in those folders.
+pub const WORKSPACE_FOREIGN: &str = "foreign";
+
+/// Likewise the copies of the program's files and folders.
+pub const WORKSPACE_COPIES: &str = "copies";
 
 /// From the worker: the folder that describes the mounts by which the program's files get their own paths.
 pub const VIEW: &str = "ALLHANDS_VIEW";

@@ -30,7 +30,7 @@ pub const COPY: &str = "copy";
 /// The field that marks a warning about a task's surroundings. A program shows one warning for each value.
 pub const ABOUT: &str = "allhands.about";
 
-/// The field that marks a list of what a Python task has looked for. Only its program can tell whether that is worth a warning.
+/// The field that marks a list of what a task has looked for. Only its program can tell whether that is worth a warning.
 pub const LOOKED_FOR: &str = "allhands.looked_for";
 
 /// A [`TaskMessage`] and its sender.

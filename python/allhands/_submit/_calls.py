@@ -23,7 +23,7 @@ from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._shipping import _settings
-from allhands._submit import _missing, _session, _slots
+from allhands._submit import _session, _slots, _warnings
 from allhands._submit._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._text import arguments_text
 from allhands._worker import _exceptions, _nesting
@@ -111,7 +111,7 @@ class Caller:
             same_machine=_session.is_embedded(),
         )
         if mmap_mode in ("r+", "w+"):
-            _missing.tell(f"mmap_mode={mmap_mode!r} acts as 'c': no task sees another's writes")
+            _warnings.tell(f"mmap_mode={mmap_mode!r} acts as 'c': no task sees another's writes")
         self.arrays.workers = workers
         self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited
@@ -391,7 +391,7 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
         refusal.__cause__ = error
         return Outcome(error=refusal)
     try:
-        _missing.warn()
+        _warnings.warn()
         if captured:
             captured.repeat()
     except Warning as error:

@@ -10,7 +10,7 @@ from typing import Any
 
 from allhands import _native
 from allhands._errors import TaskCancelledError
-from allhands._submit import _missing
+from allhands._submit import _warnings
 from allhands._submit._calls import Call, Caller, read_piece
 from allhands._submit._rows import Rows
 
@@ -86,7 +86,7 @@ class Mapping:
             if self._is_unwanted:
                 self.cancel(running=False)
             pieces = {index: read_piece(piece) for index, piece in self.run.read()}
-            _missing.warn()
+            _warnings.warn()
             self.run.send()
             self._rows.release()
             end = self.run.refusal() if self.run.counts()[2] else None

@@ -23,7 +23,7 @@ from allhands._serialize._arrays import Arrays, in_flight, recent
 from allhands._serialize._pickling import Parcel, pack, unpack
 from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
-from allhands._submit import _missing
+from allhands._submit import _warnings
 from allhands._submit._context import Context, Files, Observer, Surroundings, tracker_pipe
 from allhands._text import error_text
 from allhands._worker import _output, _template
@@ -48,7 +48,6 @@ class Session:
     ) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
         self.files = files
-        _missing.begin([*files.given, *files.by_variable])
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
         is_portable = bool(metadata) or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
@@ -259,7 +258,7 @@ def _end(leave: Callable[[], None]) -> None:
             leave()
     if ended is not None:
         ended.listener.join(timeout=5)
-        _missing.end()
+        _warnings.end()
 
 
 def _forked() -> None:
@@ -376,7 +375,7 @@ def wait_all() -> None:
         if stream := reference():
             stream.wait_all()
     _native.wait_all()
-    _missing.warn()
+    _warnings.warn()
 
 
 @overload

@@ -4,7 +4,7 @@ import sys
 import weakref
 from collections.abc import Callable
 
-from allhands._submit import _missing, _session
+from allhands._submit import _session, _warnings
 
 
 def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], object]:
@@ -16,8 +16,8 @@ def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], o
             return weakref.finalize(owner, _session.session().add_slots, -calls)
         text = f"{option}={calls} is more than the {slots} slots, so fewer calls run at once"
         if _session.is_embedded():
-            _missing.tell(f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots")
-        elif not _session.in_task() and _missing.is_new("slots"):
+            _warnings.tell(f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots")
+        elif not _session.in_task() and _warnings.is_new("slots"):
             # This is no fault of the program, so it must not fail under `-W error`.
             print(f"allhands: {text}, until more workers join", file=sys.stderr)
     return lambda: None

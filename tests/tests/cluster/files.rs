@@ -11,13 +11,14 @@ use allhands::prelude::*;
 use allhands::{Failure, JobId};
 
 use crate::laptop::{Program, Project, with_both_kinds_of_workers};
-use crate::support::{Dev, eventually, kill_9, output, run};
+use crate::support::{Dev, eventually, kill_9, output};
 
 pub(crate) const PROGRAMS: &[Program] = &[
     ("writer", writer),
     ("quarreller", quarreller),
     ("unchanged", unchanged),
     ("absolute", absolute),
+    ("cleaner", cleaner),
     ("keeper", keeper),
     ("opener", opener),
     ("collector", collector),
@@ -60,7 +61,7 @@ fn writer() {
     let sizes = [0, 1, 5000, 100_000, 3 << 20, 20 << 20];
     saving().try_run((0..).zip(sizes).map(|(n, bytes)| delayed(save)(n, bytes))).unwrap();
     assert!((0..).zip(sizes).all(|(n, bytes)| is_saved(n, bytes)));
-    // A later call may replace a file. It may have meant to append, so the program is told.
+    // A later call may replace a file.
     saving().try_run([delayed(save)(1, 7)]).unwrap();
     assert!(is_saved(1, 7));
 
@@ -81,8 +82,7 @@ fn writer() {
 pub(crate) fn outputs_are_in_the_folder_of_the_program_before_the_results() {
     with_both_kinds_of_workers(|dev, _| {
         let (_, errors) = Project::new(dev).run("writer", &[]);
-        let warnings: Vec<_> = errors.lines().filter(|line| line.contains("a task has")).collect();
-        assert!(matches!(warnings[..], [one] if one.contains("out/deep/1, whose")), "{errors}");
+        assert!(!errors.contains("a task has"), "{errors}");
     });
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn program_is_told_what_to_name_and_the_shell_can_name_it() {
     with_both_kinds_of_workers(|dev, _| {
         let (out, errors) = Project::new(dev).run("unchanged", &[("MODE", "dry")]);
         assert_eq!(out, "(None, None) false\n");
-        for advice in ["ALLHANDS_OUTPUTS=out", "ALLHANDS_FILES="] {
+        for advice in ["ALLHANDS_OUTPUTS=out", "ALLHANDS_FILES=input", "ALLHANDS_ENV=MODE"] {
             assert_eq!(errors.matches(advice).count(), 1, "{errors}");
         }
         let named = [
@@ -163,36 +163,20 @@ pub(crate) fn files_have_the_paths_of_the_program_unless_the_worker_relocates() 
     });
 }
 
-/// As when the project was once copied to the workers.
-pub(crate) fn program_is_told_of_a_workers_own_files_in_its_directory() {
-    with_both_kinds_of_workers(|dev, _| {
-        let folder = tempfile::tempdir().unwrap();
-        let warnings_with = |name: &str| {
-            fs::write(folder.path().join(name), "old").unwrap();
-            let project = Project::new(dev);
-            let (program, mut command) =
-                (project.command("absolute"), project.enter(Command::new("unshare")));
-            let own = r#"mount -t tmpfs none "$0" && cd "$0" && exec "$@""#;
-            command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(folder.path());
-            let (code, _, errors) =
-                run(command.arg(program.get_program()).args(program.get_args()));
-            assert_eq!(code, Some(0), "{errors}");
-            errors
-                .lines()
-                .filter(|line| line.contains("its own folder"))
-                .map(String::from)
-                .collect::<Vec<_>>()
-        };
-        // The program names the first.
-        for harmless in ["input", ".profile", "script.py"] {
-            assert_eq!(warnings_with(harmless), [""; 0]);
-        }
-        let warnings = warnings_with("config");
-        assert!(
-            matches!(&warnings[..], [one] if one.contains("ALLHANDS_FILES=config")),
-            "{warnings:?}"
-        );
-    });
+fn cleaner() {
+    for _ in 0..3 {
+        fs::create_dir_all("out").unwrap();
+        saving().map([()], |()| fs::create_dir("out/run").unwrap()).unwrap();
+        fs::remove_dir("out/run").unwrap();
+    }
+}
+
+pub(crate) fn folder_that_the_program_has_removed_is_gone_for_its_next_tasks() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    Project::new(&dev).run("cleaner", &[]);
 }
 
 fn save_and_forward(n: u8) -> Result<Execution<u128>, Failure> {

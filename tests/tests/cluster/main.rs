@@ -29,6 +29,7 @@ mod libraries;
 mod lifetimes;
 mod limits;
 mod load;
+mod lookups;
 mod lost;
 mod members;
 mod memory;
@@ -115,13 +116,16 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         files::tasks_spoil_no_file,
         files::program_is_told_what_to_name_and_the_shell_can_name_it,
         files::files_have_the_paths_of_the_program_unless_the_worker_relocates,
-        files::program_is_told_of_a_workers_own_files_in_its_directory,
+        files::folder_that_the_program_has_removed_is_gone_for_its_next_tasks,
         files::program_is_told_of_outputs_in_the_middle_of_a_chain_of_executions,
         files::named_run_is_not_resumed_with_other_variables_of_the_program,
         files::named_runs_cached_calls_and_detached_jobs_keep_their_outputs,
         files::full_disk_of_the_program_is_an_error_and_leaves_no_half_file,
         files::rendered_frames_survive_a_killed_worker_and_leader,
         libraries::tasks_use_the_libraries_that_the_program_has_loaded,
+        lookups::program_is_told_of_each_file_that_tasks_miss_and_of_no_other,
+        lookups::program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_own,
+        lookups::program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that,
         printing::million_lines_of_four_workers_arrive,
         printing::program_says_once_that_its_output_takes_no_more,
         surroundings::tasks_inherit_locale_time_zone_stack_and_logger,

@@ -94,11 +94,11 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     open_files::take_back();
     surroundings::install();
     allhands_os::c_output::buffer_lines();
-    if let Err(error) = workspace::open() {
-        exit_with(REFUSES, &error.to_string());
-    }
     program::set(program);
     stacks::answer(&socket, Some(stacks::describe));
+    if let Err(error) = workspace::open(program) {
+        exit_with(REFUSES, &error.to_string());
+    }
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
         Err(error) => exit_with(BROKEN, &format!("cannot take tasks from the worker: {error}")),

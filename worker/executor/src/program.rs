@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
@@ -94,10 +95,9 @@ pub trait Program: fmt::Debug + Sync {
         tasks();
     }
 
-    /// What tasks have looked for since the last call, as texts for their program. Only an interpreter knows; it calls
-    /// [`note_lookup`](crate::workspace::note_lookup) when it has any.
-    fn lookups(&self) -> Vec<String> {
-        Vec::new()
+    /// The folders of the interpreter and its packages. `None` if the program is no interpreter.
+    fn installation(&self) -> Option<Vec<PathBuf>> {
+        None
     }
 }
 
@@ -144,9 +144,4 @@ pub(crate) fn run_many(tasks: &mut dyn FnMut()) {
         Some(program) => program.run_many(tasks),
         None => tasks(),
     }
-}
-
-/// See [`Program::lookups`].
-pub(crate) fn lookups() -> Vec<String> {
-    PROGRAM.get().map(|program| program.lookups()).unwrap_or_default()
 }

@@ -2,11 +2,13 @@
 //! unless it sees the program's directory.
 //!
 //! * `outputs` takes what a task has written into the named outputs, for its outcome.
-//! * `strays` finds what tasks have left elsewhere, or have looked for in vain. That becomes a warning in the program.
+//! * `strays` finds what tasks have left elsewhere, and `lookups` what they have looked for in vain. That becomes a warning in the
+//!   program.
 //!
 //! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
 //! also at the path itself.
 
+mod lookups;
 mod outputs;
 mod strays;
 
@@ -16,23 +18,28 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use allhands_calls::lookups::Lookup;
 use allhands_common::execution::Given;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::surroundings::{
-    RELOCATES, VIEW, WORKSPACE, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
+    RELOCATES, VIEW, WORKSPACE, WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE,
+    WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUTS, root_variable};
 use allhands_common::wire::executor::Begun;
-use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Level, Line};
+use allhands_common::wire::note::{ABOUT, LINE_BYTES_MAX, LOOKED_FOR, Level, Line};
+use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::within;
 
-use crate::{program, surroundings};
+use crate::program::Program;
+use crate::surroundings;
+pub use lookups::skip_listing;
+use lookups::{Lookups, Owner};
 pub(crate) use outputs::Collected;
 use outputs::Outputs;
 use strays::Strays;
@@ -40,11 +47,9 @@ use strays::Strays;
 /// Set in an executor on a cluster.
 static OWN: OnceLock<Workspace> = OnceLock::new();
 
-/// Whether the interpreter has [lookups](crate::program::Program::lookups).
-static HAS_LOOKUPS: AtomicBool = AtomicBool::new(false);
-
-/// Whether the interpreter has seen a task use files since the last look, and so knows itself which were missing.
-static IS_EXPLAINED: AtomicBool = AtomicBool::new(false);
+/// Where libraries keep what they can make again.
+const CACHES: [&str; 8] =
+    ["__pycache__", ".cache", ".config", ".keras", ".local", ".matplotlib", ".nv", ".triton"];
 
 #[derive(Debug)]
 pub(crate) struct Workspace {
@@ -52,6 +57,7 @@ pub(crate) struct Workspace {
     /// `None` if none are named.
     outputs: Option<Mutex<Outputs>>,
     strays: Mutex<Strays>,
+    lookups: Lookups,
 }
 
 /// Where the tasks of this executor run.
@@ -86,7 +92,7 @@ pub fn enter_view() -> io::Result<()> {
 ///
 /// # Errors
 /// It cannot be read, or the worker cannot bring outputs back.
-pub(crate) fn open() -> io::Result<()> {
+pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let Some(directory) = surroundings::directory().filter(|_| surroundings::is_elsewhere()) else {
         return Ok(());
     };
@@ -100,16 +106,33 @@ pub(crate) fn open() -> io::Result<()> {
         }
         folder => folder.filter(|folder| !folder.is_empty()).map(PathBuf::from),
     };
-    let list = folder.as_ref().map(|it| fs::read(it.join(WORKSPACE_PRIVATE))).transpose()?;
-    let private = list.iter().flat_map(|list| list.split(|byte| *byte == 0));
-    let private = private.filter(|path| !path.is_empty()).map(|it| OsStr::from_bytes(it).into());
+    let list = |name| folder.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
+    let private = list(WORKSPACE_PRIVATE)?;
+    // Of two owners the later counts.
+    let owners = [
+        (list(WORKSPACE_FOREIGN)?, Owner::Worker),
+        (list(WORKSPACE_COPIES)?, Owner::Program),
+        (private.clone(), Owner::Workspace),
+    ];
+    let owners =
+        owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let (root, relocates) =
         (folder.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
     let site = Site { root, directory, outputs, relocates };
     let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
-    let strays = Mutex::new(Strays::new(&site, private.collect()));
-    _ = OWN.set(Workspace { outputs: outputs.transpose()?, strays, site });
+    let (outputs, strays) = (outputs.transpose()?, Mutex::new(Strays::new(&site, private)));
+    let lookups = Lookups::new(&site, owners.collect(), program.installation())?;
+    let own = OWN.get_or_init(|| Workspace { site, outputs, strays, lookups });
+    if !observe::start(note, own.site.root.is_some()) {
+        own.lookups.note_unseen(&own.site, "the program is linked statically");
+    }
     Ok(())
+}
+
+fn read_paths(file: &Path) -> io::Result<Vec<PathBuf>> {
+    let list = fs::read(file)?;
+    let paths = list.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+    Ok(paths.map(|path| OsStr::from_bytes(path).into()).collect())
 }
 
 /// `None` in an embedded cluster.
@@ -117,18 +140,23 @@ pub(crate) fn own() -> Option<&'static Workspace> {
     OWN.get()
 }
 
-/// For an interpreter: a task has used a file. `is_news`: there is a [lookup](crate::program::Program::lookups) to be taken when
-/// that task ends.
-pub fn note_lookup(is_news: bool) {
-    IS_EXPLAINED.store(true, Ordering::Relaxed);
-    HAS_LOOKUPS.fetch_or(is_news, Ordering::Relaxed);
+fn note(call: Call<'_>) {
+    own().into_iter().for_each(|own| own.lookups.observe(&own.site, call));
 }
 
-/// Whether `folder` is a private one that stands for a folder of the program.
-pub fn is_private(folder: &Path) -> bool {
-    own().is_some_and(|own| {
-        own.site.root.is_some() && (own.site.is_output(folder) || lock(&own.strays).watches(folder))
-    })
+/// For an interpreter: a task has read a variable that is not set.
+pub fn note_variable(name: &[u8]) {
+    note(Call::Lacks(name));
+}
+
+/// For an interpreter: a task searches for a pattern of `glob`, which begins in `folder` unless it is absolute.
+pub fn note_pattern(folder: &Path, pattern: &Path) {
+    own().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, folder, pattern));
+}
+
+/// For an interpreter: the program's own code starts a command.
+pub fn note_command() {
+    own().into_iter().for_each(|own| own.lookups.note_command(&own.site));
 }
 
 /// Writes a module of the program to its path, if that is in a private folder and free. It counts as no task's file.
@@ -136,11 +164,16 @@ pub fn is_private(folder: &Path) -> bool {
 /// # Errors
 /// The file cannot be written.
 pub fn add_module(path: &Path, text: &[u8]) -> io::Result<()> {
+    unobserved(|| write_module(path, text))
+}
+
+fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     let Some((own, root)) = own().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
         return Ok(());
     };
     let missing = path.ancestors().take_while(|one| within(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
+    let is_private = |folder| own.site.is_output(folder) || lock(&own.strays).watches(folder);
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
     }
@@ -180,7 +213,12 @@ impl Workspace {
     /// Whether something is to be done at the end of the running task, even if others follow at once.
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
-        self.outputs.is_some() || HAS_LOOKUPS.load(Ordering::Relaxed)
+        self.outputs.is_some() || self.lookups.has_news()
+    }
+
+    /// Notes that tasks of `batch` run now.
+    pub(crate) fn enter(&self, batch: BatchId) {
+        self.lookups.enter(batch);
     }
 
     /// Notes that the running task makes calls. `is_single`: it need not wait for them.
@@ -190,7 +228,7 @@ impl Workspace {
 
     /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the outcomes if that changes them.
     pub(crate) fn receive(&self, given: &Given) -> Option<Given> {
-        lock(self.outputs.as_ref()?).receive(given)
+        unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
     /// Ends a task. Returns its outputs if they count, and adds what the program has to hear to `lines`.
@@ -199,32 +237,36 @@ impl Workspace {
         end: TaskEnd<'_>,
         lines: &mut Vec<Line>,
     ) -> Result<Option<Collected>, Cause> {
-        let has_missed = strays::has_missed() && !end.has_panicked;
-        let has_missed = !IS_EXPLAINED.swap(false, Ordering::Relaxed) && has_missed;
-        if HAS_LOOKUPS.swap(false, Ordering::Relaxed) {
-            let line = |text: String| Line::new(Level::Debug, &text, &[(LOOKED_FOR, &"")]);
-            lines.extend(program::lookups().into_iter().map(line));
-            IS_EXPLAINED.store(false, Ordering::Relaxed);
-        }
         let mut warnings = Vec::new();
-        let collected =
-            self.outputs.as_ref().map(|it| lock(it).collect(&self.site, &end, &mut warnings));
-        // `create_dir_all` finds out by failing which folders it has to make.
-        let is_making = self.outputs.as_ref().is_some_and(|it| lock(it).has_new_folders());
-        lock(&self.strays).look(&self.site, &end, has_missed && !is_making, &mut warnings);
+        let collected = unobserved(|| {
+            let outputs = self.outputs.as_ref();
+            let is_new = |path: &Path| {
+                self.site.is_output(path) && outputs.is_some_and(|it| !lock(it).knows(path))
+            };
+            lines.extend(lines_of(&self.lookups.take(&self.site, is_new)));
+            let collected = outputs.map(|it| lock(it).collect(&self.site, &end, &mut warnings));
+            lock(&self.strays).look(&self.site, &end, &mut warnings);
+            collected
+        });
+        observe::follow_loader();
         lines.extend(warnings.into_iter().map(|Warning { about, text }| {
             // The field comes last, and must not be cut off.
             Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(ABOUT, &about)])
         }));
         collected.unwrap_or(Ok(None))
     }
+}
 
-    /// Forgets that a file was missing: that was none of a task's.
-    pub(crate) fn forget_misses(&self) {
-        if self.site.root.is_some() {
-            strays::forget_misses();
+/// The lookups in as few lines as will hold them.
+fn lines_of(lookups: &[Lookup]) -> impl Iterator<Item = Line> {
+    let (mut texts, room) = (Vec::<String>::new(), LINE_BYTES_MAX - LOOKED_FOR.len());
+    for text in lookups.iter().map(Lookup::encode).filter(|text| text.len() <= room) {
+        match texts.last_mut().filter(|last| last.len() + text.len() < room) {
+            Some(last) => last.extend(["\n", &text]),
+            None => texts.push(text),
         }
     }
+    texts.into_iter().map(|text| Line::new(Level::Debug, &text, &[(LOOKED_FOR, &"")]))
 }
 
 /// How a task has ended.
@@ -237,24 +279,10 @@ pub(crate) struct TaskEnd<'a> {
     pub(crate) recurs: bool,
     /// Whether its result is an execution, which takes its place.
     pub(crate) forwards: bool,
-    pub(crate) has_panicked: bool,
     /// The executions in its result.
     pub(crate) named: &'a [TaskId],
     /// Whether no task follows at once.
     pub(crate) is_last: bool,
     /// Whether the program is no interpreter.
     pub(crate) is_native: bool,
-}
-
-impl TaskEnd<'_> {
-    /// How the program names `path` among its `what`, which is `files` or `outputs`.
-    fn argument(&self, what: &str, path: &Path) -> String {
-        let (path, variable) = (path.to_string_lossy(), what.to_uppercase());
-        match self.is_native {
-            true => {
-                format!("`Parallel::new().{what}([{path:?}])`, or set ALLHANDS_{variable}={path}")
-            }
-            false => format!("allhands.init({what}=[{path:?}]), or set ALLHANDS_{variable}={path}"),
-        }
-    }
 }

@@ -36,6 +36,8 @@ pub(super) struct Layout<'a> {
     pub(super) binds: Vec<Bind>,
     /// The opened folders that stand for folders of the program.
     pub(super) private: Vec<PathBuf>,
+    /// What the worker has in those.
+    pub(super) foreign: Vec<PathBuf>,
 }
 
 /// The file or folder that shows at a path.
@@ -64,7 +66,15 @@ impl<'a> Layout<'a> {
         user: Option<User>,
         relocates: bool,
     ) -> Self {
-        Self { root, wants, user, relocates, binds: Vec::new(), private: Vec::new() }
+        Self {
+            root,
+            wants,
+            user,
+            relocates,
+            binds: Vec::new(),
+            private: Vec::new(),
+            foreign: Vec::new(),
+        }
     }
 
     pub(super) fn lay_out(&mut self) -> io::Result<()> {
@@ -133,7 +143,11 @@ impl<'a> Layout<'a> {
         let wanted = self.wants.names_in(path).into_iter().map(OsString::from);
         had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
             let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_own));
-            self.show(&path.join(name), below, true)
+            let entry = path.join(name);
+            if self.wants.is_private(path) && below.as_ref().is_some_and(|below| below.is_own) {
+                self.foreign.push(entry.clone());
+            }
+            self.show(&entry, below, true)
         })
     }
 

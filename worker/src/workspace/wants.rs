@@ -52,6 +52,11 @@ impl Wants {
         below.filter_map(|rest| rest.iter().next()).collect()
     }
 
+    /// The paths of the files and folders of trees.
+    pub(super) fn copies(&self) -> impl Iterator<Item = &PathBuf> {
+        self.all.iter().filter_map(|(path, want)| matches!(want, Want::Copy(_)).then_some(path))
+    }
+
     pub(super) fn is_private(&self, path: &Path) -> bool {
         self.private.contains(path)
     }

@@ -25,6 +25,7 @@ use super::DataPlane;
 use crate::holdings::{HoldError, NotPut, Offered};
 use progress::Progress;
 use sources::Source;
+pub(crate) use sources::named_files;
 pub use sources::{digest_files, environment, files, resolved};
 
 /// Most trees whose blobs a session keeps. An older one is packed again if a worker asks for it.

@@ -9,27 +9,38 @@ use allhands_common::id::{BatchId, SessionId};
 use allhands_common::options::surroundings::{DETACHED, SESSION};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::Segment;
+use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Note, TaskMessage};
 use allhands_os::hex;
 use allhands_protocol::{Event, Purpose};
 
 use super::Shell;
 use crate::outputs::{self, Arrival, Order};
+use crate::warnings::Warnings;
 
 /// The loop's side of that thread.
 #[derive(Debug)]
 pub(super) struct Writing {
     /// The value of [`SESSION`].
     session: String,
-    /// `None` until outputs are named.
+    /// `None` until the thread is needed.
     orders: Option<Sender<Order>>,
     /// How many arrivals of each batch are with the thread.
     waiting: BTreeMap<BatchId, usize>,
+    /// How many lists of lookups are.
+    lookups: usize,
+    warnings: Arc<Warnings>,
 }
 
 impl Writing {
     pub(super) fn new(session: SessionId, purpose: Purpose) -> Self {
         let end = if purpose == Purpose::Own { "" } else { DETACHED };
-        Self { session: format!("{session}{end}"), orders: None, waiting: BTreeMap::new() }
+        Self {
+            session: format!("{session}{end}"),
+            orders: None,
+            waiting: BTreeMap::new(),
+            lookups: 0,
+            warnings: Arc::default(),
+        }
     }
 
     pub(super) fn close(&self, batch: BatchId) {
@@ -69,8 +80,9 @@ impl Shell {
 
     fn order(&mut self, order: Order) {
         if self.writing.orders.is_none() {
-            let session = Arc::clone(&self.session);
-            match outputs::start(move |arrival| session.written(arrival)) {
+            let (session, warnings) =
+                (Arc::clone(&self.session), Arc::clone(&self.writing.warnings));
+            match outputs::start(warnings, move |arrival| session.written(arrival)) {
                 Ok(orders) => self.writing.orders = Some(orders),
                 Err(error) => {
                     let why = format!("cannot start the thread that writes outputs: {error}");
@@ -83,17 +95,39 @@ impl Shell {
         }
     }
 
+    /// Handles notes from tasks. Those about their surroundings are not for callbacks.
+    pub(super) fn hear(&mut self, mut notes: Vec<Note>) {
+        notes.retain(|note| {
+            let TaskMessage::Line(line) = &note.said else { return true };
+            if let Some(about) = note.field(ABOUT).next() {
+                self.writing.warnings.warn(about.into(), line.text.clone());
+            } else if note.field(LOOKED_FOR).next().is_some() {
+                let lookups = self.writing.warnings.sort(&line.text);
+                if !lookups.is_empty() {
+                    self.writing.lookups += 1;
+                    self.order(Order::Write(Arrival::Lookups(lookups)));
+                }
+            } else {
+                return true;
+            }
+            false
+        });
+        self.session.listeners.tell(notes);
+    }
+
     /// Hands `arrival` to its caller, once its files and those of earlier outcomes are in place.
     pub(super) fn arrive(&mut self, arrival: Arrival) {
         let has_files = |segment: &Segment| Outputs::all(segment).next().is_some();
         let (batch, has_files) = match &arrival {
             Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
             Arrival::End(batch, _) => (Some(*batch), false),
+            Arrival::Lookups(_) => (None, false),
             Arrival::Given(given, _) => {
                 (None, Segment::parse(given.outcome.bytes.clone()).is_ok_and(|it| has_files(&it)))
             }
         };
-        if !has_files && !batch.is_some_and(|batch| self.writing.is_waiting(&batch)) {
+        let is_behind = batch.is_some_and(|batch| self.writing.is_waiting(&batch));
+        if !has_files && !is_behind && self.writing.lookups == 0 {
             return self.hand_over(arrival);
         }
         batch.into_iter().for_each(|batch| *self.writing.waiting.entry(batch).or_default() += 1);
@@ -123,6 +157,7 @@ impl Shell {
             }
             Arrival::Given(given, named) => self.session.submits_given(vec![(given, named)]),
             Arrival::End(batch, end) => self.end_in_order(batch, end),
+            Arrival::Lookups(_) => self.writing.lookups -= 1,
         }
     }
 }

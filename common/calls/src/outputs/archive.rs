@@ -28,19 +28,19 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Reads the files and folders that have these `paths` below `root`. Each comes with [`Entry::may_be_appended`].
+    /// Reads the files and folders that have these `paths` below `root`.
     ///
     /// # Errors
     /// One of them cannot be read, or is neither.
-    pub fn of<'a>(root: &Path, paths: impl Iterator<Item = (&'a Path, bool)>) -> io::Result<Self> {
+    pub fn of<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
         let (mut entries, mut files) = (Vec::new(), Vec::new());
-        for (path, may_be_appended) in paths {
+        for path in paths {
             let place = within(root, path);
             let file = contents(&place).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot send {}: {error}", path.display()))
             })?;
             files.extend(file.map(|contents| (place, contents.bytes)));
-            entries.push(Entry { path: path.as_os_str().as_bytes().into(), file, may_be_appended });
+            entries.push(Entry { path: path.as_os_str().as_bytes().into(), file });
         }
         let mut list = Vec::new();
         codec::encode(&entries, &mut list).map_err(io::Error::other)?;

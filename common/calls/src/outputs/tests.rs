@@ -39,7 +39,7 @@ impl Program {
             let (bytes, digest) = (text.len() as u64 + more, key(text.as_ref()));
             let file = Some(Contents { bytes, digest, is_executable: false });
             let path = self.path(name).into_os_string().into_encoded_bytes();
-            Entry { path, file, may_be_appended: false }
+            Entry { path, file }
         };
         let (mut list, mut names) = (Vec::new(), Vec::new());
         codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();

@@ -267,7 +267,7 @@ impl Load {
         last_error::want(self.says_errors());
         // A kill from before this load must not count against its first task.
         self.die_with_subprocess(executor);
-        workspace::own().into_iter().for_each(Workspace::forget_misses);
+        workspace::own().into_iter().for_each(|workspace| workspace.enter(self.batch.id));
         executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane, executor);
         crate::stacks::enter(&executor.cell, lane, rustix::thread::gettid);
@@ -345,7 +345,6 @@ impl Load {
             }
             if is_due {
                 self.die_with_subprocess(executor);
-                workspace.into_iter().for_each(Workspace::forget_misses);
             }
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             if current.end(executor) {
@@ -388,9 +387,8 @@ impl Load {
     ) {
         let (task, tag, is_native) = (current.begun(), ended.tag, executor.is_native);
         let (has_value, recurs, forwards) = (is_value(tag), tag == AGAIN, tag == FORWARDED);
-        let (has_panicked, named) = (matches!(tag, ERROR | ERROR_FOR_GOOD), &ended.named[..]);
         let end =
-            TaskEnd { task, has_value, recurs, forwards, has_panicked, named, is_last, is_native };
+            TaskEnd { task, has_value, recurs, forwards, named: &ended.named, is_last, is_native };
         if workspace.is_due() {
             super::tasks::has_returned();
         }
@@ -410,7 +408,6 @@ impl Load {
             // An interpreter flushes its own streams.
             is_native.then(crate::stdout::flush);
         }
-        workspace.forget_misses();
     }
 
     /// Does what precedes the first task of the process, as a part of that task. Returns why tasks cannot run, if so.
@@ -505,7 +502,6 @@ impl Load {
         last_error::want(self.says_errors());
         let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
-        workspace::own().into_iter().for_each(Workspace::forget_misses);
         if let Some(mut ended) = future.resume(&current, &mut out, &mut names) {
             if let Some(workspace) = workspace::own() {
                 self.end_in(

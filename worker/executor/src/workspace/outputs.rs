@@ -40,7 +40,6 @@ pub(super) struct Outputs {
     /// What each task finds in them: the program's folders, and the named files that lie there.
     known: BTreeMap<PathBuf, Version>,
     folders_kept: usize,
-    has_new_folders: bool,
     /// Takes the outputs of the running task's calls.
     receiver: Receiver,
     /// Its single calls whose outcomes have not come.
@@ -58,7 +57,7 @@ impl Outputs {
     pub(super) fn new(site: &Site) -> io::Result<Self> {
         let known = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
         let (receiver, unread) = (receiver(site), BTreeSet::new());
-        Ok(Self { known, folders_kept: 0, has_new_folders: false, receiver, unread })
+        Ok(Self { known, folders_kept: 0, receiver, unread })
     }
 
     /// Counts the file or folder at `path` as one that was always there.
@@ -67,9 +66,9 @@ impl Outputs {
         self.known.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
     }
 
-    /// Whether the last task has made a folder.
-    pub(super) const fn has_new_folders(&self) -> bool {
-        self.has_new_folders
+    /// Whether each task finds this file or folder.
+    pub(super) fn knows(&self, path: &Path) -> bool {
+        self.known.contains_key(path)
     }
 
     pub(super) fn calls(&mut self, batch: BatchId, is_single: bool) {
@@ -112,7 +111,6 @@ impl Outputs {
             |(path, stat): &(&PathBuf, &Metadata)| self.known.get(*path) != Some(&version(stat));
         let new: Vec<_> = now.iter().filter(is_new).collect();
         let gone: Vec<_> = self.known.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
-        self.has_new_folders = new.iter().any(|(_, stat)| stat.is_dir());
         let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
         let first = files.peek().map(|(path, _)| site.shown(path).display());
         let open = first.as_ref().map(|_| proc::open_for_writing()).unwrap_or_default();
@@ -154,8 +152,7 @@ impl Outputs {
                 ),
             );
         }
-        let may_be_appended = |path: &Path| end.is_native && !self.known.contains_key(path);
-        let paths = new.iter().map(|(path, _)| (path.as_path(), may_be_appended(path)));
+        let paths = new.iter().map(|(path, _)| path.as_path());
         let counts = end.has_value && !new.is_empty();
         let collected = counts.then(|| pack(&Planned::of(root, paths)?, end)).transpose();
         let kept = self.clear(root, &new, counts && collected.is_ok());

@@ -1,22 +1,21 @@
-//! Looks between tasks for what would be lost or wrong without a word: files that were left outside the outputs, files that were
-//! missing, and files and libraries that are not the program's.
+//! Looks between tasks for what would be lost or wrong without a word: files that were left outside the outputs, and libraries
+//! that are not the program's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, FileTimes};
-use std::io;
+use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use allhands_common::options::surroundings::STRANGER;
+use allhands_calls::lookups::argument;
 use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
+    LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
 };
-use allhands_os::{children, loaded};
+use allhands_os::loaded;
 use allhands_store::tree::within;
 
-use super::{Site, TaskEnd, Warning};
+use super::{CACHES, Site, TaskEnd, Warning};
 
 /// Looking takes at most this part of the time, except after the last of some tasks.
 const SHARE_OF_TIME: u32 = 50;
@@ -24,11 +23,7 @@ const SHARE_OF_TIME: u32 = 50;
 /// A look that takes longer is not made after the last task either. That needs thousands of private folders.
 const LOOK_MAX: Duration = Duration::from_millis(5);
 
-/// Where libraries keep what they can make again.
-const CACHES: [&str; 8] =
-    ["__pycache__", ".cache", ".config", ".keras", ".local", ".matplotlib", ".nv", ".triton"];
-
-/// The times that a private folder is given. The kernel replaces them when it is changed, or listed.
+/// The time that a private folder is given. The kernel replaces it when the folder is changed.
 const UNTOUCHED: Duration = Duration::from_secs(315_705_600);
 
 #[derive(Debug)]
@@ -37,8 +32,6 @@ pub(super) struct Strays {
     folders: BTreeMap<PathBuf, Entries>,
     /// Whether a task can write to the named files, which then are copies.
     has_copies: bool,
-    /// Where the worker relocates: the times of its own folders at the paths of the program's.
-    unmoved: Vec<(PathBuf, Option<SystemTime>)>,
     /// How many shared libraries were checked.
     libraries: usize,
     /// The subjects of the warnings so far.
@@ -50,18 +43,6 @@ pub(super) struct Strays {
 /// Each name, with the inode and time of a file.
 type Entries = BTreeMap<OsString, Option<(u64, i64, i64)>>;
 
-/// Whether the last failed call of libc on this thread has missed a file.
-pub(super) fn has_missed() -> bool {
-    io::Error::last_os_error().kind() == io::ErrorKind::NotFound
-}
-
-pub(super) fn forget_misses() {
-    if has_missed() {
-        // Safe code can replace `errno` only by failing in another way.
-        _ = fs::metadata("/dev/null/none");
-    }
-}
-
 fn entries(place: &Path) -> Entries {
     let entry = |entry: fs::DirEntry| {
         let stat = entry.metadata().ok()?;
@@ -69,29 +50,13 @@ fn entries(place: &Path) -> Entries {
         Some((entry.file_name(), version))
     };
     let all = fs::read_dir(place).into_iter().flatten().flatten().filter_map(entry).collect();
-    let time = SystemTime::UNIX_EPOCH + UNTOUCHED;
     // If that fails, the folder is listed at each look.
-    _ = File::open(place)
-        .and_then(|it| it.set_times(FileTimes::new().set_accessed(time).set_modified(time)));
+    _ = File::open(place).and_then(|it| it.set_modified(SystemTime::UNIX_EPOCH + UNTOUCHED));
     all
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
-}
-
-/// Programs may count on a worker's own files in their directory, so those stay visible. Nobody sees whether a task uses them.
-fn stranger(site: &Site, end: &TaskEnd<'_>) -> Option<Warning> {
-    let path = PathBuf::from(std::env::var_os(STRANGER)?);
-    let text = format!(
-        "a worker has its own folder at {}, so tasks see its files there, such as {}. They may \
-         differ from the program's, and what tasks write to them does not come back. Remove that \
-         folder from the worker, or name the files that tasks use, as in {}",
-        site.directory.display(),
-        site.shown(&path).display(),
-        end.argument("files", site.shown(&path))
-    );
-    Some(Warning { about: "stranger".into(), text })
 }
 
 impl Strays {
@@ -100,13 +65,9 @@ impl Strays {
         let folders =
             private.filter_map(|it| Some((entries(&within(site.root.as_ref()?, &it)), it)));
         let relocates = site.relocates.is_some() && site.root.is_some();
-        // For `has_searched`.
-        site.root.iter().filter(|_| relocates).for_each(|root| drop(entries(root)));
-        let unmoved = site.outputs.iter().chain([&site.directory]).filter(|_| relocates);
         Self {
             folders: folders.map(|(entries, folder)| (folder, entries)).collect(),
             has_copies: relocates && rustix::process::geteuid().is_root(),
-            unmoved: unmoved.map(|path| (path.clone(), modified(path))).collect(),
             libraries: 0,
             told: BTreeSet::new(),
             last: None,
@@ -129,61 +90,21 @@ impl Strays {
     }
 
     /// Looks, unless that would take too much of the time. Of `warnings`, leaves only those that are new.
-    pub(super) fn look(
-        &mut self,
-        site: &Site,
-        end: &TaskEnd<'_>,
-        has_missed: bool,
-        warnings: &mut Vec<Warning>,
-    ) {
+    pub(super) fn look(&mut self, site: &Site, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
         let is_due = |(ended, took): (Instant, Duration)| {
             end.is_last && took < LOOK_MAX || ended.elapsed() > SHARE_OF_TIME * took
         };
-        if self.last.is_none() {
-            warnings.extend(stranger(site, end));
-        }
-        let mut has_searched = false;
         if self.last.is_none_or(is_due) {
             let begun = Instant::now();
             self.check_libraries(site, warnings);
             if let Some(root) = &site.root {
-                has_searched = end.is_native && self.has_searched(site, root);
                 self.find_left(site, root, end, warnings);
             }
             // The first has listed what the process's start has made.
             self.last =
                 Some((Instant::now(), self.last.map_or(Duration::ZERO, |_| begun.elapsed())));
         }
-        if site.root.is_some() && (has_missed || has_searched) {
-            let (directory, argument) =
-                (site.directory.display(), end.argument("files", "NAME".as_ref()));
-            let relocates = site.relocates.iter().map(|why| {
-                format!(". Open it by a relative path: the worker relocates files, because {why}")
-            });
-            let text = format!(
-                "a task has looked for files, but its worker does not see the program's directory \
-                 {directory}. If it needs one of the program's, use {argument}{}",
-                relocates.collect::<String>()
-            );
-            warnings.push(Warning { about: "directory".into(), text });
-        }
         warnings.retain(|warning| self.told.insert(warning.about.clone()));
-    }
-
-    /// Whether a task has listed its directory, or has started a command, in a program that has named no files.
-    fn has_searched(&self, site: &Site, root: &Path) -> bool {
-        let is_listed = |folder: &Path| {
-            folder.metadata().is_ok_and(|stat| {
-                stat.atime() > UNTOUCHED.as_secs() as i64
-                    && stat.mtime() == UNTOUCHED.as_secs() as i64
-            })
-        };
-        // Kubernetes lists all folders each minute, from above, to measure a pod's use of the disk.
-        let has_listed = || is_listed(&within(root, &site.directory)) && !is_listed(root);
-        // A command that fills the outputs is no sign of a missing input.
-        let has_started = || site.outputs.is_empty() && children::page_faults() > 0;
-        std::env::var_os(FILES_TREE).is_none()
-            && (self.watches(&site.directory) && has_listed() || has_started())
     }
 
     fn find_left(
@@ -219,19 +140,10 @@ impl Strays {
                     "a task has written {}, which is lost: its worker does not see the program's \
                      directory. To get it back, use {}",
                     shown.display(),
-                    end.argument("outputs", top)
+                    argument("outputs", top, end.is_native)
                 );
                 warnings.push(Warning { about: format!("left {}", about.display()), text });
             }
-        }
-        let changed = self.unmoved.iter().find(|(path, before)| modified(path) != *before);
-        if let Some(((path, _), why)) = changed.zip(site.relocates.as_ref()) {
-            let text = format!(
-                "files were written to {} on a worker, and do not come back. Write to relative \
-                 paths: the worker relocates the program's directory, because {why}",
-                path.display()
-            );
-            warnings.push(Warning { about: "unmoved".into(), text });
         }
     }
 

@@ -1,6 +1,6 @@
 //! The trees that this process has named. Any of its sessions may be asked for them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -93,6 +93,13 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
         Ok(stamp::of(add_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
+}
+
+/// The files and folders that this process has named for its tasks.
+pub(crate) fn named_files() -> BTreeSet<PathBuf> {
+    let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
+    let roots = all.iter().filter(|it| it.is_of_files()).flat_map(|it| &it.selection.roots);
+    roots.filter(|(_, kind)| *kind == Kind::Own).map(|(path, _)| path.into()).collect()
 }
 
 /// The folders below `outputs`, the highest first.

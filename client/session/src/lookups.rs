@@ -1,0 +1,122 @@
+//! Compares what tasks on other machines have [looked for](allhands_calls::lookups) with what this program has, and words the
+//! warning if they lack something. It reads the disk, so it runs on the thread that writes outputs.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use allhands_calls::lookups::{self, Kind, Lookup};
+
+use crate::data_plane::trees;
+use crate::libraries;
+use crate::program::SCRIPT;
+
+/// Variables that describe a machine, a terminal or a login. Libraries ask for many. `*` stands for any text.
+const OF_MACHINE: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
+    FORCE_COLOR JPY_* KMP_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* MPLBACKEND NO_COLOR \
+    OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS RUST_* SHELL SHLVL SSH_* \
+    SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP USERNAME UV_* VIRTUAL_ENV* VISUAL VSCODE_* \
+    WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
+
+/// Returns the subject and the text of the warning that a lookup of a file deserves, if any. `is_output` knows the named outputs.
+pub(crate) fn judge(
+    lookup: &Lookup,
+    is_output: impl Fn(&Path) -> bool,
+) -> Option<(String, String)> {
+    let Lookup { kind, path, found, detail } = lookup;
+    // On a shared file system the task has used this very file.
+    let is_same = path.metadata().map(|stat| stat.ino() == *found);
+    let has_other = matches!(is_same, Ok(false));
+    let (near, whole) = (shown(path), path.display());
+    match kind {
+        Kind::Missing if has_other => Some(advise(
+            path,
+            format!("a task has looked for {}, which only this machine has", near.display()),
+        )),
+        Kind::Foreign if has_other => Some(advise(
+            path,
+            format!(
+                "a worker has its own {whole}, and a task has used that in place of the program's"
+            ),
+        )),
+        Kind::Searched => {
+            let more = usize::try_from(*found).ok()?.saturating_add(1);
+            let all: Vec<_> = lookups::matches(path, detail).take(more).collect();
+            let named = trees::named_files();
+            let is_sent = |one: &&PathBuf| named.iter().any(|named| one.starts_with(named));
+            let last = all.get(more - 1)?;
+            let one = all.iter().find(|one| !is_sent(one)).unwrap_or(last);
+            let what = format!("a task has searched {whole}, and cannot have found");
+            let what = format!("{what} {}, which only this machine has", shown(one).display());
+            Some(advise(one, what))
+        }
+        Kind::Relocated if has_other => Some((
+            "relocated".into(),
+            format!(
+                "a task has used the path {whole}, which does not lead to the program's file: the \
+                 worker gives those other paths, because {detail}. Use a path relative to the \
+                 working directory"
+            ),
+        )),
+        Kind::Written if !matches!(is_same, Ok(true)) => Some((
+            format!("written {}", path.parent()?.display()),
+            format!(
+                "a task has written {whole}, which stays on its worker. To get it back, use {}",
+                argument("outputs", path)
+            ),
+        )),
+        Kind::Unseen if trees::named_files().is_empty() => {
+            lookups::matches(path, "*").find(|one| !is_output(one))?;
+            let text = format!(
+                "a worker does not see the program's directory {whole}, and allhands cannot tell \
+                 which files are needed there, because {detail}. If any are, use {}",
+                argument("files", "NAME".as_ref())
+            );
+            Some(("directory".into(), text))
+        }
+        Kind::Library if has_other && !libraries::own().contains(path) => Some((
+            format!("library {whole}"),
+            format!(
+                "a task has opened a library by its name, and has not got {whole}, to which the \
+                 program's LD_LIBRARY_PATH leads. Open it by its path, and use {}",
+                argument("files", &near)
+            ),
+        )),
+        _ => None,
+    }
+}
+
+/// The warning for a variable that a task has read in vain, if this program has it.
+pub(crate) fn judge_variable(name: &str) -> Option<String> {
+    let is_it = |pattern: &str| match pattern.split_once('*') {
+        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+        None => name == pattern,
+    };
+    (std::env::var_os(name).is_some() && !OF_MACHINE.split(' ').any(is_it)).then(|| {
+        format!(
+            "a task has read the variable {name}, which it does not get: those of the shell stay \
+             here, since they may be secrets. To send it, use the option `env`, or set \
+             ALLHANDS_ENV={name}"
+        )
+    })
+}
+
+/// A path as the program would write it.
+fn shown(path: &Path) -> PathBuf {
+    let near = std::env::current_dir().ok().and_then(|here| path.strip_prefix(here).ok());
+    near.filter(|near| *near != "").unwrap_or(path).into()
+}
+
+fn argument(what: &str, path: &Path) -> String {
+    lookups::argument(what, path, SCRIPT.get().is_none())
+}
+
+/// Adds the way to send the file at `path`: by the folder of the working directory that has it.
+fn advise(path: &Path, what: String) -> (String, String) {
+    let near = shown(path);
+    // A file in a named folder has stayed on purpose, and travels only by its own name.
+    let is_alone = near.is_absolute() || trees::named_files().iter().any(|it| path.starts_with(it));
+    let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
+    let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);
+    let text = format!("{what}. To send it to the workers, use {}", argument("files", name));
+    (format!("missing {}", about.display()), text)
+}

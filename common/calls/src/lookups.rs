@@ -1,0 +1,164 @@
+//! What tasks on other machines have looked for. Their executor reports each *lookup*, and their program compares it with what it
+//! has itself: only a difference is worth a warning.
+
+use std::ffi::{CString, OsStr, OsString};
+use std::fs;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use allhands_os::{hex, observe};
+
+/// Most files and folders that one search looks at.
+const ENTRIES_MAX: usize = 100_000;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lookup {
+    pub kind: Kind,
+    /// As on the program's machine.
+    pub path: PathBuf,
+    /// The inode of what was there when the task had ended, or 0. Of a search, the number of its matches.
+    pub found: u64,
+    pub detail: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Missing,
+    /// The task has used a file of the worker's own in the program's directory.
+    Foreign,
+    /// The program's file has another path on the worker. The detail says why.
+    Relocated,
+    /// The task has written a file outside its workspace.
+    Written,
+    /// The task has searched a folder. The detail is the pattern.
+    Searched,
+    /// The executor cannot see all that tasks look for. The path is the program's directory, and the detail says why.
+    Unseen,
+    /// The task has opened a library by its name, and has not got this file.
+    Library,
+    /// The task has read a variable that is not set. The path is its name.
+    Variable,
+}
+
+impl Kind {
+    const ALL: [Self; 8] = [
+        Self::Missing,
+        Self::Foreign,
+        Self::Relocated,
+        Self::Written,
+        Self::Searched,
+        Self::Unseen,
+        Self::Library,
+        Self::Variable,
+    ];
+}
+
+impl Lookup {
+    /// A line of text, without its end.
+    pub fn encode(&self) -> String {
+        let Self { kind, path, found, detail } = self;
+        let path = hex::encode(path.as_os_str().as_bytes());
+        format!("{} {path} {found} {}", *kind as usize, detail.replace('\n', "?"))
+    }
+
+    pub fn decode(line: &str) -> Option<Self> {
+        let [kind, path, found, detail] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let kind = *Kind::ALL.get(kind.parse::<usize>().ok()?)?;
+        let path = OsString::from_vec(hex::decode(path)?).into();
+        Some(Self { kind, path, found: found.parse().ok()?, detail: detail.into() })
+    }
+}
+
+/// Whether Python's own machinery looks for files like this one. Those travel without being named.
+pub fn is_code(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    let folders = ["__pycache__", "site-packages", "dist-packages", ".git"];
+    [".py", ".pyc", ".pyi", ".so"].iter().any(|end| name.ends_with(end.as_bytes()))
+        || name.windows(4).any(|part| part == b".so.")
+        || path.iter().any(|name| folders.iter().any(|folder| name == *folder))
+}
+
+/// What a pattern of `glob` finds in `folder`, apart from code. As in the shell, `*` leaves out hidden files.
+pub fn matches(folder: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
+    let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
+    let (mut unseen, mut entries_left) = (vec![(folder.to_owned(), 0)], ENTRIES_MAX);
+    std::iter::from_fn(move || {
+        while let Some((path, done)) = unseen.pop() {
+            let Some(&part) = parts.get(done) else { return Some(path) };
+            if !has_wildcard(part.as_bytes()) {
+                let next = Some(path.join(part)).filter(|next| next.exists());
+                unseen.extend(next.map(|next| (next, done + 1)));
+                continue;
+            }
+            let entries = fs::read_dir(&path).into_iter().flatten().flatten().take(entries_left);
+            let mut entries: Vec<_> =
+                entries.map(|it| (it.file_name(), it.file_type().ok())).collect();
+            entries_left -= entries.len();
+            entries.retain(|(name, _)| name_matches(part, name) && !is_code(name.as_ref()));
+            entries.sort_by(|(one, _), (other, _)| other.cmp(one));
+            let (is_deep, is_last) = (part == "**", done + 1 == parts.len());
+            for (name, kind) in entries {
+                if is_deep && kind.is_some_and(|kind| kind.is_dir()) {
+                    unseen.push((path.join(&name), done));
+                }
+                unseen.extend((!is_deep || is_last).then(|| (path.join(name), done + 1)));
+            }
+            unseen.extend((is_deep && !is_last).then_some((path, done + 1)));
+        }
+        None
+    })
+}
+
+pub fn has_wildcard(pattern: &[u8]) -> bool {
+    pattern.iter().any(|byte| b"*?[".contains(byte))
+}
+
+fn name_matches(pattern: &str, name: &OsStr) -> bool {
+    let both = CString::new(pattern).ok().zip(CString::new(name.as_bytes()).ok());
+    (pattern.starts_with('.') || !name.as_bytes().starts_with(b"."))
+        && both.is_some_and(|(pattern, name)| observe::name_matches(&pattern, &name))
+}
+
+/// How a program names `path` among its `what`, which is `files` or `outputs`. `is_native`: it is no interpreter.
+pub fn argument(what: &str, path: &Path, is_native: bool) -> String {
+    let (path, variable) = (path.to_string_lossy(), what.to_uppercase());
+    match is_native {
+        true => format!("`Parallel::new().{what}([{path:?}])`, or set ALLHANDS_{variable}={path}"),
+        false => format!("allhands.init({what}=[{path:?}]), or set ALLHANDS_{variable}={path}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookup_round_trips_with_any_path() {
+        for kind in Kind::ALL {
+            let path = OsStr::from_bytes(b"/caf\xe9 \n").into();
+            let lookup = Lookup { kind, path, found: u64::MAX, detail: "a b".into() };
+            assert_eq!(Lookup::decode(&lookup.encode()), Some(lookup));
+        }
+    }
+
+    #[test]
+    fn patterns_find_what_glob_finds_apart_from_code() {
+        let all = tempfile::tempdir().unwrap();
+        let folder = all.path().join("[new]");
+        fs::create_dir_all(folder.join("a/b")).unwrap();
+        for file in ["1.csv", ".2.csv", "main.py", "a/3.csv", "a/b/4.csv"] {
+            fs::write(folder.join(file), "").unwrap();
+        }
+        let found = |pattern| {
+            let near = |it: PathBuf| it.strip_prefix(&folder).unwrap().display().to_string();
+            matches(&folder, pattern).map(near).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(found("*"), "1.csv a");
+        assert_eq!(found(".*"), ".2.csv");
+        assert_eq!(found("**/[!3].csv"), "1.csv a/b/4.csv");
+        assert_eq!(found("?/b/*"), "a/b/4.csv");
+        assert_eq!(found("a/**"), "a/3.csv a/b a/b/4.csv");
+    }
+}

@@ -1,0 +1,210 @@
+//! Redirects the calls that loaded code makes to functions of the C library.
+//!
+//! An *object*, which is the executable or a shared library, calls another's function through a slot in its global offset table.
+//! The loader has put the function's address there, and [`redirect`] puts another, as memory profilers do for `malloc`.
+
+#![expect(unsafe_code, reason = "only the loader's tables say where the slots are")]
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::mem::MaybeUninit;
+use std::ops::Range;
+use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use libc::{Elf64_Phdr, Elf64_Sym, PT_DYNAMIC, PT_GNU_RELRO, PT_LOAD, dl_phdr_info};
+use rustix::mm::{MprotectFlags, mprotect};
+
+const DT_PLTRELSZ: usize = 2;
+const DT_STRTAB: usize = 5;
+const DT_SYMTAB: usize = 6;
+const DT_RELA: usize = 7;
+const DT_RELASZ: usize = 8;
+const DT_JMPREL: usize = 23;
+
+/// The kinds of relocations that fill a slot: `GLOB_DAT` and `JUMP_SLOT`.
+const OF_SLOT: [u32; 2] = if cfg!(target_arch = "aarch64") { [1025, 1026] } else { [6, 7] };
+
+/// A function of the C library, and the one to call in its place.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Replacement {
+    pub(crate) name: &'static CStr,
+    pub(crate) address: usize,
+    /// Gets the address of the replaced function, before any call is redirected.
+    pub(crate) original: &'static AtomicUsize,
+    /// Whether only the object that has this code is redirected.
+    pub(crate) is_for_own_object: bool,
+}
+
+/// Which objects are redirected already.
+#[derive(Debug, Default)]
+pub(crate) struct Done {
+    /// How many objects the loader had added and removed by then.
+    changes: (u64, u64),
+    bases: Vec<usize>,
+    /// How many slots were written.
+    pub(crate) slots: usize,
+}
+
+#[repr(C)]
+struct Relocation {
+    offset: usize,
+    kind: u32,
+    symbol: u32,
+    addend: usize,
+}
+
+struct Object<'a> {
+    base: usize,
+    headers: &'a [Elf64_Phdr],
+}
+
+/// Redirects the objects that are not `done`. It is cheap if there are none.
+///
+/// # Safety
+/// Each replacement must accept the arguments of the function that it replaces, and have its effect.
+pub(crate) unsafe fn redirect(replacements: &[Replacement], done: &mut Done) {
+    while let Some(changes) = changes().filter(|changes| *changes != done.changes) {
+        for Replacement { name, original, .. } in replacements {
+            if original.load(Ordering::Relaxed) == 0 {
+                // SAFETY: the name ends with a zero byte.
+                let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
+                original.store(address.expose_provenance(), Ordering::Release);
+            }
+        }
+        // The loader lists an object before it has filled its slots. This waits for a `dlopen` on another thread.
+        // SAFETY: the record is valid for writing.
+        unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
+        // A new object may have the address of a removed one.
+        done.bases.retain(|_| changes.1 == done.changes.1);
+        for_objects(|info| {
+            let (base, count) = (info.dlpi_addr as usize, info.dlpi_phnum.into());
+            let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
+            if is_settled && !done.bases.contains(&base) {
+                // SAFETY: the loader passes so many headers, and keeps the object during this call.
+                let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, count) };
+                done.slots += Object { base, headers }.redirect(replacements).unwrap_or(0);
+                done.bases.push(base);
+            }
+            is_settled
+        });
+        done.changes = changes;
+    }
+}
+
+fn changes() -> Option<(u64, u64)> {
+    let mut changes = None;
+    for_objects(|info| {
+        changes = Some((info.dlpi_adds, info.dlpi_subs));
+        false
+    });
+    changes
+}
+
+/// Calls `visit` for each loaded object, until it returns `false`. Meanwhile the loader adds and removes none.
+pub(crate) fn for_objects<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
+    unsafe extern "C" fn call<Visit: FnMut(&dl_phdr_info) -> bool>(
+        info: *mut dl_phdr_info,
+        _: usize,
+        visit: *mut c_void,
+    ) -> c_int {
+        // SAFETY: the loader passes a valid record.
+        let info = unsafe { &*info };
+        // SAFETY: this is the closure below, which nobody else uses meanwhile.
+        let visit = unsafe { &mut *visit.cast::<Visit>() };
+        (!visit(info)).into()
+    }
+    // SAFETY: `call` treats its last argument as this closure.
+    unsafe { libc::dl_iterate_phdr(Some(call::<Visit>), (&raw mut visit).cast()) };
+}
+
+impl Object<'_> {
+    fn segments(&self, kind: u32) -> impl Iterator<Item = Range<usize>> {
+        self.headers.iter().filter(move |header| header.p_type == kind).map(|header| {
+            let start = self.base.wrapping_add(header.p_vaddr as usize);
+            start..start + header.p_memsz as usize
+        })
+    }
+
+    fn has(&self, address: usize) -> bool {
+        self.segments(PT_LOAD).any(|segment| segment.contains(&address))
+    }
+
+    /// The value of an entry of the dynamic section.
+    fn entry(&self, tag: usize) -> Option<usize> {
+        let section = self.segments(PT_DYNAMIC).next()?;
+        // SAFETY: the section consists of pairs of words.
+        let entries: &[[usize; 2]] = unsafe { table(section.start, section.len()) };
+        let mut entries = entries.iter().take_while(|[tag, _]| *tag != 0);
+        entries.find_map(|[its, value]| (*its == tag).then_some(*value))
+    }
+
+    /// Likewise an address. glibc has added the base to it, unless the section is read-only.
+    fn address(&self, tag: usize) -> Option<usize> {
+        let value = self.entry(tag)?;
+        [value, self.base.wrapping_add(value)].into_iter().find(|address| self.has(*address))
+    }
+
+    /// Returns how many slots it has written.
+    fn redirect(&self, replacements: &[Replacement]) -> Option<usize> {
+        let symbols = with_exposed_provenance::<Elf64_Sym>(self.address(DT_SYMTAB)?);
+        let names = with_exposed_provenance::<c_char>(self.address(DT_STRTAB)?);
+        let tables = [(DT_RELA, DT_RELASZ), (DT_JMPREL, DT_PLTRELSZ)].map(|(start, bytes)| {
+            let (start, bytes) = self.address(start).zip(self.entry(bytes))?;
+            // SAFETY: the loader has read these relocations too.
+            Some(unsafe { table::<Relocation>(start, bytes) })
+        });
+        let redirect = |relocation: &&Relocation| {
+            // SAFETY: the loader has used this symbol.
+            let symbol = unsafe { &*symbols.wrapping_add(relocation.symbol as usize) };
+            if symbol.st_shndx != 0 {
+                // The object defines it.
+                return false;
+            }
+            // SAFETY: and its name, which ends with a zero byte.
+            let name = unsafe { CStr::from_ptr(names.wrapping_add(symbol.st_name as usize)) };
+            let replacement = replacements.iter().find(|replacement| replacement.name == name);
+            replacement.is_some_and(|it| self.write(self.base.wrapping_add(relocation.offset), it))
+        };
+        let relocations = tables.into_iter().flatten().flatten();
+        Some(relocations.filter(|it| OF_SLOT.contains(&it.kind)).filter(redirect).count())
+    }
+
+    fn write(&self, slot: usize, replacement: &Replacement) -> bool {
+        let original = replacement.original.load(Ordering::Relaxed);
+        // SAFETY: a slot is an aligned word, which others read and write as a whole.
+        let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
+        // Until its first call, a slot may lead to the object's own code that asks the loader.
+        let is_bound = |address| address == original || self.has(address);
+        // In an executable that is not relocatable, the "original" may be a jump through this very slot.
+        if original == 0
+            || self.has(original)
+            || !is_bound(value.load(Ordering::Relaxed))
+            || replacement.is_for_own_object && !self.has(replacement.address)
+        {
+            return false;
+        }
+        let bytes = rustix::param::page_size();
+        let page = |address: usize| address / bytes * bytes;
+        // The loader has made these pages read-only.
+        let mut sealed = self.segments(PT_GNU_RELRO).map(|it| page(it.start)..page(it.end));
+        let is_sealed = sealed.any(|pages| pages.contains(&slot));
+        // SAFETY: the page stays readable, and has only data.
+        let protect =
+            |how| unsafe { mprotect(with_exposed_provenance_mut(page(slot)), bytes, how) };
+        if is_sealed && protect(MprotectFlags::READ | MprotectFlags::WRITE).is_err() {
+            return false;
+        }
+        value.store(replacement.address, Ordering::Release);
+        if is_sealed {
+            _ = protect(MprotectFlags::READ);
+        }
+        true
+    }
+}
+
+/// # Safety
+/// There must be a table of `T` at `start`, and it must stay for `'a`.
+const unsafe fn table<'a, T>(start: usize, bytes: usize) -> &'a [T] {
+    // SAFETY: as the caller has promised.
+    unsafe { std::slice::from_raw_parts(with_exposed_provenance(start), bytes / size_of::<T>()) }
+}

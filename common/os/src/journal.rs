@@ -1,0 +1,143 @@
+//! A queue of records without repetitions, to which any thread or forked child may add, even in a signal handler.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::io;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
+
+use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
+
+/// Most distinct records.
+const RECORDS_MAX: usize = 10_000;
+
+/// Most bytes of the records that are not taken yet. Only the part that was used takes memory.
+const BYTES_MAX: usize = 2 << 20;
+
+#[derive(Debug)]
+pub struct Journal {
+    /// A record is added once in each period.
+    period: AtomicU64,
+    records: AtomicUsize,
+    has_dropped: AtomicBool,
+    /// A hash table, which stays less than half full: the hash of each record, and its last period.
+    seen: [(AtomicU64, AtomicU64); (2 * RECORDS_MAX).next_power_of_two()],
+    /// Where the next record is read, and where the next is written.
+    start: AtomicUsize,
+    end: AtomicUsize,
+    /// A ring. A record is a tag, which is not zero and is written last, and then bytes up to a zero.
+    bytes: [AtomicU8; BYTES_MAX],
+}
+
+impl Journal {
+    /// Makes one that stays for the life of the process.
+    ///
+    /// # Errors
+    /// There is no memory.
+    #[expect(unsafe_code, reason = "forked children share it")]
+    pub fn new() -> io::Result<&'static Self> {
+        let (anywhere, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        // SAFETY: the kernel chooses a free address.
+        let map = unsafe { mmap_anonymous(anywhere, size_of::<Self>(), access, MapFlags::SHARED) }?;
+        // SAFETY: it is aligned and never unmapped, and zeros are valid for each field.
+        Ok(unsafe { &*map.cast() })
+    }
+
+    /// Lets each record be added again, if `period` is another than the last.
+    pub fn enter(&self, period: impl Hash) {
+        self.period.store(hash(period), Relaxed);
+    }
+
+    /// Adds a record that consists of `parts`, unless this period has had it. No byte may be zero.
+    pub fn add(&self, tag: u8, parts: &[&[u8]]) {
+        if self.try_add(tag, parts).is_none() {
+            self.has_dropped.store(true, Relaxed);
+        }
+    }
+
+    fn try_add(&self, tag: u8, parts: &[&[u8]]) -> Option<()> {
+        let period = self.period.load(Relaxed).max(1);
+        if self.last_period(hash((tag, parts)).max(1))?.swap(period, Relaxed) == period {
+            return Some(());
+        }
+        let bytes = || parts.iter().copied().flatten();
+        let length = 2 + bytes().count();
+        let reserve =
+            |end| Some(end + length).filter(|end| *end <= self.start.load(Acquire) + BYTES_MAX);
+        let start = self.end.fetch_update(Relaxed, Relaxed, reserve).ok()?;
+        (start + 1..).zip(bytes()).for_each(|(at, byte)| self.byte(at).store(*byte, Relaxed));
+        self.byte(start).store(tag, Release);
+        Some(())
+    }
+
+    /// `None` if the record is new, and there are too many.
+    fn last_period(&self, hash: u64) -> Option<&AtomicU64> {
+        let (before, after) = self.seen.split_at(hash as usize % self.seen.len());
+        for (its, period) in after.iter().chain(before) {
+            if its.load(Relaxed) == 0 && self.records.load(Relaxed) >= RECORDS_MAX {
+                break;
+            } else if its.compare_exchange(0, hash, Relaxed, Relaxed).is_ok() {
+                self.records.fetch_add(1, Relaxed);
+            }
+            if its.load(Relaxed) == hash {
+                return Some(period);
+            }
+        }
+        None
+    }
+
+    const fn byte(&self, at: usize) -> &AtomicU8 {
+        &self.bytes[at % BYTES_MAX]
+    }
+
+    /// Whether any record has found no room.
+    pub fn has_dropped(&self) -> bool {
+        self.has_dropped.load(Relaxed)
+    }
+
+    /// Whether records have been added that were not taken.
+    #[inline]
+    pub fn has_news(&self) -> bool {
+        self.start.load(Relaxed) != self.end.load(Relaxed)
+    }
+
+    /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
+    pub fn take(&self) -> Option<(u8, Vec<u8>)> {
+        let start = Some(self.start.load(Relaxed)).filter(|_| self.has_news())?;
+        let tag = Some(self.byte(start).swap(0, Acquire)).filter(|tag| *tag != 0)?;
+        let bytes = (start + 1..).map(|at| self.byte(at).swap(0, Relaxed));
+        let bytes: Vec<u8> = bytes.take_while(|byte| *byte != 0).collect();
+        self.start.store(start + 2 + bytes.len(), Release);
+        Some((tag, bytes))
+    }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn each_record_is_taken_once_in_each_period_until_there_are_too_many() {
+        let (journal, long) = (Journal::new().unwrap(), [b'x'; 999]);
+        let add = |count| {
+            (0..count).for_each(|n: usize| journal.add(1, &[n.to_string().as_bytes(), &long]));
+        };
+        let take = || std::iter::from_fn(|| journal.take()).collect::<Vec<_>>();
+        // The third passes the end of the ring.
+        for period in 0..3 {
+            journal.enter(period);
+            std::thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(|| add(1000))));
+            let taken = take();
+            assert_eq!((taken.len(), BTreeSet::from_iter(&taken).len()), (1000, 1000));
+            assert!(taken.iter().all(|(tag, bytes)| *tag == 1 && bytes.ends_with(&long)));
+            assert!(!journal.has_news() && !journal.has_dropped());
+        }
+        (0..RECORDS_MAX).for_each(|n| journal.add(2, &[n.to_string().as_bytes()]));
+        assert_eq!((take().len(), journal.has_dropped()), (RECORDS_MAX - 1000, true));
+    }
+}

@@ -1,0 +1,315 @@
+//! Tells an observer which files, commands and variables this process asks the C library for, on any thread and in any library.
+//!
+//! The observer sees a call before it is made, and changes nothing about it. It does not see what other programs do, nor system
+//! calls that bypass the C library.
+
+#![expect(unsafe_code, reason = "it stands in for functions of the C library")]
+
+use std::cell::Cell;
+use std::ffi::{CStr, c_char, c_int};
+use std::ptr::with_exposed_provenance;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
+
+use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
+
+use crate::interpose::{self, Done, Replacement};
+
+/// What a call is about. A relative path begins at the working directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Call<'a> {
+    /// Its effect depends on whether this file exists, or on what the file has.
+    Reads(&'a [u8]),
+    Writes(&'a [u8]),
+    Lists(&'a [u8]),
+    /// It starts a command.
+    Starts,
+    /// That command has this argument, or is this line for the shell.
+    Passes(&'a [u8]),
+    /// The executable opens a shared library by this name or path.
+    Loads(&'a [u8]),
+    /// The executable has read a variable that is not set.
+    Lacks(&'a [u8]),
+}
+
+/// It may be called in a signal handler, in an allocator or after `vfork`. So it must not allocate, lock or panic.
+pub type Observer = fn(Call<'_>);
+
+/// Where a function has which argument, from 0.
+#[derive(Clone, Copy)]
+enum Shape {
+    Look {
+        path: usize,
+    },
+    /// The path comes after the descriptor of the folder where it begins.
+    LookAt {
+        path: usize,
+    },
+    /// The flags come after the path.
+    Open,
+    OpenAt,
+    /// Likewise the mode of `fopen`.
+    Stream,
+    List,
+    Execute {
+        arguments: usize,
+    },
+    Shell,
+    Load,
+    Variable,
+}
+
+/// No function here has more arguments, and each is an integer or a pointer, as its result is. All travel in registers, also
+/// those of the variadic `open`.
+type Arguments = [usize; 6];
+type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
+
+/// Most arguments of a command that are reported.
+const ARGUMENTS_MAX: usize = 100;
+
+static WATCH: OnceLock<Watch> = OnceLock::new();
+
+struct Watch {
+    observer: Observer,
+    replacements: Vec<Replacement>,
+    done: Mutex<Done>,
+}
+
+thread_local! {
+    static IS_UNOBSERVED: Cell<bool> = const { Cell::new(false) };
+}
+
+macro_rules! replacements {
+    ($($($name:literal)+ => $shape:expr,)+) => {
+        vec![$($({
+            static ORIGINAL: AtomicUsize = AtomicUsize::new(0);
+            unsafe extern "C-unwind" fn replacement(a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> usize {
+                // SAFETY: C code has called it in place of the original, which has this shape.
+                unsafe { call(&ORIGINAL, $shape, [a, b, c, d, e, f]) }
+            }
+            Replacement {
+                name: $name,
+                address: replacement as Function as usize,
+                original: &ORIGINAL,
+                // `dlopen` searches the folders of the object that calls it, and libraries read variables of their own.
+                is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
+            }
+        }),+),+]
+    };
+}
+
+/// Calls `observer` from now on; without `of_files`, only for libraries and variables. Returns whether that is possible: not in
+/// a static executable.
+pub fn start(observer: Observer, of_files: bool) -> bool {
+    let mut replacements = replacements![
+        c"dlopen" => Shape::Load,
+        c"getenv" => Shape::Variable,
+        c"access" c"eaccess" c"euidaccess" c"chdir" c"remove" c"rename" c"unlink" c"realpath" c"__realpath_chk"
+        c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Look { path: 0 },
+        c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Look { path: 1 },
+        c"faccessat" c"fstatat" c"fstatat64" c"statx" c"unlinkat" => Shape::LookAt { path: 1 },
+        c"__fxstatat" c"__fxstatat64" => Shape::LookAt { path: 2 },
+        c"open" c"open64" c"__open_2" c"__open64_2" => Shape::Open,
+        c"openat" c"openat64" c"__openat_2" c"__openat64_2" => Shape::OpenAt,
+        c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Stream,
+        c"opendir" c"scandir" c"scandir64" => Shape::List,
+        c"execv" c"execve" c"execvp" c"execvpe" => Shape::Execute { arguments: 1 },
+        c"posix_spawn" c"posix_spawnp" => Shape::Execute { arguments: 4 },
+        c"popen" c"system" => Shape::Shell,
+    ];
+    replacements.retain(|replacement| of_files || replacement.is_for_own_object);
+    let watch = WATCH.get_or_init(|| Watch { observer, replacements, done: Mutex::default() });
+    follow_loader();
+    watch.done.lock().is_ok_and(|done| done.slots > 0)
+}
+
+/// Observes the libraries too that were loaded since the last call. It is cheap if there are none.
+pub fn follow_loader() {
+    let Some(watch) = WATCH.get().filter(|_| !cfg!(target_feature = "crt-static")) else { return };
+    // A process may fork while another thread has the lock.
+    if let Ok(mut done) = watch.done.try_lock() {
+        // SAFETY: each replacement passes its arguments on to the original, and returns its result.
+        unsafe { interpose::redirect(&watch.replacements, &mut done) };
+    }
+}
+
+/// Runs `work` without telling the observer of its calls.
+pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
+    let before = IS_UNOBSERVED.replace(true);
+    let result = work();
+    IS_UNOBSERVED.set(before);
+    result
+}
+
+/// # Safety
+/// The arguments must be valid for the original, which must have this shape.
+unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
+    let observer = WATCH.get().filter(|_| !IS_UNOBSERVED.get()).map(|watch| watch.observer);
+    if let Some(observer) = observer {
+        // SAFETY: as the caller has promised.
+        unobserved(|| unsafe { report(shape, arguments, observer) });
+    }
+    let original = with_exposed_provenance::<()>(original.load(Ordering::Acquire));
+    // SAFETY: it was stored before the call was redirected.
+    let original = unsafe { std::mem::transmute::<*const (), Function>(original) };
+    let [a, b, c, d, e, f] = arguments;
+    // SAFETY: as the caller has promised. A function ignores the registers beyond its arguments.
+    let result = unsafe { original(a, b, c, d, e, f) };
+    match (shape, observer) {
+        (Shape::Load, _) if result != 0 => follow_loader(),
+        (Shape::Variable, Some(observer)) if result == 0 => {
+            // SAFETY: `getenv` has read this name.
+            unsafe { text(a) }.into_iter().for_each(|it| unobserved(|| observer(Call::Lacks(it))));
+        }
+        _ => {}
+    }
+    result
+}
+
+/// # Safety
+/// As [`call`].
+#[inline(never)]
+unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
+    // SAFETY: the shape says which arguments are strings.
+    let string = |at: usize| unsafe { text(arguments[at]) };
+    // A path that begins at another folder was preceded by one that has led there.
+    let path_at = |at: usize| {
+        string(at).filter(|path| path.starts_with(b"/") || arguments[at - 1] as c_int == AT_FDCWD)
+    };
+    let open = |path, flags: c_int| {
+        // What is appended to a missing file would have gone after its contents.
+        if flags & O_TRUNC == 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL {
+            observer(Call::Reads(path));
+        }
+        if flags & O_ACCMODE != O_RDONLY {
+            observer(Call::Writes(path));
+        }
+    };
+    match shape {
+        Shape::Look { path } => observer(Call::Reads(string(path)?)),
+        Shape::LookAt { path } => observer(Call::Reads(path_at(path)?)),
+        Shape::Open => open(string(0)?, arguments[1] as c_int),
+        Shape::OpenAt => open(path_at(1)?, arguments[2] as c_int),
+        Shape::Stream => match string(1)? {
+            [b'w', ..] => open(string(0)?, O_WRONLY | O_TRUNC),
+            mode if mode[0] == b'a' || mode.contains(&b'+') => {
+                open(string(0)?, O_WRONLY | O_APPEND)
+            }
+            _ => open(string(0)?, O_RDONLY),
+        },
+        Shape::List => observer(Call::Lists(string(0)?)),
+        Shape::Execute { arguments: at } => {
+            observer(Call::Starts);
+            let list = Some(with_exposed_provenance::<usize>(arguments[at]));
+            let list = list.filter(|list| !list.is_null())?;
+            // SAFETY: the list ends with a null pointer, and nothing after that is read.
+            let all = (0..ARGUMENTS_MAX).map(|at| unsafe { *list.wrapping_add(at) });
+            // SAFETY: the others are strings.
+            let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { text(it) });
+            all.for_each(|argument| observer(Call::Passes(argument)));
+        }
+        Shape::Shell => [Call::Starts, Call::Passes(string(0)?)].into_iter().for_each(observer),
+        Shape::Load => observer(Call::Loads(string(0)?)),
+        Shape::Variable => {}
+    }
+    Some(())
+}
+
+/// `None` for a null pointer, and for an empty string.
+///
+/// # Safety
+/// Any other pointer must be that of a string which stays for `'a`.
+unsafe fn text<'a>(address: usize) -> Option<&'a [u8]> {
+    let start = Some(with_exposed_provenance::<c_char>(address)).filter(|it| !it.is_null())?;
+    // SAFETY: as the caller has promised.
+    Some(unsafe { CStr::from_ptr(start) }.to_bytes()).filter(|text| !text.is_empty())
+}
+
+/// Makes `path` absolute, and resolves `.` and `..` by their names. `None` if it does not fit into `buffer`. An observer may call
+/// it.
+pub fn absolute<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
+    let mut end = 0;
+    if !path.starts_with(b"/") {
+        // SAFETY: the buffer is valid for writing so many bytes.
+        let has_failed =
+            unsafe { libc::getcwd(buffer.as_mut_ptr().cast(), buffer.len()) }.is_null();
+        end = buffer.iter().position(|byte| *byte == 0).filter(|_| !has_failed)?;
+        end -= usize::from(buffer[..end] == *b"/");
+    }
+    for name in path.split(|byte| *byte == b'/') {
+        match name {
+            b"" | b"." => {}
+            b".." => end = buffer[..end].iter().rposition(|byte| *byte == b'/').unwrap_or(0),
+            name => {
+                let (slash, rest) = buffer.get_mut(end..=end + name.len())?.split_first_mut()?;
+                *slash = b'/';
+                rest.copy_from_slice(name);
+                end += 1 + name.len();
+            }
+        }
+    }
+    let whole = buffer.get_mut(..=end.max(1))?;
+    (whole[0], whole[end.max(1)]) = (b'/', 0);
+    CStr::from_bytes_with_nul(whole).ok()
+}
+
+/// Whether a file's name matches a pattern of the shell.
+pub fn name_matches(pattern: &CStr, name: &CStr) -> bool {
+    // SAFETY: both end with a zero byte.
+    unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), libc::FNM_NOESCAPE) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn path_is_made_absolute_by_its_names() {
+        let made = |path: &str, bytes| {
+            let mut buffer = vec![b'x'; bytes];
+            absolute(path.as_bytes(), &mut buffer).map(|it| it.to_str().unwrap().to_owned())
+        };
+        let here = std::env::current_dir().unwrap();
+        assert_eq!(made("./a//b/../c/", 4096).unwrap(), here.join("a/c").to_str().unwrap());
+        assert_eq!(made("/a/../..", 8).unwrap(), "/");
+        assert_eq!((made("/abc", 5).as_deref(), made("/abc", 4)), (Some("/abc"), None));
+    }
+
+    #[test]
+    #[cfg(target_env = "gnu")]
+    fn observer_sees_the_calls_of_other_threads_and_changes_no_result() {
+        static SEEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
+        fn observer(call: Call<'_>) {
+            let (Call::Reads(what)
+            | Call::Writes(what)
+            | Call::Lists(what)
+            | Call::Passes(what)
+            | Call::Lacks(what)) = call
+            else {
+                return;
+            };
+            if let Some((_, name)) = String::from_utf8_lossy(what).split_once("observed-") {
+                let kind = format!("{call:?}");
+                SEEN.lock().unwrap().push(format!("{} {name}", kind.split_once('(').unwrap().0));
+            }
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(format!("observed-{name}"));
+        assert!(start(observer, true));
+        let work = || {
+            assert_eq!(File::open(path("a")).unwrap_err().raw_os_error(), Some(libc::ENOENT));
+            assert!(!path("b").exists() && fs::read_dir(path("c")).is_err());
+            fs::write(path("d"), "text").unwrap();
+            assert_eq!(unobserved(|| fs::read_to_string(path("d"))).unwrap(), "text");
+            File::options().append(true).create(true).open(path("e")).unwrap();
+            assert!(Command::new("true").arg(path("f")).status().unwrap().success());
+            assert!(std::env::var_os("observed-g").is_none() && std::env::var("PATH").is_ok());
+        };
+        std::thread::scope(|scope| _ = scope.spawn(work));
+        let all = "Reads a, Reads b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g";
+        assert_eq!(SEEN.lock().unwrap().join(", "), all);
+    }
+}

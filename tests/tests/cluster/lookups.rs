@@ -1,0 +1,156 @@
+//! A program is told of the files, variables and libraries that its tasks look for, and that only its own machine has.
+
+use std::ffi::{c_char, c_int, c_void};
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::Command;
+
+use allhands::prelude::*;
+
+use crate::laptop::{Program, Project, with_both_kinds_of_workers};
+use crate::support::{Dev, output, run};
+
+pub(crate) const PROGRAMS: &[Program] = &[
+    ("seeker", seeker),
+    ("content", content),
+    ("starter", starter),
+    ("reader", reader),
+    ("loader", loader),
+];
+
+/// What the warnings say to name, in alphabetical order.
+fn advice(errors: &str) -> Vec<&str> {
+    let mut all: Vec<_> = errors.lines().filter_map(|it| it.split_once("set ALLHANDS_")).collect();
+    all.sort_by_key(|(_, advice)| *advice);
+    all.into_iter().map(|(_, advice)| advice).collect()
+}
+
+fn seeker() {
+    for folder in ["out", "listed", "partly"] {
+        fs::create_dir(folder).unwrap();
+    }
+    for file in ["config", "threaded", "listed/a", "partly/a", "partly/b", "out/log", "passed"] {
+        fs::write(file, "mine").unwrap();
+    }
+    let seek = |()| {
+        assert!(fs::read("config").is_err());
+        fs::create_dir_all("out").unwrap();
+        std::thread::spawn(|| assert!(!fs::exists("threaded").unwrap())).join().unwrap();
+        assert!(fs::read_dir("listed").is_err());
+        assert_eq!(fs::read_dir("partly").unwrap().count(), 1);
+        File::options().append(true).create(true).open("out/log").unwrap().write_all(b"!").unwrap();
+        Command::new("sh").args(["-c", "cat <passed 2>&-"]).output().unwrap();
+        assert!(std::env::var("DRY_RUN").is_err());
+    };
+    Parallel::new().files(["partly/a"]).outputs(["out"]).map([()], seek).unwrap();
+}
+
+/// Nothing that it misses is on the program's machine.
+fn content() {
+    fs::create_dir("data").unwrap();
+    for file in ["data/a", "notes"] {
+        fs::write(file, "mine").unwrap();
+    }
+    let work = |n: u8| {
+        assert!(fs::read("nowhere").is_err() && std::env::var("NOWHERE").is_err());
+        assert_eq!(fs::read_dir("data").unwrap().count(), 1);
+        fs::write(std::env::temp_dir().join("scratch"), "").unwrap();
+        if !fs::exists("out/deep").unwrap() {
+            fs::create_dir_all("out/deep").unwrap();
+        }
+        fs::write(format!("out/deep/{n}"), [n]).unwrap();
+    };
+    for _ in 0..2 {
+        Parallel::new().files(["data"]).outputs(["out"]).map(0..20, work).unwrap();
+    }
+}
+
+fn starter() {
+    fs::write("notes", "mine").unwrap();
+    Parallel::new().map(0..4, |_| _ = Command::new("true").status().unwrap()).unwrap();
+}
+
+pub(crate) fn program_is_told_of_each_file_that_tasks_miss_and_of_no_other() {
+    with_both_kinds_of_workers(|dev, _| {
+        let (_, errors) = Project::new(dev).run("seeker", &[("DRY_RUN", "1")]);
+        let files = ["config", "listed", "out", "partly", "passed", "threaded"];
+        let files = files.map(|name| format!("FILES={name}"));
+        assert_eq!(advice(&errors), [&["ENV=DRY_RUN".to_owned()], &files[..]].concat(), "{errors}");
+        assert_eq!(Project::new(dev).run("content", &[("RUST_BACKTRACE", "0")]).1, "");
+        let (_, errors) = Project::new(dev).run("starter", &[]);
+        assert!(advice(&errors) == ["FILES=NAME"] && errors.contains("a command"), "{errors}");
+    });
+}
+
+fn reader() {
+    for file in ["input", ".env", "unused"] {
+        fs::write(file, "new").unwrap();
+    }
+    let read = |name: String| fs::read_to_string(name).unwrap();
+    let names = std::env::var("NAMES").unwrap().split(' ').map(String::from).collect::<Vec<_>>();
+    print!("{}", Parallel::new().files(["input"]).map(names, read).unwrap().join(" "));
+}
+
+/// As when the project was once copied to the workers.
+pub(crate) fn program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_own() {
+    with_both_kinds_of_workers(|dev, _| {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["input", ".env", "unused", "only-there"] {
+            fs::write(folder.path().join(name), "old").unwrap();
+        }
+        let read = |names: &str| {
+            let project = Project::new(dev);
+            let (program, mut command) =
+                (project.command("reader"), project.enter(Command::new("unshare")));
+            let own = r#"mount -t tmpfs none "$0" && cd "$0" && exec "$@""#;
+            command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(folder.path());
+            command.arg(program.get_program()).args(program.get_args()).env("NAMES", names);
+            let (code, out, errors) = run(&mut command);
+            assert_eq!(code, Some(0), "{errors}");
+            (out, errors)
+        };
+        assert_eq!(read("input only-there"), ("new old".into(), String::new()));
+        let (_, errors) = read(".env");
+        assert!(advice(&errors) == ["FILES=.env"] && errors.contains("its own"), "{errors}");
+    });
+}
+
+#[expect(unsafe_code, reason = "that is how a program opens a library")]
+fn loader() {
+    unsafe extern "C" {
+        fn dlopen(name: *const c_char, flags: c_int) -> *mut c_void;
+        fn dlsym(library: *mut c_void, name: *const c_char) -> Option<extern "C" fn() -> c_int>;
+    }
+    let solve = |name: std::ffi::CString| {
+        // SAFETY: the name ends with a zero byte.
+        let library = Some(unsafe { dlopen(name.as_ptr(), 1) }).filter(|it| !it.is_null())?;
+        // SAFETY: the test has written the library.
+        unsafe { dlsym(library, c"solve".as_ptr()) }.map(|solve| solve())
+    };
+    let name = std::ffi::CString::new(std::env::var("NAME").unwrap()).unwrap();
+    print!("{:?}", Parallel::new().map([name], solve).unwrap()[0]);
+}
+
+pub(crate) fn program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let project = Project::new(&dev);
+    let source = "#include <stdio.h>\nint solve() { return fopen(\"solve.ini\", \"r\") ? 2 : 1; }";
+    fs::write(project.folder.join("solve.c"), source).unwrap();
+    fs::write(project.folder.join("solve.ini"), "").unwrap();
+    let build = ["-shared", "-fPIC", "-o", "libsolve.so", "solve.c"];
+    output(project.enter(Command::new("cc")).args(build));
+    let library_path = ("LD_LIBRARY_PATH", project.folder.to_str().unwrap());
+    for (name, files, solved, advised) in [
+        ("libsolve.so", "", "None", &["FILES=libsolve.so"][..]),
+        ("./libsolve.so", "", "None", &["FILES=libsolve.so"]),
+        ("./libsolve.so", "libsolve.so", "Some(1)", &["FILES=solve.ini"]),
+        ("./libsolve.so", "libsolve.so,solve.ini", "Some(2)", &[]),
+    ] {
+        let variables = [library_path, ("NAME", name), ("ALLHANDS_FILES", files)];
+        let (out, errors) = project.run("loader", &variables);
+        assert_eq!((&*out, &advice(&errors)[..]), (solved, advised), "{errors}");
+    }
+}

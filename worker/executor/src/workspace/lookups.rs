@@ -1,0 +1,329 @@
+//! Notes the files and variables that tasks look for, and that only their program may have. A task often handles a missing one
+//! without an error, and so returns a wrong result.
+//!
+//! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has ended, its records become
+//! [lookups](allhands_calls::lookups) for the program.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code};
+use allhands_common::id::BatchId;
+use allhands_common::options::surroundings::LIBRARY_PATH;
+use allhands_common::options::variables::{PYTHON_TREE, root_variable};
+use allhands_os::journal::Journal;
+use allhands_os::observe::{self, Call};
+use allhands_os::{loaded, variables};
+use allhands_store::tree::{is_of_system, within};
+use rustix::fs::Access;
+
+use super::{CACHES, Site, lock};
+
+/// A longer path does not fit into a note.
+const PATH_BYTES_MAX: usize = 1536;
+
+/// Most words of one argument that are taken for names of files.
+const WORDS_MAX: usize = 100;
+
+/// Each machine has its own of these, and libraries look for much in them.
+const OF_MACHINE: [&str; 13] = [
+    "/bin",
+    "/dev",
+    "/etc",
+    "/lib",
+    "/lib64",
+    "/proc",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/usr",
+    "/var/cache",
+    "/var/lib",
+    "/var/run",
+];
+
+/// The tags of the journal's records. A file was missing; it was the worker's own; it was opened for writing.
+const MISSED: u8 = 1;
+const USED: u8 = 2;
+const WROTE: u8 = 3;
+/// A folder, two slashes and a pattern.
+const SEARCHED: u8 = 4;
+/// Why lookups are not seen.
+const UNSEEN: u8 = 5;
+/// The name of a library, and that of a variable.
+const LOADED: u8 = 6;
+const LACKED: u8 = 7;
+
+thread_local! {
+    static SKIPS_LISTING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whose files tasks find at a path and below it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    /// The folder is private, and stands for one of the program.
+    Workspace,
+    /// They are copies of the program's.
+    Program,
+    Worker,
+}
+
+#[derive(Debug)]
+pub(super) struct Lookups {
+    journal: &'static Journal,
+    /// The records whose lookups are sent only once. Held while records are taken.
+    told: Mutex<BTreeSet<Vec<u8>>>,
+    owners: BTreeMap<PathBuf, Owner>,
+    /// Where the worker relocates: the root, as it was given and without links.
+    roots: Vec<PathBuf>,
+    /// The folders of the worker and of the interpreter, which have no file of the user's.
+    ignored: Vec<PathBuf>,
+    is_native: bool,
+}
+
+/// A path that a task has used.
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    /// Absolute, as on the worker.
+    here: &'a Path,
+    /// As on the program's machine.
+    path: &'a Path,
+    owner: Owner,
+    /// Whether it is in the program's directory.
+    is_near: bool,
+}
+
+impl Lookups {
+    /// `installation` has the folders of the interpreter, if the program is one.
+    pub(super) fn new(
+        site: &Site,
+        mut owners: BTreeMap<PathBuf, Owner>,
+        installation: Option<Vec<PathBuf>>,
+    ) -> io::Result<Self> {
+        let with_real = |path: &Path| [path.into()].into_iter().chain(path.canonicalize());
+        let variable = |name| std::env::var_os(name).map(PathBuf::from);
+        // The root is `DIR/work/NAME/root`.
+        let of_worker = site.root.iter().filter_map(|root| Some(root.ancestors().nth(3)?.into()));
+        let caches = variable("HOME").into_iter().flat_map(|home| CACHES.map(|it| home.join(it)));
+        let ignored = of_worker.chain(variable("TMPDIR")).chain(caches);
+        let ignored = ignored.chain(installation.iter().flatten().cloned());
+        let ignored = ignored.flat_map(|folder| with_real(&folder));
+        let roots = site.root.iter().filter(|_| site.relocates.is_some());
+        owners.extend(site.outputs.iter().map(|output| (output.clone(), Owner::Workspace)));
+        Ok(Self {
+            journal: Journal::new()?,
+            told: Mutex::default(),
+            owners,
+            roots: roots.flat_map(|root| with_real(root)).collect(),
+            ignored: ignored.filter(|folder| !site.directory.starts_with(folder)).collect(),
+            is_native: installation.is_none(),
+        })
+    }
+
+    /// Notes that tasks of `batch` run now. The program may have made a file since an earlier batch has missed it.
+    pub(super) fn enter(&self, batch: BatchId) {
+        self.journal.enter(batch.0);
+    }
+
+    #[inline]
+    pub(super) fn has_news(&self) -> bool {
+        self.journal.has_news()
+    }
+
+    fn place<'a>(&self, site: &Site, here: &'a Path) -> Place<'a> {
+        let bytes = here.as_os_str().as_bytes();
+        let root = self.roots.iter().find(|root| here.starts_with(root));
+        let path = match root.and_then(|root| bytes.get(root.as_os_str().len()..)) {
+            Some([]) => Path::new("/"),
+            rest => Path::new(OsStr::from_bytes(rest.unwrap_or(bytes))),
+        };
+        let owner = path.ancestors().find_map(|folder| self.owners.get(folder).copied());
+        let owner = owner.filter(|_| root.is_some() || self.roots.is_empty());
+        let is_near = path.starts_with(&site.directory) && site.directory.parent().is_some();
+        Place { here, path, owner: owner.unwrap_or(Owner::Worker), is_near }
+    }
+
+    /// Calls `note` with the place of `path` and whether that exists, unless it cannot be a file of the user's.
+    fn at(&self, site: &Site, path: &[u8], note: impl FnOnce(Place<'_>, &dyn Fn() -> bool)) {
+        let mut buffer = [0; PATH_BYTES_MAX];
+        let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute(path, &mut buffer))
+        else {
+            return;
+        };
+        let place = self.place(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
+        let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
+        let is_of_machine = || OF_MACHINE.iter().any(|folder| place.path.starts_with(folder));
+        if (place.is_near || !is_of_machine() && !is_hidden())
+            && !self.ignored.iter().any(|folder| place.path.starts_with(folder))
+        {
+            note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
+        }
+    }
+
+    /// Notes a call. It neither allocates nor locks.
+    pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
+        let add =
+            |tag, place: Place<'_>| self.journal.add(tag, &[place.here.as_os_str().as_bytes()]);
+        let read = |place: Place<'_>, exists: &dyn Fn() -> bool| match exists() {
+            false => add(MISSED, place),
+            true if place.is_foreign() => add(USED, place),
+            true => {}
+        };
+        let is_data = |path| self.is_native || !is_code(Path::new(OsStr::from_bytes(path)));
+        match call {
+            Call::Reads(path) if is_data(path) => self.at(site, path, read),
+            Call::Writes(path) if is_data(path) => self.at(site, path, |place, _| {
+                // `strays` and `outputs` find those in the workspace.
+                (place.owner == Owner::Worker).then(|| add(WROTE, place));
+            }),
+            Call::Lists(folder) if !SKIPS_LISTING.take() && is_data(folder) => {
+                self.at(site, folder, read);
+                self.search(site, folder, b"*");
+            }
+            // An interpreter's libraries start commands to learn about the machine, so it tells itself.
+            Call::Starts if self.is_native => self.note_command(site),
+            Call::Passes(argument) => {
+                let words = argument.split(|byte| b" \t\n'\"=<>|;&".contains(byte));
+                let words = [argument].into_iter().chain(words.take(WORDS_MAX));
+                let words = words.filter(|it| (1..256).contains(&it.len()) && it[0] != b'-');
+                words.for_each(|word| self.at(site, word, read));
+            }
+            Call::Loads(path) if path.contains(&b'/') => self.at(site, path, read),
+            Call::Loads(name) => self.journal.add(LOADED, &[name]),
+            Call::Lacks(name) if !variables::is_of_machine(name) && !name.contains(&0) => {
+                self.journal.add(LACKED, &[name]);
+            }
+            _ => {}
+        }
+    }
+
+    fn search(&self, site: &Site, folder: &[u8], pattern: &[u8]) {
+        self.at(site, folder, |place, exists| {
+            if place.owner == Owner::Workspace || place.is_foreign() || !exists() {
+                self.journal.add(SEARCHED, &[place.here.as_os_str().as_bytes(), b"//", pattern]);
+            }
+        });
+    }
+
+    /// Notes a search for a pattern of `glob`, which begins in `folder` unless it is absolute.
+    pub(super) fn note_pattern(&self, site: &Site, folder: &Path, pattern: &Path) {
+        let plain = pattern.iter().take_while(|name| !has_wildcard(name.as_bytes())).count();
+        let start = folder.join(pattern.iter().take(plain).collect::<PathBuf>());
+        let rest: PathBuf = pattern.iter().skip(plain).collect();
+        let [start, rest] = [&start, &rest].map(|path| path.as_os_str().as_bytes());
+        if !rest.is_empty() && !start.contains(&0) && !rest.contains(&0) {
+            self.search(site, start, rest);
+        }
+    }
+
+    pub(super) fn note_command(&self, site: &Site) {
+        self.note_unseen(site, "a task has started a command");
+    }
+
+    pub(super) fn note_unseen(&self, site: &Site, why: &str) {
+        site.root.iter().for_each(|_| self.journal.add(UNSEEN, &[why.as_bytes()]));
+    }
+
+    /// The lookups since the last call. `is_new` says whether the running task has made a file of the outputs.
+    pub(super) fn take(&self, site: &Site, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
+        let (mut told, mut all) = (lock(&self.told), Vec::new());
+        let lookup =
+            |kind, path: &Path| Lookup { kind, path: path.into(), found: 0, detail: String::new() };
+        let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unseen, &site.directory) };
+        while let Some((tag, bytes)) = self.journal.take() {
+            let path = Path::new(OsStr::from_bytes(&bytes));
+            match tag {
+                UNSEEN | LACKED if !told.insert(bytes.clone()) => {}
+                UNSEEN => all.push(unseen(path.display().to_string())),
+                LACKED => all.push(lookup(Kind::Variable, path)),
+                LOADED => all.extend(passed_over(path).iter().map(|it| lookup(Kind::Library, it))),
+                SEARCHED => all.extend(self.searched(site, &bytes, &is_new)),
+                _ => all.extend(used(site, tag, self.place(site, path))),
+            }
+        }
+        let why = "tasks have looked for too many files";
+        all.extend(
+            (self.journal.has_dropped() && told.insert(why.into())).then(|| unseen(why.into())),
+        );
+        all
+    }
+
+    fn searched(
+        &self,
+        site: &Site,
+        record: &[u8],
+        is_new: impl Fn(&Path) -> bool,
+    ) -> Option<Lookup> {
+        let end = record.windows(2).rposition(|part| part == b"//")?;
+        let place = self.place(site, Path::new(OsStr::from_bytes(&record[..end])));
+        let detail = String::from_utf8_lossy(&record[end + 2..]).into_owned();
+        if place.owner == Owner::Worker && (place.here.exists() || has_moved(site, place)) {
+            return used(site, SEARCHED, place);
+        }
+        let is_sent = |found: &PathBuf| {
+            let found = self.place(site, found);
+            found.owner != Owner::Worker && !is_new(found.path)
+        };
+        let found = lookups::matches(place.here, &detail).filter(is_sent).count() as u64;
+        Some(Lookup { kind: Kind::Searched, path: place.path.into(), found, detail })
+    }
+}
+
+impl Place<'_> {
+    /// Whether the program may expect a file of its own where the worker's is.
+    fn is_foreign(self) -> bool {
+        self.is_near && self.owner == Owner::Worker
+    }
+}
+
+/// For an interpreter: the next listing of this thread is part of an import, or of a search that is noted as a whole.
+pub fn skip_listing() {
+    SKIPS_LISTING.set(true);
+}
+
+/// Whether the worker has put a file of the program at another path than this one.
+fn has_moved(site: &Site, Place { here, path, .. }: Place<'_>) -> bool {
+    let of_python = std::env::var_os(root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
+    let mut roots = site.root.iter().cloned().chain(of_python.map(PathBuf::from));
+    // The worker's own files are there too, as links.
+    let is_other = |root: PathBuf| {
+        within(&root, path).canonicalize().is_ok_and(|it| here.canonicalize().ok() != Some(it))
+    };
+    site.relocates.is_some() && here == path && roots.any(is_other)
+}
+
+/// The lookup for a record of one path, by what is there now.
+fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
+    let stat = place.here.metadata().ok();
+    let is_folder = stat.as_ref().is_some_and(|stat| stat.is_dir());
+    let is_left = place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file());
+    let kind = match tag {
+        // Many look at the folders on their way.
+        MISSED | USED if is_folder => return None,
+        _ if has_moved(site, place) => Kind::Relocated,
+        // A command may have written it.
+        MISSED | WROTE if is_left => Kind::Written,
+        MISSED => Kind::Missing,
+        USED | SEARCHED if place.is_near => Kind::Foreign,
+        _ => return None,
+    };
+    // A private file is soon removed, and one of the program may get its inode.
+    let found = stat.filter(|_| place.owner == Owner::Worker).map_or(0, |stat| stat.ino());
+    let detail = site.relocates.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
+    Some(Lookup { kind, path: place.path.into(), found, detail })
+}
+
+/// Where the program's loader would have looked for a library, before the file that the task has got.
+fn passed_over(name: &Path) -> Vec<PathBuf> {
+    let (folders, loaded) =
+        (std::env::var_os(LIBRARY_PATH).unwrap_or_default(), loaded::libraries());
+    let paths = std::env::split_paths(&folders).map(|folder| folder.join(name));
+    let paths = paths.filter(|path| path.is_absolute() && !is_of_system(path));
+    paths.take_while(|path| !loaded.contains(path)).collect()
+}
