@@ -344,6 +344,9 @@ def enter_view() -> None:
 def note_variable(name: bytes) -> None:
     """Note that a task has read a variable which is not set."""
 
+def note_miss(path: str) -> None:
+    """Note that the program's own code has found that a file does not exist."""
+
 def note_pattern(folder: str, pattern: str) -> None:
     """Note that a task searches `folder` for a pattern of `glob`."""
 

@@ -58,7 +58,8 @@ mod _native {
     #[pymodule_export]
     use crate::surroundings::{
         add_module, assigned, assignments, enter_view, follow_loader, is_of_machine,
-        named_by_variables, note_command, note_pattern, note_variable, skip_listing, take_warnings,
+        named_by_variables, note_command, note_miss, note_pattern, note_variable, skip_listing,
+        take_warnings,
     };
     #[pymodule_export]
     use crate::trees::{digest_files, name_environment, name_files};

@@ -44,6 +44,11 @@ pub(crate) fn note_variable(name: &[u8]) {
 }
 
 #[pyfunction]
+pub(crate) fn note_miss(path: PathBuf) {
+    workspace::note_miss(&path);
+}
+
+#[pyfunction]
 pub(crate) fn note_pattern(folder: PathBuf, pattern: PathBuf) {
     workspace::note_pattern(&folder, &pattern);
 }

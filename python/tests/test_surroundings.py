@@ -1,6 +1,7 @@
 """On workers without the program's folder, tasks lose no file, variable or line silently."""
 
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
@@ -127,17 +128,19 @@ def test_file_left_outside_the_outputs_gives_one_warning(either):
 
 
 def test_file_or_folder_that_only_the_program_has_gives_a_warning_even_if_handled(either):
-    names = ["opened", "asked", "listed", "globbed", "searched", "walked"]
+    names = ["opened", "asked", "listed", "globbed", "searched", "walked", "copied"]
     for name in names:
         either.write(f"{name}/file.txt", "")
     either.run("""
-        import contextlib, glob, os, pathlib, allhands
+        import contextlib, glob, os, pathlib, shutil, allhands
         def look():
             for name in "opened/file.txt", "nowhere":
                 with contextlib.suppress(OSError):
                     open(name)
             with contextlib.suppress(OSError):
                 os.listdir("listed")
+            with contextlib.suppress(OSError):
+                shutil.copytree("copied", "copy")
             os.path.exists("asked/file.txt"), glob.glob("globbed/*.txt"), list(os.walk("walked"))
             list(pathlib.Path("searched").rglob("*.txt"))
         allhands.Parallel()([allhands.delayed(look)()] * 4)
@@ -181,6 +184,14 @@ def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(la
     laptop.write("settings.ini", "")
     laptop.run(text)
     assert advice(laptop) == ["NAME"]
+    laptop.run("""
+        import multiprocessing, os, allhands
+        def spawn():
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                return pool.map(os.path.exists, ["settings.ini"])
+        allhands.task(spawn)()
+    """)
+    assert advice(laptop) == ["NAME"]
 
 
 def test_state_that_tasks_of_an_earlier_round_have_saved_gives_a_warning(laptop):
@@ -211,6 +222,39 @@ def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
     told = " ".join(warnings(either))
     assert 'files=["log.txt"]' in told
     assert 'files=["frames"]' in told
+
+
+def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(either):
+    for name in "data/sub/a.csv", "data/other.csv", "out/copy", "out/sorted", "out/resolved":
+        either.write(name, "old")
+    either.run("""
+        import glob, pathlib, shutil, subprocess, allhands
+        allhands.init(files=["data/sub"], outputs=["out"])
+        @allhands.task
+        def work():
+            shutil.copy("data/sub/a.csv", "out/copy")
+            pathlib.Path("out/resolved").resolve().write_text("new")
+            subprocess.run(["sort", "-o", "out/sorted", "data/sub/a.csv"], check=True)
+            subprocess.run(["true", "no data/other.csv here"], check=True)
+            return glob.glob("data/*/"), glob.glob("data/**/*.csv"), [*pathlib.Path().rglob("a.*")]
+        assert all(work())
+    """)
+    assert either.stderr == ""
+
+
+def test_no_warning_for_a_search_of_scikit_learn(project, dev):
+    (project / "unrelated.csv").touch()
+    text = """
+import platform, allhands
+from sklearn import datasets, model_selection, neighbors
+with allhands.joblib():
+    grid = model_selection.GridSearchCV(neighbors.KNeighborsClassifier(), {"n_neighbors": [1, 3]})
+    grid.fit(*datasets.load_iris(return_X_y=True))
+allhands.task(platform.platform)()
+"""
+    env = os.environ | {"ALLHANDS_CLUSTER": str(dev.folder)}
+    command = [sys.executable, "-Werror::RuntimeWarning", "-c", text]
+    subprocess.run(command, cwd=project, env=env, check=True)
 
 
 def test_no_warning_for_a_file_that_a_task_waits_for_or_a_folder_that_it_removes(laptop, tmp_path):

@@ -86,7 +86,12 @@ pub fn matches(folder: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
     let (mut unseen, mut entries_left) = (vec![(folder.to_owned(), 0)], ENTRIES_MAX);
     std::iter::from_fn(move || {
         while let Some((path, done)) = unseen.pop() {
-            let Some(&part) = parts.get(done) else { return Some(path) };
+            let Some(&part) = parts.get(done) else {
+                if !pattern.ends_with('/') || path.is_dir() {
+                    return Some(path);
+                }
+                continue;
+            };
             if !has_wildcard(part.as_bytes()) {
                 let next = Some(path.join(part)).filter(|next| next.exists());
                 unseen.extend(next.map(|next| (next, done + 1)));
@@ -156,6 +161,7 @@ mod tests {
             matches(&folder, pattern).map(near).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(found("*"), "1.csv a");
+        assert_eq!(found("*/"), "a");
         assert_eq!(found(".*"), ".2.csv");
         assert_eq!(found("**/[!3].csv"), "1.csv a/b/4.csv");
         assert_eq!(found("?/b/*"), "a/b/4.csv");

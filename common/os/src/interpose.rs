@@ -39,7 +39,7 @@ pub(crate) struct Replacement {
 #[derive(Debug, Default)]
 pub(crate) struct Done {
     /// How many objects the loader had added and removed by then.
-    changes: (u64, u64),
+    changes: Option<(u64, u64)>,
     bases: Vec<usize>,
     /// How many slots were written.
     pub(crate) slots: usize,
@@ -63,19 +63,20 @@ struct Object<'a> {
 /// # Safety
 /// Each replacement must accept the arguments of the function that it replaces, and have its effect.
 pub(crate) unsafe fn redirect(replacements: &[Replacement], done: &mut Done) {
-    while let Some(changes) = changes().filter(|changes| *changes != done.changes) {
-        for Replacement { name, original, .. } in replacements {
-            if original.load(Ordering::Relaxed) == 0 {
-                // SAFETY: the name ends with a zero byte.
-                let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
-                original.store(address.expose_provenance(), Ordering::Release);
-            }
-        }
+    for Replacement { name, original, .. } in replacements.iter().filter(|_| done.changes.is_none())
+    {
+        // SAFETY: the name ends with a zero byte.
+        let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
+        original.store(address.expose_provenance(), Ordering::Release);
+        // SAFETY: this only forgets the error for a name that the library lacks.
+        unsafe { libc::dlerror() };
+    }
+    while let Some(changes) = changes().filter(|changes| Some(*changes) != done.changes) {
         // The loader lists an object before it has filled its slots. This waits for a `dlopen` on another thread.
         // SAFETY: the record is valid for writing.
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
-        done.bases.retain(|_| changes.1 == done.changes.1);
+        done.bases.retain(|_| done.changes.is_some_and(|(_, removed)| removed == changes.1));
         for_objects(|info| {
             let (base, count) = (info.dlpi_addr as usize, info.dlpi_phnum.into());
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
@@ -87,7 +88,7 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], done: &mut Done) {
             }
             is_settled
         });
-        done.changes = changes;
+        done.changes = Some(changes);
     }
 }
 

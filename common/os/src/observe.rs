@@ -18,14 +18,18 @@ use crate::interpose::{self, Done, Replacement};
 /// What a call is about. A relative path begins at the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call<'a> {
-    /// Its effect depends on whether this file exists, or on what the file has.
+    /// Its effect depends on whether this file exists.
+    Checks(&'a [u8]),
+    /// Its effect depends on what this file has.
     Reads(&'a [u8]),
     Writes(&'a [u8]),
     Lists(&'a [u8]),
     /// It starts a command.
     Starts,
-    /// That command has this argument, or is this line for the shell.
+    /// That command has this argument.
     Passes(&'a [u8]),
+    /// That command runs this code, as `sh -c` does.
+    Runs(&'a [u8]),
     /// The executable opens a shared library by this name or path.
     Loads(&'a [u8]),
     /// The executable has read a variable that is not set.
@@ -105,7 +109,7 @@ pub fn start(observer: Observer, of_files: bool) -> bool {
         c"dlopen" => Shape::Load,
         c"getenv" => Shape::Variable,
         c"access" c"eaccess" c"euidaccess" c"chdir" c"remove" c"rename" c"unlink" c"realpath" c"__realpath_chk"
-        c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Look { path: 0 },
+        c"readlink" c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Look { path: 0 },
         c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Look { path: 1 },
         c"faccessat" c"fstatat" c"fstatat64" c"statx" c"unlinkat" => Shape::LookAt { path: 1 },
         c"__fxstatat" c"__fxstatat64" => Shape::LookAt { path: 2 },
@@ -186,8 +190,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         }
     };
     match shape {
-        Shape::Look { path } => observer(Call::Reads(string(path)?)),
-        Shape::LookAt { path } => observer(Call::Reads(path_at(path)?)),
+        Shape::Look { path } => observer(Call::Checks(string(path)?)),
+        Shape::LookAt { path } => observer(Call::Checks(path_at(path)?)),
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => open(path_at(1)?, arguments[2] as c_int),
         Shape::Stream => match string(1)? {
@@ -206,9 +210,13 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             let all = (0..ARGUMENTS_MAX).map(|at| unsafe { *list.wrapping_add(at) });
             // SAFETY: the others are strings.
             let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { text(it) });
-            all.for_each(|argument| observer(Call::Passes(argument)));
+            let mut is_code = false;
+            for argument in all {
+                observer(if is_code { Call::Runs(argument) } else { Call::Passes(argument) });
+                is_code = matches!(argument, [b'-', b'c'] | [b'-', b'a'..=b'z', .., b'c']);
+            }
         }
-        Shape::Shell => [Call::Starts, Call::Passes(string(0)?)].into_iter().for_each(observer),
+        Shape::Shell => [Call::Starts, Call::Runs(string(0)?)].into_iter().for_each(observer),
         Shape::Load => observer(Call::Loads(string(0)?)),
         Shape::Variable => {}
     }
@@ -283,7 +291,8 @@ mod tests {
     fn observer_sees_the_calls_of_other_threads_and_changes_no_result() {
         static SEEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
         fn observer(call: Call<'_>) {
-            let (Call::Reads(what)
+            let (Call::Checks(what)
+            | Call::Reads(what)
             | Call::Writes(what)
             | Call::Lists(what)
             | Call::Passes(what)
@@ -309,7 +318,7 @@ mod tests {
             assert!(std::env::var_os("observed-g").is_none() && std::env::var("PATH").is_ok());
         };
         std::thread::scope(|scope| _ = scope.spawn(work));
-        let all = "Reads a, Reads b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g";
+        let all = "Reads a, Checks b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g";
         assert_eq!(SEEN.lock().unwrap().join(", "), all);
     }
 }

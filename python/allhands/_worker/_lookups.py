@@ -1,31 +1,37 @@
 """Helps to note the files and variables that tasks look for, and that only their program may have.
 
 The extension sees what this process asks of the C library (`worker/executor/src/workspace/`).
-This module adds what only the interpreter knows.
+This module adds what only the interpreter knows: above all, whose code asks.
 """
 
 import _imp
+import functools
 import os
 import re
 import sys
 import traceback
-from collections.abc import Iterator
 from typing import Any
 
 from allhands import _native
 from allhands._shipping import _workspace
-from allhands._shipping._sources import LIBRARY, is_installed
+from allhands._shipping._sources import is_installed
 
 #: The code that lists folders for an import, or for a search that has its own event.
-_LISTERS = re.compile(r"importlib|pkg_resources|/(glob|pkgutil|shutil)\.py|:_scandir$")
+_LISTERS = re.compile(r"importlib|pkg_resources|/(glob|pkgutil|pathlib)\.py")
 
-#: The code that starts commands for others: the standard library, and ours.
-_PASSED = re.compile(rf"<frozen|{re.escape(LIBRARY)}(?!.*-packages/)|.*-packages/allhands/")
+#: The code that only does what its caller asks.
+_PASSED = re.compile(
+    r"<frozen (os|genericpath)>|/(os|genericpath|subprocess)\.py|/asyncio/|-packages/allhands/"
+    r"|/pathlib(/\w+)?\.py:(?!resolve|_select_from|_iterate_directories)"
+)
+
+#: multiprocessing imports these when it first starts a new interpreter.
+_STARTERS = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver"
 
 
 def watch() -> None:
     """Begin, in a process for the tasks of a cluster."""
-    get, execute = os._Environ.__getitem__, _imp.exec_dynamic
+    get, execute, stat = os._Environ.__getitem__, _imp.exec_dynamic, os.stat
 
     def get_item(self: Any, name: Any) -> Any:
         try:
@@ -38,31 +44,48 @@ def watch() -> None:
         _native.follow_loader()
         return execute(module)
 
+    # Libraries check whether a file exists just to replace it. The program may want its contents.
+    @functools.wraps(stat, assigned=("__name__", "__qualname__", "__doc__"))
+    def watched_stat(path: Any, **options: Any) -> Any:
+        try:
+            return stat(path, **options)
+        except FileNotFoundError:
+            if options.get("dir_fd") is None and not is_installed(_caller()):
+                _native.note_miss(os.fsdecode(path))
+            raise
+
     if _workspace.is_on_cluster():
         os._Environ.__getitem__ = get_item  # type: ignore[method-assign]
     if _workspace.folder:
-        _imp.exec_dynamic = exec_dynamic  # type: ignore[assignment]
+        _imp.exec_dynamic = exec_dynamic
         sys.addaudithook(_audit)
+    if _workspace.folder and "ALLHANDS_OUTPUT_PATHS" in os.environ:
+        os.stat, watched_stat.__module__ = watched_stat, "os"
+        for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
+            functions.add(watched_stat)
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if event in {"os.listdir", "os.scandir"} and not isinstance(args[0], int):
-        if _LISTERS.search(next(_callers(), "")):
+    if event in {"os.listdir", "os.scandir"}:
+        if not isinstance(args[0], int) and _LISTERS.search(_caller()):
             _native.skip_listing()
     elif event == "glob.glob/2" and args[3] is None:
-        _native.note_pattern(os.fsdecode(args[2] or ""), os.fsdecode(args[0]))
+        pattern = os.fsdecode(args[0]).replace("**", "**" if args[1] else "*")
+        _native.note_pattern(os.fsdecode(args[2] or ""), pattern)
     elif event in {"pathlib.Path.glob", "pathlib.Path.rglob"}:
         _native.note_pattern(str(args[0]), "**/" * event.endswith("rglob") + str(args[1]))
     elif event in {"subprocess.Popen", "os.system"}:
         # Libraries start commands to learn about the machine.
-        if not is_installed(next((one for one in _callers() if not _PASSED.match(one)), "")):
+        if not is_installed(_caller()):
             _native.note_command()
+    elif event == "import" and args[0] in _STARTERS:
+        _native.note_command()
     elif event == "ctypes.dlsym":
         _native.follow_loader()
 
 
-def _callers() -> Iterator[str]:
-    """The functions that have led to an audit event, as `file:name`, from the innermost."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_globals is not globals():
-            yield f"{frame.f_code.co_filename}:{frame.f_code.co_name}"
+def _caller() -> str:
+    """The function that has asked for the running call, as `file:name`."""
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    callers = (f"{code.co_filename}:{code.co_name}" for code in codes)
+    return next((one for one in callers if not _PASSED.search(one)), "")

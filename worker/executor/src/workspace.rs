@@ -149,6 +149,12 @@ pub fn note_variable(name: &[u8]) {
     note(Call::Lacks(name));
 }
 
+/// For an interpreter: the program's own code has found that this file does not exist.
+pub fn note_miss(path: &Path) {
+    let path = path.as_os_str().as_bytes();
+    (!path.contains(&0)).then(|| note(Call::Reads(path)));
+}
+
 /// For an interpreter: a task searches for a pattern of `glob`, which begins in `folder` unless it is absolute.
 pub fn note_pattern(folder: &Path, pattern: &Path) {
     own().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, folder, pattern));

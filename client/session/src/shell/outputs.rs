@@ -24,6 +24,7 @@ pub(super) struct Writing {
     session: String,
     /// `None` until the thread is needed.
     orders: Option<Sender<Order>>,
+    has_outputs: bool,
     /// How many arrivals of each batch are with the thread.
     waiting: BTreeMap<BatchId, usize>,
     /// How many lists of lookups are.
@@ -37,6 +38,7 @@ impl Writing {
         Self {
             session: format!("{session}{end}"),
             orders: None,
+            has_outputs: false,
             waiting: BTreeMap::new(),
             lookups: 0,
             warnings: Arc::default(),
@@ -75,6 +77,7 @@ impl Shell {
 
     /// Lets tasks write to the paths in this list.
     pub(super) fn allow_outputs(&mut self, list: &str) {
+        self.writing.has_outputs = true;
         self.order(Order::Allow(hex::decode_paths(list)));
     }
 
@@ -136,7 +139,7 @@ impl Shell {
 
     /// Takes arrivals back from the thread.
     pub(super) fn take_written(&mut self, written: Vec<Arrival>) {
-        if !written.is_empty() {
+        if self.writing.has_outputs && !written.is_empty() {
             // A call that is made after these files have arrived may replace them, so it needs a newer batch.
             self.session.seal_submits();
         }

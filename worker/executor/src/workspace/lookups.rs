@@ -59,6 +59,8 @@ const UNSEEN: u8 = 5;
 /// The name of a library, and that of a variable.
 const LOADED: u8 = 6;
 const LACKED: u8 = 7;
+/// A file was missing, but it may only have been about to be replaced. Many libraries and commands check before they write.
+const CHECKED: u8 = 8;
 
 thread_local! {
     static SKIPS_LISTING: Cell<bool> = const { Cell::new(false) };
@@ -159,7 +161,7 @@ impl Lookups {
         let place = self.place(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
         let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
         let is_of_machine = || OF_MACHINE.iter().any(|folder| place.path.starts_with(folder));
-        if (place.is_near || !is_of_machine() && !is_hidden())
+        if (place.is_near || site.is_output(place.path) || !is_of_machine() && !is_hidden())
             && !self.ignored.iter().any(|folder| place.path.starts_with(folder))
         {
             note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
@@ -170,31 +172,34 @@ impl Lookups {
     pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
         let add =
             |tag, place: Place<'_>| self.journal.add(tag, &[place.here.as_os_str().as_bytes()]);
-        let read = |place: Place<'_>, exists: &dyn Fn() -> bool| match exists() {
-            false => add(MISSED, place),
-            true if place.is_foreign() => add(USED, place),
-            true => {}
+        let look = |path, tag| {
+            self.at(site, path, |place, exists| match exists() {
+                false => add(tag, place),
+                true if place.is_foreign() => add(USED, place),
+                true => {}
+            });
         };
         let is_data = |path| self.is_native || !is_code(Path::new(OsStr::from_bytes(path)));
         match call {
-            Call::Reads(path) if is_data(path) => self.at(site, path, read),
+            // An interpreter reports the checks of the program's own code as reads.
+            Call::Checks(path) if !self.is_native && is_data(path) => look(path, CHECKED),
+            Call::Checks(path) | Call::Reads(path) if is_data(path) => look(path, MISSED),
             Call::Writes(path) if is_data(path) => self.at(site, path, |place, _| {
                 // `strays` and `outputs` find those in the workspace.
                 (place.owner == Owner::Worker).then(|| add(WROTE, place));
             }),
             Call::Lists(folder) if !SKIPS_LISTING.take() && is_data(folder) => {
-                self.at(site, folder, read);
+                look(folder, MISSED);
                 self.search(site, folder, b"*");
             }
             // An interpreter's libraries start commands to learn about the machine, so it tells itself.
             Call::Starts if self.is_native => self.note_command(site),
-            Call::Passes(argument) => {
-                let words = argument.split(|byte| b" \t\n'\"=<>|;&".contains(byte));
-                let words = [argument].into_iter().chain(words.take(WORDS_MAX));
-                let words = words.filter(|it| (1..256).contains(&it.len()) && it[0] != b'-');
-                words.for_each(|word| self.at(site, word, read));
+            Call::Passes(argument) => words(argument, b"=").for_each(|word| look(word, CHECKED)),
+            Call::Runs(code) => {
+                let tag = if code.windows(2).any(|it| it == b">>") { MISSED } else { CHECKED };
+                words(code, b" \t\n'\"=<>|;&").for_each(|word| look(word, tag));
             }
-            Call::Loads(path) if path.contains(&b'/') => self.at(site, path, read),
+            Call::Loads(path) if path.contains(&b'/') => look(path, MISSED),
             Call::Loads(name) => self.journal.add(LOADED, &[name]),
             Call::Lacks(name) if !variables::is_of_machine(name) && !name.contains(&0) => {
                 self.journal.add(LACKED, &[name]);
@@ -215,7 +220,9 @@ impl Lookups {
     pub(super) fn note_pattern(&self, site: &Site, folder: &Path, pattern: &Path) {
         let plain = pattern.iter().take_while(|name| !has_wildcard(name.as_bytes())).count();
         let start = folder.join(pattern.iter().take(plain).collect::<PathBuf>());
-        let rest: PathBuf = pattern.iter().skip(plain).collect();
+        let mut rest: PathBuf = pattern.iter().skip(plain).collect();
+        // Such a pattern finds only folders.
+        rest.extend(pattern.as_os_str().as_bytes().ends_with(b"/").then_some(""));
         let [start, rest] = [&start, &rest].map(|path| path.as_os_str().as_bytes());
         if !rest.is_empty() && !start.contains(&0) && !rest.contains(&0) {
             self.search(site, start, rest);
@@ -287,6 +294,12 @@ pub fn skip_listing() {
     SKIPS_LISTING.set(true);
 }
 
+/// The parts of a command's argument that may be names of files.
+fn words<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    let words = argument.split(|byte| separators.contains(byte)).take(WORDS_MAX);
+    [argument].into_iter().chain(words).filter(|it| (1..256).contains(&it.len()) && it[0] != b'-')
+}
+
 /// Whether the worker has put a file of the program at another path than this one.
 fn has_moved(site: &Site, Place { here, path, .. }: Place<'_>) -> bool {
     let of_python = std::env::var_os(root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
@@ -305,11 +318,12 @@ fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
     let is_left = place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file());
     let kind = match tag {
         // Many look at the folders on their way.
-        MISSED | USED if is_folder => return None,
+        CHECKED | MISSED | USED if is_folder => return None,
+        CHECKED if stat.is_some() && site.is_output(place.path) => return None,
         _ if has_moved(site, place) => Kind::Relocated,
         // A command may have written it.
-        MISSED | WROTE if is_left => Kind::Written,
-        MISSED => Kind::Missing,
+        CHECKED | MISSED | WROTE if is_left => Kind::Written,
+        CHECKED | MISSED => Kind::Missing,
         USED | SEARCHED if place.is_near => Kind::Foreign,
         _ => return None,
     };
