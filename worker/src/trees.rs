@@ -222,7 +222,7 @@ impl Trees {
         let (stamp, user) =
             (variable(DIRECTORY_STAMP)?.to_owned(), self.users.of(&spawn.owner).ok()?);
         let look =
-            move || Directory { is_shared: stamp::is_directory_shared(&stamp, &path, user), path };
+            move || Directory { is_shared: stamp::is_path_shared(&stamp, &path, user), path };
         Some(blocking(look).await)
     }
 

@@ -1,10 +1,10 @@
 //! Compares what tasks on other machines have [looked for](allhands_calls::lookups) with what this program has, and words the
 //! warning if they lack something. It reads the disk, so it runs on the thread that writes outputs.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{self, Kind, Lookup};
+use allhands_store::tree::stamp;
 
 use crate::data_plane::trees;
 use crate::libraries;
@@ -24,8 +24,8 @@ pub(crate) fn judge(
 ) -> Option<(String, String)> {
     let Lookup { kind, path, found, detail } = lookup;
     // On a shared file system the task has used this very file.
-    let is_same = path.metadata().map(|stat| stat.ino() == *found);
-    let has_other = matches!(is_same, Ok(false));
+    let is_same = stamp::is_path_shared(found, path, None);
+    let has_other = !is_same && path.exists();
     let (near, whole) = (shown(path), path.display());
     match kind {
         Kind::Missing if has_other => Some(advise(
@@ -35,11 +35,11 @@ pub(crate) fn judge(
         Kind::Foreign if has_other => Some(advise(
             path,
             format!(
-                "a worker has its own {whole}, and a task has used that in place of the program's"
+                "a task has used its worker's own {whole}, which may differ from the program's"
             ),
         )),
         Kind::Searched => {
-            let more = usize::try_from(*found).ok()?.saturating_add(1);
+            let more = found.parse::<usize>().ok()?.saturating_add(1);
             let all: Vec<_> = lookups::matches(path, detail).take(more).collect();
             let named = trees::named_files();
             let is_sent = |one: &&PathBuf| named.iter().any(|named| one.starts_with(named));
@@ -57,7 +57,7 @@ pub(crate) fn judge(
                  working directory"
             ),
         )),
-        Kind::Written if !matches!(is_same, Ok(true)) => Some((
+        Kind::Written if !is_same => Some((
             format!("written {}", path.parent()?.display()),
             format!(
                 "a task has written {whole}, which stays on its worker. To get it back, use {}",
@@ -117,6 +117,8 @@ fn advise(path: &Path, what: String) -> (String, String) {
     let is_alone = near.is_absolute() || trees::named_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
     let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);
-    let text = format!("{what}. To send it to the workers, use {}", argument("files", name));
+    let cause =
+        if near.is_relative() { ": its worker does not see the program's directory" } else { "" };
+    let text = format!("{what}{cause}. To send it, use {}", argument("files", name));
     (format!("missing {}", about.display()), text)
 }

@@ -16,8 +16,9 @@ pub struct Lookup {
     pub kind: Kind,
     /// As on the program's machine.
     pub path: PathBuf,
-    /// The inode of what was there when the task had ended, or 0. Of a search, the number of its matches.
-    pub found: u64,
+    /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file there, if it has one. Of a search, the
+    /// number of its matches.
+    pub found: String,
     pub detail: String,
 }
 
@@ -58,16 +59,16 @@ impl Lookup {
     pub fn encode(&self) -> String {
         let Self { kind, path, found, detail } = self;
         let path = hex::encode(path.as_os_str().as_bytes());
-        format!("{} {path} {found} {}", *kind as usize, detail.replace('\n', "?"))
+        format!("{}\t{path}\t{found}\t{}", *kind as usize, detail.replace('\n', "?"))
     }
 
     pub fn decode(line: &str) -> Option<Self> {
-        let [kind, path, found, detail] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+        let [kind, path, found, detail] = line.splitn(4, '\t').collect::<Vec<_>>()[..] else {
             return None;
         };
         let kind = *Kind::ALL.get(kind.parse::<usize>().ok()?)?;
         let path = OsString::from_vec(hex::decode(path)?).into();
-        Some(Self { kind, path, found: found.parse().ok()?, detail: detail.into() })
+        Some(Self { kind, path, found: found.into(), detail: detail.into() })
     }
 }
 
@@ -143,7 +144,7 @@ mod tests {
     fn lookup_round_trips_with_any_path() {
         for kind in Kind::ALL {
             let path = OsStr::from_bytes(b"/caf\xe9 \n").into();
-            let lookup = Lookup { kind, path, found: u64::MAX, detail: "a b".into() };
+            let lookup = Lookup { kind, path, found: "boot 1 2".into(), detail: "a b".into() };
             assert_eq!(Lookup::decode(&lookup.encode()), Some(lookup));
         }
     }

@@ -111,7 +111,7 @@ pub(crate) fn program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_ow
         };
         assert_eq!(read("input only-there"), ("new old".into(), String::new()));
         let (_, errors) = read(".env");
-        assert!(advice(&errors) == ["FILES=.env"] && errors.contains("its own"), "{errors}");
+        assert!(advice(&errors) == ["FILES=.env"] && errors.contains("worker's own"), "{errors}");
     });
 }
 

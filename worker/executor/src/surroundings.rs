@@ -95,7 +95,7 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
                 Some(text) => (DIRECTORY, text.to_owned()),
                 None => (DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
             });
-            all.push((DIRECTORY_STAMP, stamp::of_directory(&path)));
+            all.push((DIRECTORY_STAMP, stamp::of_path(&path)));
         }
         all.push((ECHO, std::env::var(ECHO).unwrap_or_else(|_| "1".into())));
         all.extend(LOADER_PATH.clone().map(|folders| (LIBRARY_PATH, folders)));

@@ -51,15 +51,15 @@ pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
     })
 }
 
-/// The stamp of a working directory, `BOOT INODE DEVICE`.
-pub fn of_directory(path: &Path) -> String {
+/// The stamp of one file or folder, such as the working directory: `BOOT INODE DEVICE`.
+pub fn of_path(path: &Path) -> String {
     static BOOT: LazyLock<String> = LazyLock::new(boot_id);
     let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
     format!("{} {inode} {device}", *BOOT)
 }
 
-/// As [`is_shared`], for the stamp of the directory `path`.
-pub fn is_directory_shared(stamp: &str, path: &Path, user: Option<User>) -> bool {
+/// As [`is_shared`], for the stamp of `path` alone.
+pub fn is_path_shared(stamp: &str, path: &Path, user: Option<User>) -> bool {
     let parts = stamp.split(' ').collect::<Vec<_>>().try_into();
     parts.is_ok_and(|parts| is_same(parts, path, user))
 }

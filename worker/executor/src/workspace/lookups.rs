@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -20,7 +19,7 @@ use allhands_common::options::variables::{PYTHON_TREE, root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call};
 use allhands_os::{loaded, variables};
-use allhands_store::tree::{is_of_system, within};
+use allhands_store::tree::{is_of_system, stamp, within};
 use rustix::fs::Access;
 
 use super::{CACHES, Site, lock};
@@ -240,8 +239,12 @@ impl Lookups {
     /// The lookups since the last call. `is_new` says whether the running task has made a file of the outputs.
     pub(super) fn take(&self, site: &Site, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
         let (mut told, mut all) = (lock(&self.told), Vec::new());
-        let lookup =
-            |kind, path: &Path| Lookup { kind, path: path.into(), found: 0, detail: String::new() };
+        let lookup = |kind, path: &Path| Lookup {
+            kind,
+            path: path.into(),
+            found: String::new(),
+            detail: String::new(),
+        };
         let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unseen, &site.directory) };
         while let Some((tag, bytes)) = self.journal.take() {
             let path = Path::new(OsStr::from_bytes(&bytes));
@@ -277,7 +280,7 @@ impl Lookups {
             let found = self.place(site, found);
             found.owner != Owner::Worker && !is_new(found.path)
         };
-        let found = lookups::matches(place.here, &detail).filter(is_sent).count() as u64;
+        let found = lookups::matches(place.here, &detail).filter(is_sent).count().to_string();
         Some(Lookup { kind: Kind::Searched, path: place.path.into(), found, detail })
     }
 }
@@ -327,8 +330,8 @@ fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
         USED | SEARCHED if place.is_near => Kind::Foreign,
         _ => return None,
     };
-    // A private file is soon removed, and one of the program may get its inode.
-    let found = stat.filter(|_| place.owner == Owner::Worker).map_or(0, |stat| stat.ino());
+    let own = stat.filter(|_| place.owner == Owner::Worker);
+    let found = own.map(|_| stamp::of_path(place.here)).unwrap_or_default();
     let detail = site.relocates.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
     Some(Lookup { kind, path: place.path.into(), found, detail })
 }
