@@ -268,6 +268,7 @@ pub fn name_matches(pattern: &CStr, name: &CStr) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(target_env = "gnu")]
 mod tests {
     use std::fs::{self, File};
     use std::process::Command;
@@ -287,7 +288,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_env = "gnu")]
     fn observer_sees_the_calls_of_other_threads_and_changes_no_result() {
         static SEEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
         fn observer(call: Call<'_>) {
