@@ -1,4 +1,5 @@
-//! Detects directories that other machines may use at the same time. Those machines do not see this machine's locks.
+//! Detects directories that other machines may use at the same time, and that they have their own of. Those machines do not see
+//! this machine's locks.
 
 use std::path::Path;
 
@@ -30,4 +31,10 @@ const SHARED: [u32; 19] = [
 /// Whether other machines may use `directory`. If `statfs` fails, it counts as local.
 pub fn is_shared(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|system| SHARED.contains(&(system.f_type as u32)))
+}
+
+/// Whether `path` is in a folder that describes a machine, or has its software. It does not allocate.
+pub fn is_of_machine(path: &Path) -> bool {
+    let top = ["/bin", "/dev", "/etc", "/lib", "/lib64", "/proc", "/run", "/sbin", "/sys", "/usr"];
+    top.iter().chain(&["/var/cache", "/var/lib", "/var/run"]).any(|folder| path.starts_with(folder))
 }

@@ -18,7 +18,7 @@ use allhands_common::options::surroundings::LIBRARY_PATH;
 use allhands_common::options::variables::{PYTHON_TREE, root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call};
-use allhands_os::{loaded, variables};
+use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_of_system, stamp, within};
 use rustix::fs::Access;
 
@@ -29,23 +29,6 @@ const PATH_BYTES_MAX: usize = 1536;
 
 /// Most words of one argument that are taken for names of files.
 const WORDS_MAX: usize = 100;
-
-/// Each machine has its own of these, and libraries look for much in them.
-const OF_MACHINE: [&str; 13] = [
-    "/bin",
-    "/dev",
-    "/etc",
-    "/lib",
-    "/lib64",
-    "/proc",
-    "/run",
-    "/sbin",
-    "/sys",
-    "/usr",
-    "/var/cache",
-    "/var/lib",
-    "/var/run",
-];
 
 /// The tags of the journal's records. A file was missing; it was the worker's own; it was opened for writing.
 const MISSED: u8 = 1;
@@ -159,7 +142,7 @@ impl Lookups {
         };
         let place = self.place(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
         let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
-        let is_of_machine = || OF_MACHINE.iter().any(|folder| place.path.starts_with(folder));
+        let is_of_machine = || file_system::is_of_machine(place.path);
         if (place.is_near || site.is_output(place.path) || !is_of_machine() && !is_hidden())
             && !self.ignored.iter().any(|folder| place.path.starts_with(folder))
         {
