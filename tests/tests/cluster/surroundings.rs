@@ -47,7 +47,8 @@ pub(crate) fn be_reporter(directory: &str) {
     println!("gpu {:?}", cluster.submit(with_gpu).unwrap().result().unwrap());
 }
 
-/// Language, time zone, stack, logger and the variables that it sets follow the program. Other variables stay behind. A normal end is silent.
+/// Language, time zone, stack, logger and the variables that it sets follow the program. Other variables stay behind, and that is
+/// all that the program is told.
 pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));
@@ -73,7 +74,8 @@ pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     let is_logged = |line: &str| line.contains("WARN") && line.contains(":3: SECRET is read");
     assert!(out.lines().any(is_logged), "the line names its task: {out}");
     // The first run has said that the program travels.
-    assert_eq!(report().1, "");
+    let (_, errors) = report();
+    assert!(errors.lines().count() == 1 && errors.ends_with("ALLHANDS_ENV=SECRET\n"), "{errors}");
 }
 
 /// First word of this program when it compares what its tasks find with what it has.
