@@ -19,8 +19,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-import allhands
 from joblib import Parallel, delayed
+
+import allhands
 
 
 def transform(item):

@@ -6,9 +6,10 @@ The file is used in place. On a cluster each worker gets the slices of its tasks
 import sys
 import tempfile
 
-import allhands
 import numpy as np
 from joblib import Parallel, delayed
+
+import allhands
 
 shape = (int(sys.argv[1]) if sys.argv[1:] else 64, 1024, 1024)
 

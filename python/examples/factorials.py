@@ -2,8 +2,9 @@
 
 import math
 
-import allhands
 from joblib import Parallel, delayed
+
+import allhands
 
 with allhands.joblib():
     results = Parallel(n_jobs=-1)(delayed(math.factorial)(n) for n in range(10_000))

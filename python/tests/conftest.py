@@ -13,9 +13,10 @@ import tempfile
 import textwrap
 from pathlib import Path
 
-import allhands
 import pytest
 from support import DevCluster, HiddenCluster, can_hide, remove
+
+import allhands
 
 #: The variable that names the folder of `_fetched_python`.
 FETCHED = "PYTEST_FETCHED_PYTHON"

@@ -8,14 +8,15 @@ from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 
-import allhands
 import joblib
 import numpy as np
 import pytest
+from support import until
+
+import allhands
 from allhands import Parallel, delayed
 from allhands._serialize._arrays import PLAIN_BYTES_MIN, Arrays, Folder, _mapped_path
 from allhands._serialize._pickling import pack, unpack
-from support import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -10,12 +10,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
-import allhands
 import numpy as np
 import pytest
+from support import until
+
+import allhands
 from allhands import Parallel, delayed
 from allhands._caching._entry import Entry
-from support import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

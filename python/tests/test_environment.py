@@ -6,8 +6,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from allhands._shipping._environment import _editable, _packages_in
 from support import Laptop
+
+from allhands._shipping._environment import _editable, _packages_in
 
 SHOW_ERROR = """
             try:

@@ -3,8 +3,9 @@
 import concurrent.futures.thread
 import xml.dom.minidom
 
-from allhands._serialize._functions import submodules
 from cloudpickle.cloudpickle import _find_imported_submodules
+
+from allhands._serialize._functions import submodules
 
 
 def test_function_brings_the_submodules_that_it_names():

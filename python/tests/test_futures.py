@@ -15,9 +15,10 @@ import traceback
 import urllib.error
 from concurrent import futures
 
-import allhands
 import pytest
 from support import alone, until
+
+import allhands
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

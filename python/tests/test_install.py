@@ -7,9 +7,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-import allhands
 import pytest
 from support import COMMAND, DevCluster
+
+import allhands
 
 ROOT = Path(__file__).parents[2]
 

@@ -14,6 +14,7 @@ import types
 import numpy as np
 import pandas as pd
 import pytest
+
 from allhands._caching._hashing import Key
 
 

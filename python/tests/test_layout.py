@@ -7,9 +7,10 @@ import pickle
 import pickletools
 from pathlib import Path
 
-import allhands
 import pytest
 import released
+
+import allhands
 from allhands._aliases import SUBPACKAGES
 
 ROOT = Path(allhands.__file__).parent

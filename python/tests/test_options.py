@@ -7,10 +7,11 @@ import time
 import warnings
 from pathlib import Path
 
-import allhands
 import joblib
 import numpy as np
 import pytest
+
+import allhands
 from allhands import Parallel, delayed
 from allhands._submit import _warnings
 

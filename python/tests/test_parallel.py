@@ -14,11 +14,12 @@ import time
 import warnings
 import weakref
 
-import allhands
 import joblib
 import pytest
-from allhands import delayed
 from support import alone, fail_if_first, meet, until
+
+import allhands
+from allhands import delayed
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -8,12 +8,13 @@ from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
 
-import allhands
 import joblib
 import pytest
+from support import alone, fail_if_first, until
+
+import allhands
 from allhands import delayed
 from allhands._units import size_in_bytes
-from support import alone, fail_if_first, until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -10,10 +10,11 @@ import time
 from concurrent import futures
 from pathlib import Path
 
-import allhands
 import pytest
-from allhands import Executor, Parallel, _nesting, delayed, task
 from support import until
+
+import allhands
+from allhands import Executor, Parallel, _nesting, delayed, task
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -8,10 +8,11 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import allhands
 import pytest
 from jupyter_client.manager import KernelManager
 from support import until
+
+import allhands
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -7,9 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import allhands
 import doctests
 import pytest
+
+import allhands
 
 PAGE = Path(__file__).parents[2] / "docs/reference/python/api.md"
 NAMES = doctests.public_names()

@@ -8,8 +8,9 @@ import textwrap
 import uuid
 
 import pytest
-from allhands import Parallel, delayed
 from support import COMMAND, until
+
+from allhands import Parallel, delayed
 
 KILLED = """
 import os, sys, time

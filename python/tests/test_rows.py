@@ -7,13 +7,14 @@ import pickle
 import time
 from concurrent import futures
 
-import allhands
 import numpy as np
 import pytest
+from support import until
+
+import allhands
 from allhands import delayed
 from allhands._serialize._arrays import Arrays
 from allhands._submit._rows import TURN_SECONDS
-from support import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

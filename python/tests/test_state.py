@@ -2,8 +2,9 @@
 
 import sys
 
-import allhands
 import pytest
+
+import allhands
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

@@ -5,10 +5,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import allhands
 import pytest
-from allhands import task
 from support import until
+
+import allhands
+from allhands import task
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
