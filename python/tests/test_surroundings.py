@@ -242,6 +242,19 @@ def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(eithe
     assert either.stderr == ""
 
 
+def test_no_warning_for_an_import_if_allhands_is_outside_the_folder_of_packages(laptop):
+    target = laptop.project.parent / "target"
+    shutil.copytree(laptop.packages / "allhands", target / "allhands")
+    (target / "allhands-0.dist-info").mkdir()
+    (laptop.packages / "allhands").unlink()
+    laptop.write("unrelated.csv", "")
+    text = """
+        import importlib.util, allhands
+        print(allhands.task(lambda: importlib.util.find_spec("nowhere"))())
+    """
+    assert (laptop.run(text, PYTHONPATH=str(target)), laptop.stderr) == ("None\n", "")
+
+
 def test_no_warning_for_a_search_of_scikit_learn(project, dev):
     (project / "unrelated.csv").touch()
     text = """

@@ -1,5 +1,5 @@
-//! Detects directories that other machines may use at the same time, and that they have their own of. Those machines do not see
-//! this machine's locks.
+//! Tells which directories belong to one machine, and which ones other machines may use at the same time. Those machines do not
+//! see this machine's locks.
 
 use std::path::Path;
 

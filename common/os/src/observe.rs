@@ -176,7 +176,7 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
 unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
     let string = |at: usize| unsafe { text(arguments[at]) };
-    // A path that begins at another folder was preceded by one that has led there.
+    // A path that begins at another folder's descriptor is not reported.
     let path_at = |at: usize| {
         string(at).filter(|path| path.starts_with(b"/") || arguments[at - 1] as c_int == AT_FDCWD)
     };

@@ -371,11 +371,11 @@ def _is_own(spec: ModuleSpec) -> bool:
     return path.endswith(".py") and not is_installed(path)
 
 
-LIBRARY = os.path.dirname(os.__file__) + "/"
+_LIBRARY = os.path.dirname(os.__file__) + "/"
 
 
 def is_installed(path: str) -> bool:
-    return path.startswith(LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
+    return path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 def _is_importable(spec: ModuleSpec) -> bool:

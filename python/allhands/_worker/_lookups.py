@@ -7,7 +7,6 @@ This module adds what only the interpreter knows: above all, whose code asks.
 import _imp
 import functools
 import os
-import re
 import sys
 import traceback
 from typing import Any
@@ -16,14 +15,13 @@ from allhands import _native
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
 
-#: The code that lists folders for an import, or for a search that has its own event.
-_LISTERS = re.compile(r"importlib|pkg_resources|/(glob|pkgutil|pathlib)\.py")
+#: The packages that list folders for an import, or for a search that has its own event.
+_LISTERS = {"glob", "pathlib", "pkg_resources", "pkgutil"}
+_LISTERS |= {"importlib", "importlib_metadata", "importlib_resources"}
 
-#: The code that only does what its caller asks.
-_PASSED = re.compile(
-    r"<frozen (os|genericpath)>|/(os|genericpath|subprocess)\.py|/asyncio/|-packages/allhands/"
-    r"|/pathlib(/\w+)?\.py:(?!resolve|_select_from|_iterate_directories)"
-)
+#: The packages that only do what their caller asks, but for these functions of `pathlib`.
+_PASSED = {"allhands", "asyncio", "genericpath", "os", "pathlib", "subprocess"}
+_ON_THEIR_OWN = {"resolve", "_select_from", "_iterate_directories"}
 
 #: multiprocessing imports these when it first starts a new interpreter.
 _STARTERS = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver"
@@ -50,7 +48,7 @@ def watch() -> None:
         try:
             return stat(path, **options)
         except FileNotFoundError:
-            if options.get("dir_fd") is None and not is_installed(_caller()):
+            if options.get("dir_fd") is None and not is_installed(_caller()[1]):
                 _native.note_miss(os.fsdecode(path))
             raise
 
@@ -67,7 +65,7 @@ def watch() -> None:
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event in {"os.listdir", "os.scandir"}:
-        if not isinstance(args[0], int) and _LISTERS.search(_caller()):
+        if not isinstance(args[0], int) and _caller()[0] in _LISTERS:
             _native.skip_listing()
     elif event == "glob.glob/2" and args[3] is None:
         pattern = os.fsdecode(args[0]).replace("**", "**" if args[1] else "*")
@@ -76,7 +74,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         _native.note_pattern(str(args[0]), "**/" * event.endswith("rglob") + str(args[1]))
     elif event in {"subprocess.Popen", "os.system"}:
         # Libraries start commands to learn about the machine.
-        if not is_installed(_caller()):
+        if not is_installed(_caller()[1]):
             _native.note_command()
     elif event == "import" and args[0] in _STARTERS:
         _native.note_command()
@@ -84,8 +82,10 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         _native.follow_loader()
 
 
-def _caller() -> str:
-    """The function that has asked for the running call, as `file:name`."""
-    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
-    callers = (f"{code.co_filename}:{code.co_name}" for code in codes)
-    return next((one for one in callers if not _PASSED.search(one)), "")
+def _caller() -> tuple[str, str]:
+    """The package and the file of the code that has asked for the running call."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in _PASSED or frame.f_code.co_name in _ON_THEIR_OWN:
+            return package, frame.f_code.co_filename
+    return "", ""
