@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from urllib.request import urlopen
 
 import pytest
 from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackEvent
@@ -14,7 +15,15 @@ MARKUP = "<img src=x onerror=alert(1)>"
 
 @pytest.fixture(scope="module")
 def survey(cluster):
-    return cluster.run("survey", 6)
+    """A job whose pages are final. Until then they replace their elements, even while a test measures one."""
+    job = cluster.run("survey", 6)
+
+    def is_final():
+        with urlopen(f"{cluster.url()}/jobs/{job}") as response:
+            return b'data-refresh="Never"' in response.read()
+
+    eventually(is_final)
+    return job
 
 
 def test_dashboard_shows_a_running_job_and_lets_a_logged_in_user_cancel_it(cluster, page):
