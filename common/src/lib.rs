@@ -18,6 +18,7 @@ pub mod codec;
 pub mod end;
 pub mod execution;
 pub mod failure;
+pub mod findings;
 pub mod frame;
 pub mod function;
 pub mod hashed;

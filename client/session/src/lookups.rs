@@ -64,7 +64,7 @@ pub(crate) fn judge(
                 argument("outputs", path)
             ),
         )),
-        Kind::Unseen if trees::named_files().is_empty() => {
+        Kind::Unseen => {
             lookups::matches(path, "*").find(|one| !is_output(one))?;
             let text = format!(
                 "a worker does not see the program's directory {whole}, and allhands cannot tell \

@@ -18,7 +18,7 @@ const WARNINGS_MAX: usize = 16;
 /// Most variables that are checked in a session.
 const VARIABLES_MAX: usize = 4096;
 
-static WAITING: Mutex<Vec<Finding>> = Mutex::new(Vec::new());
+static WAITING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
 static HAS_ANY: AtomicBool = AtomicBool::new(false);
 
 /// What a session has warned about.
@@ -29,7 +29,7 @@ pub(crate) struct Warnings {
 }
 
 #[derive(Debug)]
-enum Finding {
+enum Pending {
     Warning(String),
     /// A task has read this variable in vain. An interpreter sets variables without Rust's lock, so only its thread may read them.
     Variable(String),
@@ -39,7 +39,7 @@ impl Warnings {
     /// Warns, unless the subject `about` has had its warning.
     pub(crate) fn warn(&self, about: String, text: String) {
         if is_new(&self.subjects, about, WARNINGS_MAX) {
-            add(Finding::Warning(text));
+            add(Pending::Warning(text));
         }
     }
 
@@ -49,7 +49,7 @@ impl Warnings {
         for variable in all.extract_if(.., |lookup| lookup.kind == Kind::Variable) {
             let name = variable.path.display().to_string();
             if is_new(&self.variables, name.clone(), VARIABLES_MAX) {
-                add(Finding::Variable(name));
+                add(Pending::Variable(name));
             }
         }
         all
@@ -62,7 +62,7 @@ impl Warnings {
     }
 }
 
-impl Finding {
+impl Pending {
     fn into_text(self) -> Option<String> {
         match self {
             Self::Warning(text) => Some(text),
@@ -76,11 +76,11 @@ fn is_new(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
     all.len() < most && all.insert(one)
 }
 
-fn add(finding: Finding) {
+fn add(pending: Pending) {
     if SCRIPT.get().is_none() {
-        return finding.into_text().into_iter().for_each(notice);
+        return pending.into_text().into_iter().for_each(notice);
     }
-    lock(&WAITING).push(finding);
+    lock(&WAITING).push(pending);
     HAS_ANY.store(true, Ordering::Release);
 }
 
@@ -88,7 +88,7 @@ fn add(finding: Finding) {
 pub fn take() -> Vec<String> {
     let waiting =
         HAS_ANY.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&WAITING)));
-    waiting.into_iter().flatten().filter_map(Finding::into_text).collect()
+    waiting.into_iter().flatten().filter_map(Pending::into_text).collect()
 }
 
 fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,5 +1,5 @@
 //! Progress and log lines of running tasks. Delivery is best effort: nothing waits for them, and they are not in the
-//! Raft log.
+//! Raft log. Only [findings](crate::findings) are repeated.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,6 +11,9 @@ use crate::id::{AttemptId, TaskId};
 
 /// Longest line, fields included. The rest is cut off.
 pub const LINE_BYTES_MAX: usize = 4 << 10;
+
+/// Size of a note without its line.
+const NOTE_BYTES: usize = 48;
 
 /// Most fields of a line. The rest are dropped.
 pub const FIELDS_MAX: usize = 16;
@@ -31,6 +34,7 @@ pub const COPY: &str = "copy";
 pub const ABOUT: &str = "allhands.about";
 
 /// The field that marks a list of what a task has looked for. Only its program can tell whether that is worth a warning.
+/// The value is a random number that names the executor, a space, and how many such lists that has sent before.
 pub const LOOKED_FOR: &str = "allhands.looked_for";
 
 /// A [`TaskMessage`] and its sender.
@@ -54,6 +58,19 @@ impl Note {
     /// Whether it is a [`COPY`].
     pub fn is_copy(&self) -> bool {
         self.field(PRINTED).any(|value| value == COPY)
+    }
+
+    /// Whether it is a [finding](crate::findings).
+    pub fn is_finding(&self) -> bool {
+        self.field(ABOUT).chain(self.field(LOOKED_FOR)).next().is_some()
+    }
+
+    /// About how much room it takes.
+    pub fn bytes(&self) -> usize {
+        match &self.said {
+            TaskMessage::Line(line) => NOTE_BYTES + line.bytes(),
+            TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => NOTE_BYTES,
+        }
     }
 }
 

@@ -3,12 +3,14 @@
 use std::ffi::{c_char, c_int, c_void};
 use std::fs::{self, File};
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use allhands::prelude::*;
 
 use crate::laptop::{Program, Project, with_both_kinds_of_workers};
-use crate::support::{Dev, output, run};
+use crate::support::{Dev, eventually, kill_9, output, run};
 
 pub(crate) const PROGRAMS: &[Program] = &[
     ("seeker", seeker),
@@ -16,6 +18,9 @@ pub(crate) const PROGRAMS: &[Program] = &[
     ("starter", starter),
     ("reader", reader),
     ("loader", loader),
+    ("latecomer", latecomer),
+    ("leaver", leaver),
+    ("returner", returner),
 ];
 
 /// What the warnings say to name, in alphabetical order.
@@ -80,6 +85,72 @@ pub(crate) fn program_is_told_of_each_file_that_tasks_miss_and_of_no_other() {
         let (_, errors) = Project::new(dev).run("starter", &[]);
         assert!(advice(&errors) == ["FILES=NAME"] && errors.contains("a command"), "{errors}");
     });
+}
+
+/// Its last task ends when the test has removed a mark in a folder that all processes see.
+fn latecomer() {
+    fs::write("config", "mine").unwrap();
+    let work = |mark: Option<PathBuf>| {
+        let Some(mark) = mark else {
+            // The program soon has this file, so it must not judge the lookup a second time.
+            assert!(!fs::exists("out").unwrap());
+            return fs::write("out", "").unwrap();
+        };
+        fs::create_dir(&mark).unwrap();
+        eventually("the mark to go", || (!mark.exists()).then_some(()));
+        assert!(fs::read("config").is_err());
+        fs::write("left", "").unwrap();
+    };
+    let marks = [None, std::env::var_os("MARK").map(PathBuf::from)];
+    Parallel::new().outputs(["out"]).batch_size(1).map(marks, work).unwrap();
+}
+
+pub(crate) fn program_is_told_of_the_files_of_a_task_that_ends_during_an_election() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "3", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let (project, mark) = (Project::new(&dev), dev.dir().join("mark"));
+    let mut command = project.command("latecomer");
+    command.env("MARK", &mark);
+    let running = std::thread::spawn(move || run(&mut command));
+    let has_begun = || mark.exists() && project.folder.join("out").exists();
+    eventually("the last task", || has_begun().then_some(()));
+    kill_9(dev.pid(&format!("coordinator-{}", eventually("a leader", || dev.leader()))));
+    fs::remove_dir(mark).unwrap();
+    let (code, _, errors) = running.join().unwrap();
+    assert_eq!(code, Some(0), "{errors}");
+    assert_eq!(advice(&errors), ["FILES=config", "OUTPUTS=left"], "{errors}");
+}
+
+fn has_config() -> bool {
+    fs::exists("config").unwrap()
+}
+
+fn leaver() {
+    let job = Cluster::from_env().unwrap().detached("night", Duration::from_secs(600)).unwrap();
+    job.submit(delayed(has_config)()).unwrap();
+    print!("{}", job.leave().unwrap());
+}
+
+fn returner() {
+    let id: allhands::JobId = std::env::var("JOB").unwrap().parse().unwrap();
+    assert_eq!(Cluster::from_env().unwrap().job(id).unwrap().results::<bool>().count(), 1);
+}
+
+pub(crate) fn program_that_collects_a_detached_job_is_told_what_its_tasks_have_missed() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let project = Project::new(&dev);
+    fs::write(project.folder.join("config"), "mine").unwrap();
+    let (job, _) = project.run("leaver", &[]);
+    // By the second time the task has surely ended.
+    for _ in 0..2 {
+        let (_, errors) = project.run("returner", &[("JOB", &job)]);
+        assert_eq!(advice(&errors), ["FILES=config"], "{errors}");
+    }
 }
 
 fn reader() {

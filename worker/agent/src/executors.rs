@@ -323,12 +323,7 @@ impl Agent {
             }
             ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
             ExecutorEvent::Called(child) => self.call(id, child),
-            ExecutorEvent::Notes(notes) => {
-                // Without a leader, notes are dropped: they are not important enough to keep.
-                if self.registered {
-                    out.push(AgentAction::Send(FromWorker::Notes(notes)));
-                }
-            }
+            ExecutorEvent::Notes(notes) => self.report_notes(notes, out),
             ExecutorEvent::Stack { attempt, index, text } => {
                 self.note_stack(now, id, (attempt, index), text);
             }

@@ -45,6 +45,7 @@ use core::time::Duration;
 
 use allhands_common::execution::{Awaited, Dependency, Earlier, Given};
 use allhands_common::failure::Cause;
+use allhands_common::findings::Findings;
 use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::options::BatchOptions;
@@ -365,6 +366,7 @@ pub struct Agent {
     gathered: SortedMap<AttemptId, Gathered>,
     /// Descriptions of calls that wait for the next report.
     observations: Vec<(AttemptId, Observation)>,
+    findings: SortedMap<JobId, Findings>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
     abandoned: Vec<(AttemptId, TaskRange)>,
 }
@@ -418,6 +420,7 @@ impl Agent {
             reports: Vec::new(),
             gathered: SortedMap::new(),
             observations: Vec::new(),
+            findings: SortedMap::new(),
             abandoned: Vec::new(),
         }
     }

@@ -43,6 +43,7 @@ impl Agent {
                 // Unsent reports are covered by the owed outcomes or by the inventory.
                 self.reports.clear();
                 self.doubt();
+                self.repeat_findings(out);
                 self.repeat_calls(true);
                 self.repeat_cancels(out);
                 self.repeat_watches(true, out);
@@ -71,6 +72,7 @@ impl Agent {
                 self.keep_jobs(&jobs);
                 self.memory.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
+                self.findings.retain(|job, _| jobs.contains(job));
                 self.residents.copies.keep_jobs(&jobs);
             }
             ToWorker::TakeStacks(job) => self.take_stacks(job, out),

@@ -3,6 +3,7 @@
 
 use alloc::vec::Vec;
 
+use allhands_common::findings::Findings;
 use allhands_common::id::AttemptId;
 use allhands_common::limit::{
     BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, HEARTBEAT_MS, RANGE_MS, SEGMENT_BYTES_TARGET,
@@ -11,6 +12,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::history::Observation;
+use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::FromWorker;
 
 use super::holdings::Owed;
@@ -113,6 +115,23 @@ impl Agent {
             }
             _ => out.push(AgentAction::Send(FromWorker::Observed(id, what))),
         }
+    }
+
+    /// Passes the notes of tasks on. Without a leader, all but the findings are lost.
+    pub(crate) fn report_notes(&mut self, notes: Vec<Note>, out: &mut Vec<AgentAction>) {
+        for note in notes.iter().filter(|note| note.is_finding()) {
+            if let Some(batch) = self.batches.get(&note.task.batch) {
+                self.findings.entry(batch.shared.job).or_default().keep(note.clone());
+            }
+        }
+        if self.registered {
+            out.push(AgentAction::Send(FromWorker::Notes(notes)));
+        }
+    }
+
+    pub(crate) fn repeat_findings(&self, out: &mut Vec<AgentAction>) {
+        let messages = self.findings.values().flat_map(Findings::messages);
+        out.extend(messages.map(|notes| AgentAction::Send(FromWorker::Notes(notes))));
     }
 
     /// Whether the values of an attempt may wait for the next message. Those that tasks or a deadline wait for may not.

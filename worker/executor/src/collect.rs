@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use allhands_calls::lookups::Lookup;
 use allhands_common::execution::{Awaited, Dependency, Need};
 use allhands_common::id::TaskId;
 use allhands_common::limit::RANGE_MS;
@@ -19,6 +20,7 @@ use allhands_os::own_threads;
 
 use crate::link::Writer;
 use crate::watch;
+use crate::workspace::LookupLists;
 
 /// Buffered bytes that trigger a send: enough to amortize a frame, and a quarter of a control connection's window.
 const FLUSH_BYTES: usize = 256 << 10;
@@ -87,6 +89,8 @@ struct State {
     /// Outcomes that are ready to be sent.
     ended: Vec<Outcomes>,
     ended_bytes: usize,
+    /// They go before the next message, so that a warning precedes the result.
+    lookups: LookupLists,
     /// When the oldest entry of `ended` was added.
     since: Option<Instant>,
     /// The highest urgency among the buffered outcomes, and when the flushing thread must send them.
@@ -126,6 +130,7 @@ impl Collector {
             loads: Vec::new(),
             ended: Vec::new(),
             ended_bytes: 0,
+            lookups: LookupLists::new(),
             since: None,
             due: None,
             flusher_wakes: None,
@@ -205,6 +210,11 @@ impl Collector {
         } else if load.tasks > 1 {
             self.flush_later(state, urgency);
         }
+    }
+
+    /// Adds what a task has looked for. Its outcome must follow.
+    pub(super) fn push_lookups(&self, task: Begun, lookups: &[Lookup]) {
+        self.shared.lock().lookups.add(task, lookups);
     }
 
     /// Sends `message` now, after the outcomes that are ready.
@@ -296,9 +306,11 @@ impl State {
     }
 
     /// A failed write means that the worker is gone, and ends this process.
-    fn write(&mut self, mut message: FromExecutor) {
-        if self.writer.write(&mut message).is_err() {
-            watch::end_group();
+    fn write(&mut self, message: FromExecutor) {
+        for mut message in std::iter::from_fn(|| self.lookups.take()).chain([message]) {
+            if self.writer.write(&mut message).is_err() {
+                watch::end_group();
+            }
         }
     }
 }

@@ -8,6 +8,7 @@
 //! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
 //! also at the path itself.
 
+mod lists;
 mod lookups;
 mod outputs;
 mod strays;
@@ -29,15 +30,16 @@ use allhands_common::options::surroundings::{
     RELOCATES, VIEW, WORKSPACE, WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE,
     WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{FILES_TREE, OUTPUTS, root_variable};
+use allhands_common::options::variables::{FILES_TREE, OUTPUTS, copy_variable, root_variable};
 use allhands_common::wire::executor::Begun;
-use allhands_common::wire::note::{ABOUT, LINE_BYTES_MAX, LOOKED_FOR, Level, Line};
+use allhands_common::wire::note::{ABOUT, Level, Line};
 use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::within;
 
 use crate::program::Program;
 use crate::surroundings;
+pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
 use lookups::{Lookups, Owner};
 pub(crate) use outputs::Collected;
@@ -67,6 +69,7 @@ struct Site {
     root: Option<PathBuf>,
     /// The program's working directory.
     directory: PathBuf,
+    has_named_files: bool,
     outputs: Vec<PathBuf>,
     /// Why the program's files have other paths here, if so.
     relocates: Option<String>,
@@ -107,18 +110,21 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         folder => folder.filter(|folder| !folder.is_empty()).map(PathBuf::from),
     };
     let list = |name| folder.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
-    let private = list(WORKSPACE_PRIVATE)?;
+    let (private, copies) = (list(WORKSPACE_PRIVATE)?, list(WORKSPACE_COPIES)?);
+    let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
+    let has_named_files =
+        tree.is_some_and(|tree| copies.iter().any(|path| within(tree.as_ref(), path).exists()));
     // Of two owners the later counts.
     let owners = [
         (list(WORKSPACE_FOREIGN)?, Owner::Worker),
-        (list(WORKSPACE_COPIES)?, Owner::Program),
+        (copies, Owner::Program),
         (private.clone(), Owner::Workspace),
     ];
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let (root, relocates) =
         (folder.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
-    let site = Site { root, directory, outputs, relocates };
+    let site = Site { root, directory, has_named_files, outputs, relocates };
     let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
     let (outputs, strays) = (outputs.transpose()?, Mutex::new(Strays::new(&site, private)));
     let lookups = Lookups::new(&site, owners.collect(), program.installation())?;
@@ -237,10 +243,11 @@ impl Workspace {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
-    /// Ends a task. Returns its outputs if they count, and adds what the program has to hear to `lines`.
+    /// Ends a task. Returns its outputs if they count, and adds what the program has to hear to `lookups` and `lines`.
     pub(crate) fn end_task(
         &self,
         end: TaskEnd<'_>,
+        lookups: &mut Vec<Lookup>,
         lines: &mut Vec<Line>,
     ) -> Result<Option<Collected>, Cause> {
         let mut warnings = Vec::new();
@@ -249,7 +256,7 @@ impl Workspace {
             let is_new = |path: &Path| {
                 self.site.is_output(path) && outputs.is_some_and(|it| !lock(it).knows(path))
             };
-            lines.extend(lines_of(&self.lookups.take(&self.site, is_new)));
+            lookups.extend(self.lookups.take(&self.site, is_new));
             let collected = outputs.map(|it| lock(it).collect(&self.site, &end, &mut warnings));
             lock(&self.strays).look(&self.site, &end, &mut warnings);
             collected
@@ -261,18 +268,6 @@ impl Workspace {
         }));
         collected.unwrap_or(Ok(None))
     }
-}
-
-/// The lookups in as few lines as will hold them.
-fn lines_of(lookups: &[Lookup]) -> impl Iterator<Item = Line> {
-    let (mut texts, room) = (Vec::<String>::new(), LINE_BYTES_MAX - LOOKED_FOR.len());
-    for text in lookups.iter().map(Lookup::encode).filter(|text| text.len() <= room) {
-        match texts.last_mut().filter(|last| last.len() + text.len() < room) {
-            Some(last) => last.extend(["\n", &text]),
-            None => texts.push(text),
-        }
-    }
-    texts.into_iter().map(|text| Line::new(Level::Debug, &text, &[(LOOKED_FOR, &"")]))
 }
 
 /// How a task has ended.

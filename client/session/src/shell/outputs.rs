@@ -29,6 +29,8 @@ pub(super) struct Writing {
     waiting: BTreeMap<BatchId, usize>,
     /// How many lists of lookups are.
     lookups: usize,
+    /// The number of each executor's next list.
+    next_lists: BTreeMap<u64, u64>,
     warnings: Arc<Warnings>,
 }
 
@@ -41,12 +43,22 @@ impl Writing {
             has_outputs: false,
             waiting: BTreeMap::new(),
             lookups: 0,
+            next_lists: BTreeMap::new(),
             warnings: Arc::default(),
         }
     }
 
     pub(super) fn close(&self, batch: BatchId) {
         self.orders.iter().for_each(|orders| _ = orders.send(Order::Close(batch)));
+    }
+
+    /// Whether a list of lookups with this value of [`LOOKED_FOR`] has come before. It must not be judged again: a file that its
+    /// task has missed may by now have arrived as an output.
+    fn is_repeated(&mut self, list: &str) -> bool {
+        let mut numbers = list.split(' ').flat_map(str::parse::<u64>);
+        let Some((executor, number)) = numbers.next().zip(numbers.next()) else { return false };
+        let next = self.next_lists.entry(executor).or_default();
+        number < std::mem::replace(next, number.saturating_add(1).max(*next))
     }
 
     fn is_waiting(&self, batch: &BatchId) -> bool {
@@ -104,9 +116,9 @@ impl Shell {
             let TaskMessage::Line(line) = &note.said else { return true };
             if let Some(about) = note.field(ABOUT).next() {
                 self.writing.warnings.warn(about.into(), line.text.clone());
-            } else if note.field(LOOKED_FOR).next().is_some() {
+            } else if let Some(list) = note.field(LOOKED_FOR).next() {
                 let lookups = self.writing.warnings.sort(&line.text);
-                if !lookups.is_empty() {
+                if !lookups.is_empty() && !self.writing.is_repeated(list) {
                     self.writing.lookups += 1;
                     self.order(Order::Write(Arrival::Lookups(lookups)));
                 }

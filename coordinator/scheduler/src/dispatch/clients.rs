@@ -525,6 +525,7 @@ impl Dispatcher {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
         }
+        self.repeat_findings(state, session, out);
         self.clients.welcome_client(self.workers.slots(), state, session, out);
     }
 

@@ -70,6 +70,7 @@ impl Dispatcher {
             }
             Effect::JobAttached { session, request, job } => {
                 self.clients.job_attached(state, session, request, job, out);
+                self.repeat_findings(state, session, out);
             }
             Effect::Refused { session, batch, request, reason } => {
                 if let Some(batch) = batch.filter(|batch| !state.batches.contains_key(batch)) {

@@ -7,7 +7,7 @@ use allhands_common::id::{AttemptId, ExecutorId, JobId, TaskId, Term};
 use allhands_common::policy::Policy;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::note::{Level, Line, Note, TaskMessage};
+use allhands_common::wire::note::{LOOKED_FOR, Level, Line, Note, TaskMessage};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::Action;
 
@@ -15,6 +15,10 @@ use crate::support::*;
 
 fn line(text: &str) -> TaskMessage {
     TaskMessage::Line(Line::new(Level::Info, text, &[]))
+}
+
+fn finding(text: &str) -> TaskMessage {
+    TaskMessage::Line(Line::new(Level::Debug, text, &[(LOOKED_FOR, &"")]))
 }
 
 const fn note(task: TaskId, attempt: AttemptId, message: TaskMessage) -> Note {
@@ -102,6 +106,26 @@ fn disconnected_client_gets_no_log_lines() {
     leader.step(allhands_scheduler::Event::ClientGone { session: SESSION });
     assert_eq!(says(&mut leader, 1, vec![line("a")]), []);
     assert_eq!(stored_notes(&leader).0, ["a"]);
+}
+
+#[test]
+fn client_that_comes_back_gets_the_findings_before_the_outcomes() {
+    let mut leader = running();
+    leader.step(allhands_scheduler::Event::ClientGone { session: SESSION });
+    says(&mut leader, 1, vec![line("a"), finding("config")]);
+    leader.finish(1, attempt(0), 0, range(0, 1));
+    let actions = leader.attach(&[(batch(0), 0)]);
+    let outcomes = actions.chunks(1).position(|one| !delivered(one).is_empty()).unwrap();
+    assert_eq!(heard(&actions[..outcomes]), [finding("config")]);
+}
+
+#[test]
+fn of_too_many_findings_the_first_and_the_latest_are_repeated() {
+    let mut leader = running();
+    let all: Vec<_> = (0..100).map(|n| finding(&format!("{n:4000}"))).collect();
+    assert_eq!(says(&mut leader, 1, all.clone()), all);
+    assert_eq!(says(&mut leader, 1, vec![line("a")]), [line("a")], "they displace no log line");
+    assert_eq!(heard(&leader.attach(&[(batch(0), 0)])), [&all[..17], &all[84..]].concat());
 }
 
 #[test]

@@ -392,12 +392,13 @@ impl Load {
         if workspace.is_due() {
             super::tasks::has_returned();
         }
-        let mut lines = Vec::new();
-        match workspace.end_task(end, &mut lines) {
+        let (mut lookups, mut lines) = (Vec::new(), Vec::new());
+        match workspace.end_task(end, &mut lookups, &mut lines) {
             Ok(Some(outputs)) => call::add_outputs(self.identity, &outputs, names),
             Ok(None) => {}
             Err(cause) => *ended = call::fail(self.identity, cause, out, names),
         }
+        executor.outcomes.push_lookups(task, &lookups);
         // Each is said only once, so the limit on log lines must not drop it.
         for some in lines.chunks(NOTES_MAX) {
             let notes = some.iter().map(|line| (task, TaskMessage::Line(line.clone())));

@@ -215,8 +215,11 @@ impl Lookups {
         self.note_unseen(site, "a task has started a command");
     }
 
+    /// Whoever names files knows that workers lack the directory, and is not told so.
     pub(super) fn note_unseen(&self, site: &Site, why: &str) {
-        site.root.iter().for_each(|_| self.journal.add(UNSEEN, &[why.as_bytes()]));
+        if site.root.is_some() && !site.has_named_files {
+            self.journal.add(UNSEEN, &[why.as_bytes()]);
+        }
     }
 
     /// The lookups since the last call. `is_new` says whether the running task has made a file of the outputs.

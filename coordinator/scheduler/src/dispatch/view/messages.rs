@@ -1,12 +1,13 @@
 //! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and forwarding to its client.
 //!
 //! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
-//! A new leader starts empty.
+//! A new leader starts empty, but workers repeat their [findings](allhands_common::findings).
 
 use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::vec::Vec;
 
+use allhands_common::findings::Findings;
 use allhands_common::id::{AttemptId, BatchId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
@@ -14,7 +15,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{LOOKED_FOR, Level, Line, Note, PRINTED, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -36,13 +37,11 @@ const JOBS_MAX: usize = 64;
 /// ends.
 const HEARD_BYTES_PER_SECOND_MAX: usize = 256 << 10;
 
-/// Size of a note without its line.
-const NOTE_BYTES: usize = 48;
-
 /// The messages of tasks, by job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
     jobs: SortedMap<JobId, OfJob>,
+    findings: SortedMap<JobId, Findings>,
     /// What the leader has to tell programs at the end of this step.
     notices: Vec<(JobId, Note)>,
 }
@@ -93,15 +92,22 @@ impl TaskMessages {
             }
             TaskMessage::Dropped(lines) => messages.forgotten += u64::from(*lines),
             TaskMessage::Line(_) => {
-                messages.bytes += bytes_of(note);
+                messages.bytes += note.bytes();
                 messages.lines.push_back((now, note.clone()));
             }
         }
         while messages.lines.len() > LINES_MAX || messages.bytes > LINES_BYTES_MAX {
             let Some((_, gone)) = messages.lines.pop_front() else { return };
-            messages.bytes -= bytes_of(&gone);
+            messages.bytes -= gone.bytes();
             messages.forgotten += 1;
         }
+    }
+
+    fn keep_finding(&mut self, state: &State, job: JobId, note: Note) {
+        if !self.findings.contains_key(&job) {
+            self.findings.retain(|other, _| state.jobs.contains_key(other));
+        }
+        self.findings.entry(job).or_default().keep(note);
     }
 
     /// Has the program of `job` print `text` on its standard error. It is kept with the lines of `task`.
@@ -128,7 +134,7 @@ impl TaskMessages {
 }
 
 impl Dispatcher {
-    /// Stores and forwards messages from a worker's tasks. Ignores tasks that are not open on that worker.
+    /// Stores and forwards messages from a worker's tasks. Of tasks that are not open on that worker, it takes only findings.
     pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
@@ -143,19 +149,20 @@ impl Dispatcher {
                 let theirs = attempt.worker == worker && attempt.batch == note.task.batch;
                 theirs && attempt.open.contains(note.task.index)
             });
-            let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            let is_lookup = note.field(LOOKED_FOR).next().is_some();
-            if !is_lookup {
+            let batch = state.batches.get(&note.task.batch).filter(|_| note.is_finding());
+            let Some(job) = attempt.map(|it| it.job).or_else(|| Some(batch?.job)) else { continue };
+            if attempt.is_some() && note.field(LOOKED_FOR).next().is_none() {
                 self.keep_note(job, &note);
+            }
+            if note.is_finding() {
+                self.messages.keep_finding(state, job, note.clone());
             }
             let session = state.jobs.get(&job).map(|job| job.session);
             let Some(session) = session.filter(|_| !note.is_copy()) else { continue };
             let Some(message_budget) = self.clients.message_budget(session) else { continue };
-            // A `Dropped` note is short, and is never dropped itself. Nor is what an executor says only once.
-            let counts = matches!(note.said, TaskMessage::Dropped(_))
-                || is_lookup
-                || note.field(ABOUT).next().is_some();
-            if !message_budget.admit(now, bytes_of(&note)) && !counts {
+            // A `Dropped` note is short, and is never dropped itself. Executors limit their findings themselves.
+            let is_exempt = matches!(note.said, TaskMessage::Dropped(_)) || note.is_finding();
+            if !is_exempt && !message_budget.admit(now, note.bytes()) {
                 let before = message_budget.dropped.as_ref().map_or(0, lines_of);
                 let lines = before.saturating_add(lines_of(&note));
                 message_budget.dropped =
@@ -167,6 +174,20 @@ impl Dispatcher {
             notes.push(note);
         }
         for (session, notes) in told {
+            self.clients.tell(session, ToClient::Notes(notes), out);
+        }
+    }
+
+    /// Sends a client that has just attached the findings of its jobs.
+    pub(in crate::dispatch) fn repeat_findings(
+        &mut self,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let is_theirs = |job| state.jobs.get(job).is_some_and(|job| job.session == session);
+        let theirs = self.messages.findings.iter().filter(|(job, _)| is_theirs(*job));
+        for notes in theirs.flat_map(|(_, findings)| findings.messages()) {
             self.clients.tell(session, ToClient::Notes(notes), out);
         }
     }
@@ -212,13 +233,4 @@ const fn lines_of(note: &Note) -> u32 {
         TaskMessage::Line(_) => 1,
         TaskMessage::Dropped(lines) => lines,
     }
-}
-
-/// Approximate size of a note.
-fn bytes_of(note: &Note) -> usize {
-    let line = match &note.said {
-        TaskMessage::Line(line) => line.bytes(),
-        TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => 0,
-    };
-    NOTE_BYTES + line
 }

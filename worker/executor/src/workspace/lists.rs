@@ -1,0 +1,53 @@
+//! Joins the lookups of many tasks into lists. Those wait for the outcomes, so that the leader gets no message for each task.
+
+use std::hash::{BuildHasher, RandomState};
+use std::time::SystemTime;
+
+use allhands_calls::lookups::Lookup;
+use allhands_common::wire::executor::{Begun, FromExecutor};
+use allhands_common::wire::note::{
+    LINE_BYTES_MAX, LOOKED_FOR, Level, Line, NOTES_MAX, TaskMessage,
+};
+
+/// The rest of a line is for its field.
+const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
+
+#[derive(Debug)]
+pub(crate) struct LookupLists {
+    /// A random name of this executor.
+    sender: u64,
+    sent: u64,
+    /// Each list with the first of its tasks.
+    unsent: Vec<(Begun, String)>,
+}
+
+impl LookupLists {
+    pub(crate) fn new() -> Self {
+        // Executors that were forked from one template may have equal keys.
+        let sender = RandomState::new().hash_one((std::process::id(), SystemTime::now()));
+        Self { sender, sent: 0, unsent: Vec::new() }
+    }
+
+    pub(crate) fn add(&mut self, task: Begun, lookups: &[Lookup]) {
+        for text in lookups.iter().map(Lookup::encode).filter(|it| it.len() <= LIST_BYTES_MAX) {
+            let open = self.unsent.last_mut().filter(|(first, list)| {
+                first.sequence == task.sequence && list.len() + text.len() < LIST_BYTES_MAX
+            });
+            match open {
+                Some((_, list)) => list.extend(["\n", &text]),
+                None => self.unsent.push((task, text)),
+            }
+        }
+    }
+
+    /// The next message with unsent lists.
+    pub(crate) fn take(&mut self) -> Option<FromExecutor> {
+        let count = Some(self.unsent.len().min(NOTES_MAX)).filter(|count| *count > 0)?;
+        let notes = self.unsent.drain(..count).map(|(task, list)| {
+            let name = format!("{} {}", self.sender, self.sent);
+            self.sent += 1;
+            (task, TaskMessage::Line(Line::new(Level::Debug, &list, &[(LOOKED_FOR, &name)])))
+        });
+        Some(FromExecutor::Notes(notes.collect()))
+    }
+}
