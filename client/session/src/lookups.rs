@@ -38,14 +38,17 @@ pub(crate) fn judge(
                 "a task has used its worker's own {whole}, which may differ from the program's"
             ),
         )),
-        Kind::Searched => {
+        Kind::Searched | Kind::Probed => {
             let more = found.parse::<usize>().ok()?.saturating_add(1);
             let all: Vec<_> = lookups::matches(path, detail).take(more).collect();
             let named = trees::named_files();
             let is_sent = |one: &&PathBuf| named.iter().any(|named| one.starts_with(named));
             let last = all.get(more - 1)?;
             let one = all.iter().find(|one| !is_sent(one)).unwrap_or(last);
-            let what = format!("a task has searched {whole}, and cannot have found");
+            let what = match kind {
+                Kind::Searched => format!("a task has searched {whole}, and cannot have found"),
+                _ => "tasks have missed too many files to check each. One of them may be".into(),
+            };
             let what = format!("{what} {}, which only this machine has", shown(one).display());
             Some(advise(one, what))
         }

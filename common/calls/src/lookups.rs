@@ -22,7 +22,7 @@ pub struct Lookup {
     pub detail: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Missing,
     /// The task has used a file of the worker's own in the program's directory.
@@ -39,10 +39,12 @@ pub enum Kind {
     Library,
     /// The task has read a variable that is not set. The path is its name.
     Variable,
+    /// Tasks have looked for too many files in this folder to report each. It is judged as a search.
+    Probed,
 }
 
 impl Kind {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Missing,
         Self::Foreign,
         Self::Relocated,
@@ -51,6 +53,7 @@ impl Kind {
         Self::Unseen,
         Self::Library,
         Self::Variable,
+        Self::Probed,
     ];
 }
 

@@ -1,4 +1,4 @@
-//! A queue of records without repetitions, to which any thread or forked child may add, even in a signal handler.
+//! A queue of records that leaves out repetitions, and to which any thread or forked child may add, even in a signal handler.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
-/// Most distinct records.
+/// Most records that are known at a time. Others are added again if they are repeated.
 const RECORDS_MAX: usize = 10_000;
 
 /// Most bytes of the records that are not taken yet. Only the part that was used takes memory.
@@ -19,8 +19,8 @@ pub struct Journal {
     period: AtomicU64,
     records: AtomicUsize,
     has_dropped: AtomicBool,
-    /// A hash table, which stays less than half full: the hash of each record, and its last period.
-    seen: [(AtomicU64, AtomicU64); (2 * RECORDS_MAX).next_power_of_two()],
+    /// A hash table, which stays less than half full: the hash of each known record with its period.
+    seen: [AtomicU64; (2 * RECORDS_MAX).next_power_of_two()],
     /// Where the next record is read, and where the next is written.
     start: AtomicUsize,
     end: AtomicUsize,
@@ -47,6 +47,11 @@ impl Journal {
         self.period.store(hash(period), Relaxed);
     }
 
+    /// A number that changes with the period.
+    pub fn period(&self) -> u64 {
+        self.period.load(Relaxed)
+    }
+
     /// Adds a record that consists of `parts`, unless this period has had it. No byte may be zero.
     pub fn add(&self, tag: u8, parts: &[&[u8]]) {
         if self.try_add(tag, parts).is_none() {
@@ -55,8 +60,7 @@ impl Journal {
     }
 
     fn try_add(&self, tag: u8, parts: &[&[u8]]) -> Option<()> {
-        let period = self.period.load(Relaxed).max(1);
-        if self.last_period(hash((tag, parts)).max(1))?.swap(period, Relaxed) == period {
+        if self.is_known(hash((self.period(), tag, parts)).max(1)) {
             return Some(());
         }
         let bytes = || parts.iter().copied().flatten();
@@ -69,29 +73,29 @@ impl Journal {
         Some(())
     }
 
-    /// `None` if the record is new, and there are too many.
-    fn last_period(&self, hash: u64) -> Option<&AtomicU64> {
+    /// From now on the record is known, if there is room.
+    fn is_known(&self, hash: u64) -> bool {
         let (before, after) = self.seen.split_at(hash as usize % self.seen.len());
-        for (its, period) in after.iter().chain(before) {
+        for its in after.iter().chain(before) {
             if its.load(Relaxed) == 0 && self.records.load(Relaxed) >= RECORDS_MAX {
                 break;
             } else if its.compare_exchange(0, hash, Relaxed, Relaxed).is_ok() {
                 self.records.fetch_add(1, Relaxed);
-            }
-            if its.load(Relaxed) == hash {
-                return Some(period);
+                break;
+            } else if its.load(Relaxed) == hash {
+                return true;
             }
         }
-        None
+        false
     }
 
     const fn byte(&self, at: usize) -> &AtomicU8 {
         &self.bytes[at % BYTES_MAX]
     }
 
-    /// Whether any record has found no room.
-    pub fn has_dropped(&self) -> bool {
-        self.has_dropped.load(Relaxed)
+    /// Whether any record has found no room since the last call.
+    pub fn take_dropped(&self) -> bool {
+        self.has_dropped.swap(false, Relaxed)
     }
 
     /// Whether records have been added that were not taken.
@@ -102,6 +106,10 @@ impl Journal {
 
     /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
+        if self.records.load(Relaxed) >= RECORDS_MAX {
+            self.seen.iter().for_each(|hash| hash.store(0, Relaxed));
+            self.records.store(0, Relaxed);
+        }
         let start = Some(self.start.load(Relaxed)).filter(|_| self.has_news())?;
         let tag = Some(self.byte(start).swap(0, Acquire)).filter(|tag| *tag != 0)?;
         let bytes = (start + 1..).map(|at| self.byte(at).swap(0, Relaxed));
@@ -122,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_record_is_taken_once_in_each_period_until_there_are_too_many() {
+    fn each_record_is_taken_once_in_each_period_unless_too_many_wait() {
         let (journal, long) = (Journal::new().unwrap(), [b'x'; 999]);
         let add = |count| {
             (0..count).for_each(|n: usize| journal.add(1, &[n.to_string().as_bytes(), &long]));
@@ -135,9 +143,13 @@ mod tests {
             let taken = take();
             assert_eq!((taken.len(), BTreeSet::from_iter(&taken).len()), (1000, 1000));
             assert!(taken.iter().all(|(tag, bytes)| *tag == 1 && bytes.ends_with(&long)));
-            assert!(!journal.has_news() && !journal.has_dropped());
+            assert!(!journal.has_news() && !journal.take_dropped());
         }
         (0..RECORDS_MAX).for_each(|n| journal.add(2, &[n.to_string().as_bytes()]));
-        assert_eq!((take().len(), journal.has_dropped()), (RECORDS_MAX - 1000, true));
+        assert_eq!((take().len(), journal.take_dropped()), (RECORDS_MAX, false));
+        (0..2).for_each(|_| journal.add(3, &[b"after the table was full"]));
+        assert_eq!(take().len(), 1);
+        add(3000);
+        assert!(take().len() < 3000 && journal.take_dropped());
     }
 }

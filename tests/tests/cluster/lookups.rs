@@ -21,6 +21,7 @@ pub(crate) const PROGRAMS: &[Program] = &[
     ("latecomer", latecomer),
     ("leaver", leaver),
     ("returner", returner),
+    ("prober", prober),
 ];
 
 /// What the warnings say to name, in alphabetical order.
@@ -151,6 +152,27 @@ pub(crate) fn program_that_collects_a_detached_job_is_told_what_its_tasks_have_m
         let (_, errors) = project.run("returner", &[("JOB", &job)]);
         assert_eq!(advice(&errors), ["FILES=config"], "{errors}");
     }
+}
+
+/// Of the many files that its tasks look for, it has only one of the last.
+fn prober() {
+    for file in ["named/other", "overrides/5999"] {
+        fs::create_dir(file.split_once('/').unwrap().0).unwrap();
+        fs::write(file, "mine").unwrap();
+    }
+    let probe = |n: u32| {
+        ["named", "nowhere", "overrides"].map(|it| fs::exists(format!("{it}/{n}")).unwrap())
+    };
+    Parallel::new().files(["named"]).map(0..6000, probe).unwrap();
+}
+
+pub(crate) fn program_is_told_of_a_file_that_tasks_miss_after_thousands_of_others() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let (_, errors) = Project::new(&dev).run("prober", &[]);
+    assert_eq!(advice(&errors), ["FILES=overrides"], "{errors}");
 }
 
 fn reader() {

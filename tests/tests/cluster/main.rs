@@ -126,6 +126,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         lookups::program_is_told_of_each_file_that_tasks_miss_and_of_no_other,
         lookups::program_is_told_of_the_files_of_a_task_that_ends_during_an_election,
         lookups::program_that_collects_a_detached_job_is_told_what_its_tasks_have_missed,
+        lookups::program_is_told_of_a_file_that_tasks_miss_after_thousands_of_others,
         lookups::program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_own,
         lookups::program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that,
         printing::million_lines_of_four_workers_arrive,

@@ -3,11 +3,12 @@
 //!
 //! * `outputs` takes what a task has written into the named outputs, for its outcome.
 //! * `strays` finds what tasks have left elsewhere, and `lookups` what they have looked for in vain. That becomes a warning in the
-//!   program.
+//!   program. `budget` limits how many lookups are sent, and `lists` joins them.
 //!
 //! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
 //! also at the path itself.
 
+mod budget;
 mod lists;
 mod lookups;
 mod outputs;

@@ -22,6 +22,7 @@ use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_of_system, stamp, within};
 use rustix::fs::Access;
 
+use super::budget::Budget;
 use super::{CACHES, Site, lock};
 
 /// A longer path does not fit into a note.
@@ -63,6 +64,7 @@ pub(super) struct Lookups {
     journal: &'static Journal,
     /// The records whose lookups are sent only once. Held while records are taken.
     told: Mutex<BTreeSet<Vec<u8>>>,
+    budget: Mutex<Budget>,
     owners: BTreeMap<PathBuf, Owner>,
     /// Where the worker relocates: the root, as it was given and without links.
     roots: Vec<PathBuf>,
@@ -103,6 +105,7 @@ impl Lookups {
         Ok(Self {
             journal: Journal::new()?,
             told: Mutex::default(),
+            budget: Mutex::default(),
             owners,
             roots: roots.flat_map(|root| with_real(root)).collect(),
             ignored: ignored.filter(|folder| !site.directory.starts_with(folder)).collect(),
@@ -239,26 +242,37 @@ impl Lookups {
                 UNSEEN => all.push(unseen(path.display().to_string())),
                 LACKED => all.push(lookup(Kind::Variable, path)),
                 LOADED => all.extend(passed_over(path).iter().map(|it| lookup(Kind::Library, it))),
-                SEARCHED => all.extend(self.searched(site, &bytes, &is_new)),
+                SEARCHED => {
+                    let Some(end) = bytes.windows(2).rposition(|it| it == b"//") else { continue };
+                    let folder = Path::new(OsStr::from_bytes(&bytes[..end]));
+                    let pattern = String::from_utf8_lossy(&bytes[end + 2..]);
+                    all.extend(self.searched(site, folder, &pattern, &is_new));
+                }
                 _ => all.extend(used(site, tag, self.place(site, path))),
             }
         }
-        let why = "tasks have looked for too many files";
-        all.extend(
-            (self.journal.has_dropped() && told.insert(why.into())).then(|| unseen(why.into())),
-        );
-        all
+        let probed = |folder: &Path| {
+            let here = self.roots.first().map_or_else(|| folder.into(), |it| within(it, folder));
+            let mut lookup = self.searched(site, &here, "*", &is_new)?;
+            if lookup.kind == Kind::Searched {
+                lookup.kind = Kind::Probed;
+            }
+            Some(lookup)
+        };
+        all.extend(self.journal.take_dropped().then(|| probed(&site.directory)).flatten());
+        let mut budget = lock(&self.budget);
+        budget.enter(self.journal.period());
+        all.into_iter().filter_map(|lookup| budget.admit(site, lookup, probed)).collect()
     }
 
     fn searched(
         &self,
         site: &Site,
-        record: &[u8],
+        folder: &Path,
+        pattern: &str,
         is_new: impl Fn(&Path) -> bool,
     ) -> Option<Lookup> {
-        let end = record.windows(2).rposition(|part| part == b"//")?;
-        let place = self.place(site, Path::new(OsStr::from_bytes(&record[..end])));
-        let detail = String::from_utf8_lossy(&record[end + 2..]).into_owned();
+        let place = self.place(site, folder);
         if place.owner == Owner::Worker && (place.here.exists() || has_moved(site, place)) {
             return used(site, SEARCHED, place);
         }
@@ -266,8 +280,13 @@ impl Lookups {
             let found = self.place(site, found);
             found.owner != Owner::Worker && !is_new(found.path)
         };
-        let found = lookups::matches(place.here, &detail).filter(is_sent).count().to_string();
-        Some(Lookup { kind: Kind::Searched, path: place.path.into(), found, detail })
+        let found = lookups::matches(place.here, pattern).filter(is_sent).count().to_string();
+        Some(Lookup {
+            kind: Kind::Searched,
+            path: place.path.into(),
+            found,
+            detail: pattern.into(),
+        })
     }
 }
 
