@@ -174,6 +174,52 @@ def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(either):
     assert advice(either) == names
 
 
+@needs_compiler
+def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_warning(either):
+    source = """
+        #include <ftw.h>
+        #include <glob.h>
+        int look() { glob_t all; return glob("globbed/*.csv", 0, 0, &all) + ftw("tree", 0, 1); }
+    """
+    library(either.packages / "native/look.so", source)
+    either.write(either.packages / "native/__init__.py", "")
+    names = ["globbed", "linked", "opened", "tree", "walked"]
+    for name in [*names, "walked/named", "unused"]:
+        either.write(f"{name}/a.csv", "")
+    either.run("""
+        import contextlib, ctypes, importlib.resources, os, allhands
+        allhands.init(files=["walked/named"])
+        @allhands.task
+        def look():
+            ctypes.CDLL(importlib.resources.files("native") / "look.so").look()
+            with contextlib.suppress(OSError):
+                os.link("linked/a.csv", "link")
+            with contextlib.suppress(OSError):
+                os.open("../opened/a.csv", os.O_RDONLY, dir_fd=os.open("walked", os.O_RDONLY))
+            list(os.fwalk("walked"))
+        look()
+    """)
+    assert advice(either) == names
+
+
+@pytest.mark.parametrize("make", ["touch", "mkdir"])
+def test_what_a_task_renames_into_a_folder_of_its_worker_gives_a_warning(
+    project, projects, relocating, make
+):
+    """Both machines have a folder `projects`, but not the same one."""
+    laptop, final = Laptop(project, relocating.folder), projects / uuid.uuid4().hex
+    laptop.run(f"""
+        import pathlib, allhands
+        @allhands.task
+        def save(partial=pathlib.Path("{final}.partial")):
+            partial.{make}()
+            partial.replace("{final}")
+        save()
+    """)
+    [warning] = warnings(laptop)
+    assert f"has written {final}, which stays on its worker" in warning
+
+
 def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(laptop):
     text = """
         import os, allhands

@@ -7,11 +7,13 @@
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
+use std::io::Write;
 use std::ptr::with_exposed_provenance;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
+use rustix::fs::{CWD, readlinkat_raw};
 
 use crate::interpose::{self, Done, Replacement};
 
@@ -24,6 +26,8 @@ pub enum Call<'a> {
     Reads(&'a [u8]),
     Writes(&'a [u8]),
     Lists(&'a [u8]),
+    /// It searches for this pattern of the shell.
+    Searches(&'a [u8]),
     /// It starts a command.
     Starts,
     /// That command has this argument.
@@ -54,7 +58,13 @@ enum Shape {
     OpenAt,
     /// Likewise the mode of `fopen`.
     Stream,
+    Create,
+    /// The file at the first path gets the second.
+    Link,
+    LinkAt,
     List,
+    ListAt,
+    Search,
     Execute {
         arguments: usize,
     },
@@ -70,6 +80,9 @@ type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, u
 
 /// Most arguments of a command that are reported.
 const ARGUMENTS_MAX: usize = 100;
+
+/// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must fit into a log line.
+pub const PATH_BYTES_MAX: usize = 1536;
 
 static WATCH: OnceLock<Watch> = OnceLock::new();
 
@@ -108,15 +121,20 @@ pub fn start(observer: Observer, of_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
         c"getenv" => Shape::Variable,
-        c"access" c"eaccess" c"euidaccess" c"chdir" c"remove" c"rename" c"unlink" c"realpath" c"__realpath_chk"
+        c"access" c"eaccess" c"euidaccess" c"chdir" c"remove" c"unlink" c"realpath" c"__realpath_chk"
         c"readlink" c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Look { path: 0 },
         c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Look { path: 1 },
-        c"faccessat" c"fstatat" c"fstatat64" c"statx" c"unlinkat" => Shape::LookAt { path: 1 },
+        c"faccessat" c"fstatat" c"fstatat64" c"readlinkat" c"statx" c"unlinkat" => Shape::LookAt { path: 1 },
         c"__fxstatat" c"__fxstatat64" => Shape::LookAt { path: 2 },
         c"open" c"open64" c"__open_2" c"__open64_2" => Shape::Open,
         c"openat" c"openat64" c"__openat_2" c"__openat64_2" => Shape::OpenAt,
         c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Stream,
-        c"opendir" c"scandir" c"scandir64" => Shape::List,
+        c"creat" c"creat64" => Shape::Create,
+        c"link" c"rename" => Shape::Link,
+        c"linkat" c"renameat" c"renameat2" => Shape::LinkAt,
+        c"opendir" c"scandir" c"scandir64" c"ftw" c"ftw64" c"nftw" c"nftw64" => Shape::List,
+        c"fdopendir" => Shape::ListAt,
+        c"glob" c"glob64" => Shape::Search,
         c"execv" c"execve" c"execvp" c"execvpe" => Shape::Execute { arguments: 1 },
         c"posix_spawn" c"posix_spawnp" => Shape::Execute { arguments: 4 },
         c"popen" c"system" => Shape::Shell,
@@ -176,11 +194,9 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
 unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
     let string = |at: usize| unsafe { text(arguments[at]) };
-    // A path that begins at another folder's descriptor is not reported.
-    let path_at = |at: usize| {
-        string(at).filter(|path| path.starts_with(b"/") || arguments[at - 1] as c_int == AT_FDCWD)
-    };
-    let open = |path, flags: c_int| {
+    let path_at =
+        |at: usize, note: &dyn Fn(&[u8])| resolve(arguments[at - 1] as c_int, string(at)?, note);
+    let open = |path: &[u8], flags: c_int| {
         // What is appended to a missing file would have gone after its contents.
         if flags & O_TRUNC == 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL {
             observer(Call::Reads(path));
@@ -191,9 +207,9 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
     };
     match shape {
         Shape::Look { path } => observer(Call::Checks(string(path)?)),
-        Shape::LookAt { path } => observer(Call::Checks(path_at(path)?)),
+        Shape::LookAt { path } => path_at(path, &|path| observer(Call::Checks(path)))?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
-        Shape::OpenAt => open(path_at(1)?, arguments[2] as c_int),
+        Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
         Shape::Stream => match string(1)? {
             [b'w', ..] => open(string(0)?, O_WRONLY | O_TRUNC),
             mode if mode[0] == b'a' || mode.contains(&b'+') => {
@@ -201,7 +217,17 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             }
             _ => open(string(0)?, O_RDONLY),
         },
+        Shape::Create => observer(Call::Writes(string(0)?)),
+        Shape::Link => {
+            [Call::Checks(string(0)?), Call::Writes(string(1)?)].into_iter().for_each(observer)
+        }
+        Shape::LinkAt => {
+            path_at(1, &|path| observer(Call::Checks(path)));
+            path_at(3, &|path| observer(Call::Writes(path)));
+        }
         Shape::List => observer(Call::Lists(string(0)?)),
+        Shape::ListAt => resolve(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?,
+        Shape::Search => observer(Call::Searches(string(0)?)),
         Shape::Execute { arguments: at } => {
             observer(Call::Starts);
             let list = Some(with_exposed_provenance::<usize>(arguments[at]));
@@ -221,6 +247,23 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         Shape::Variable => {}
     }
     Some(())
+}
+
+/// Calls `note` with a path that leads from the working directory to where `path` leads from the open `folder`.
+#[inline(never)]
+fn resolve(folder: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
+    if folder == AT_FDCWD || path.starts_with(b"/") {
+        note(path);
+        return Some(());
+    }
+    let (mut link, mut buffer) = ([0; 32], [0; PATH_BYTES_MAX]);
+    write!(&mut link[..], "/proc/self/fd/{folder}").ok()?;
+    let end = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&link).ok()?, &mut buffer[..]).ok()?;
+    let whole = buffer.get_mut(..=end + path.len())?;
+    whole[end] = b'/';
+    whole[end + 1..].copy_from_slice(path);
+    // The link of a pipe or a socket is no path.
+    whole.starts_with(b"/").then(|| note(whole))
 }
 
 /// `None` for a null pointer, and for an empty string.

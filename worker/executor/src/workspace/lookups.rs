@@ -17,16 +17,13 @@ use allhands_common::id::BatchId;
 use allhands_common::options::surroundings::LIBRARY_PATH;
 use allhands_common::options::variables::{PYTHON_TREE, root_variable};
 use allhands_os::journal::Journal;
-use allhands_os::observe::{self, Call};
+use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
 use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_of_system, stamp, within};
 use rustix::fs::Access;
 
 use super::budget::Budget;
 use super::{CACHES, Site, lock};
-
-/// A longer path does not fit into a note.
-const PATH_BYTES_MAX: usize = 1536;
 
 /// Most words of one argument that are taken for names of files.
 const WORDS_MAX: usize = 100;
@@ -177,6 +174,11 @@ impl Lookups {
                 look(folder, MISSED);
                 self.search(site, folder, b"*");
             }
+            Call::Searches(path) if !has_wildcard(path) => look(path, MISSED),
+            Call::Searches(pattern) => {
+                let (folder, pattern) = split_pattern(pattern);
+                self.search(site, folder, pattern);
+            }
             // An interpreter's libraries start commands to learn about the machine, so it tells itself.
             Call::Starts if self.is_native => self.note_command(site),
             Call::Passes(argument) => words(argument, b"=").for_each(|word| look(word, CHECKED)),
@@ -203,12 +205,9 @@ impl Lookups {
 
     /// Notes a search for a pattern of `glob`, which begins in `folder` unless it is absolute.
     pub(super) fn note_pattern(&self, site: &Site, folder: &Path, pattern: &Path) {
-        let plain = pattern.iter().take_while(|name| !has_wildcard(name.as_bytes())).count();
-        let start = folder.join(pattern.iter().take(plain).collect::<PathBuf>());
-        let mut rest: PathBuf = pattern.iter().skip(plain).collect();
-        // Such a pattern finds only folders.
-        rest.extend(pattern.as_os_str().as_bytes().ends_with(b"/").then_some(""));
-        let [start, rest] = [&start, &rest].map(|path| path.as_os_str().as_bytes());
+        let (start, rest) = split_pattern(pattern.as_os_str().as_bytes());
+        let start = folder.join(OsStr::from_bytes(start));
+        let start = start.as_os_str().as_bytes();
         if !rest.is_empty() && !start.contains(&0) && !rest.contains(&0) {
             self.search(site, start, rest);
         }
@@ -243,7 +242,9 @@ impl Lookups {
                 LACKED => all.push(lookup(Kind::Variable, path)),
                 LOADED => all.extend(passed_over(path).iter().map(|it| lookup(Kind::Library, it))),
                 SEARCHED => {
-                    let Some(end) = bytes.windows(2).rposition(|it| it == b"//") else { continue };
+                    // The folder begins with a slash, and has no two in a row.
+                    let is_end = |at: &usize| bytes[*at..].starts_with(b"//");
+                    let Some(end) = (1..bytes.len()).find(is_end) else { continue };
                     let folder = Path::new(OsStr::from_bytes(&bytes[..end]));
                     let pattern = String::from_utf8_lossy(&bytes[end + 2..]);
                     all.extend(self.searched(site, folder, &pattern, &is_new));
@@ -302,6 +303,12 @@ pub fn skip_listing() {
     SKIPS_LISTING.set(true);
 }
 
+/// Splits a pattern of `glob` before its first name with a wildcard.
+fn split_pattern(pattern: &[u8]) -> (&[u8], &[u8]) {
+    let names = pattern.split_inclusive(|byte| *byte == b'/');
+    pattern.split_at(names.take_while(|name| !has_wildcard(name)).map(<[u8]>::len).sum())
+}
+
 /// The parts of a command's argument that may be names of files.
 fn words<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     let words = argument.split(|byte| separators.contains(byte)).take(WORDS_MAX);
@@ -323,7 +330,8 @@ fn has_moved(site: &Site, Place { here, path, .. }: Place<'_>) -> bool {
 fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
     let stat = place.here.metadata().ok();
     let is_folder = stat.as_ref().is_some_and(|stat| stat.is_dir());
-    let is_left = place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file());
+    let is_left =
+        place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file() || is_folder);
     let kind = match tag {
         // Many look at the folders on their way.
         CHECKED | MISSED | USED if is_folder => return None,
