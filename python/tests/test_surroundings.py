@@ -270,6 +270,17 @@ def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
     assert 'files=["frames"]' in told
 
 
+def test_output_that_a_task_creates_only_if_it_is_new_gives_a_warning(laptop):
+    text = """
+        import allhands
+        allhands.init(outputs=["claim"])
+        allhands.task(lambda: open("claim", "x").close())()
+    """
+    for advised in [], ["claim"]:
+        laptop.run(text)
+        assert advice(laptop) == advised
+
+
 def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(either):
     for name in "data/sub/a.csv", "data/other.csv", "out/copy", "out/sorted", "out/resolved":
         either.write(name, "old")

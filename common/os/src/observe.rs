@@ -12,7 +12,7 @@ use std::ptr::with_exposed_provenance;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
+use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
 use rustix::fs::{CWD, readlinkat_raw};
 
 use crate::interpose::{self, Done, Replacement};
@@ -197,8 +197,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
     let path_at =
         |at: usize, note: &dyn Fn(&[u8])| resolve(arguments[at - 1] as c_int, string(at)?, note);
     let open = |path: &[u8], flags: c_int| {
-        // What is appended to a missing file would have gone after its contents.
-        if flags & O_TRUNC == 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL {
+        // What is appended to a missing file would have gone after its contents, and `O_EXCL` would have spared it.
+        if flags & O_TRUNC == 0 || flags & O_EXCL != 0 {
             observer(Call::Reads(path));
         }
         if flags & O_ACCMODE != O_RDONLY {
@@ -211,6 +211,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
         Shape::Stream => match string(1)? {
+            mode if mode.contains(&b'x') => open(string(0)?, O_WRONLY | O_EXCL),
             [b'w', ..] => open(string(0)?, O_WRONLY | O_TRUNC),
             mode if mode[0] == b'a' || mode.contains(&b'+') => {
                 open(string(0)?, O_WRONLY | O_APPEND)
