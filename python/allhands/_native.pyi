@@ -342,7 +342,7 @@ def enter_view() -> None:
     """In a fork of a template: give the program's files their paths."""
 
 def note_variable(name: bytes) -> None:
-    """Note that a task has read a variable which is not set."""
+    """Note that a task has read a variable which is not set. `*` stands for all of them."""
 
 def note_miss(path: str) -> None:
     """Note that the program's own code has found that a file does not exist."""

@@ -367,6 +367,23 @@ def test_withheld_variable_gives_a_warning_and_those_that_the_program_sets_trave
     assert "hunter2" not in warning
 
 
+def test_copy_of_all_variables_gives_a_warning_unless_the_shell_names_those_to_send(laptop):
+    laptop.write(laptop.packages / "curious.py", "import os; os.environ.copy()")
+    text = """
+        import os, allhands
+        os.environ["ASSIGNED"] = "1"
+        print(allhands.task(lambda: %s)())
+    """
+    copy, shell = text % "dict(os.environ.items()).get('DRY_RUN')", {"DRY_RUN": "hunter2"}
+    assert laptop.run(copy, **shell) == "None\n"
+    [warning] = warnings(laptop)
+    words = "DRY_RUN", "hunter2", "ASSIGNED", " HOME,"
+    assert [word for word in words if word in warning] == ["DRY_RUN"]
+    assert (laptop.run(copy, ALLHANDS_ENV="", **shell), laptop.stderr) == ("None\n", "")
+    laptop.run(text % "bool(__import__('curious'))", **shell)
+    assert laptop.stderr == ""
+
+
 def test_variables_name_files_outputs_and_variables_for_an_unchanged_script(either):
     either.write("data/word", "read")
     text = """

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{self, Kind, Lookup};
+use allhands_os::variables;
 use allhands_store::tree::stamp;
 
 use crate::data_plane::trees;
@@ -12,10 +13,10 @@ use crate::program::SCRIPT;
 
 /// Variables that describe a machine, a terminal or a login. Libraries ask for many. `*` stands for any text.
 const OF_MACHINE: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
-    FORCE_COLOR JPY_* KMP_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* MPLBACKEND NO_COLOR \
-    OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS RUST_* SHELL SHLVL SSH_* \
-    SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP USERNAME UV_* VIRTUAL_ENV* VISUAL VSCODE_* \
-    WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
+    FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
+    MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
+    RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
+    VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
 /// Returns the subject and the text of the warning that a lookup of a file deserves, if any. `is_output` knows the named outputs.
 pub(crate) fn judge(
@@ -90,17 +91,40 @@ pub(crate) fn judge(
 
 /// The warning for a variable that a task has read in vain, if this program has it.
 pub(crate) fn judge_variable(name: &str) -> Option<String> {
-    let is_it = |pattern: &str| match pattern.split_once('*') {
-        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
-        None => name == pattern,
-    };
-    (std::env::var_os(name).is_some() && !OF_MACHINE.split(' ').any(is_it)).then(|| {
+    if name == "*" {
+        return judge_all_variables();
+    }
+    (std::env::var_os(name).is_some() && !is_of_machine(name)).then(|| {
         format!(
             "a task has read the variable {name}, which it does not get: those of the shell stay \
              here, since they may be secrets. To send it, use the option `env`, or set \
              ALLHANDS_ENV={name}"
         )
     })
+}
+
+/// The warning for a task that has read all variables. Whoever names some knows that the others stay, and is not told so.
+fn judge_all_variables() -> Option<String> {
+    let assigned = variables::assigned();
+    let inherited = std::env::vars_os().filter(|variable| !assigned.contains(variable));
+    let names = inherited.filter_map(|(name, _)| name.into_string().ok());
+    let mut names: Vec<_> = names.filter(|name| !is_of_machine(name)).collect();
+    names.sort();
+    (!names.is_empty() && std::env::var_os("ALLHANDS_ENV").is_none()).then(|| {
+        format!(
+            "a task has read all of its variables, but those of the shell stay here, since they \
+             may be secrets: {}. Set ALLHANDS_ENV to the names that tasks need, or to nothing",
+            names.join(", ")
+        )
+    })
+}
+
+fn is_of_machine(name: &str) -> bool {
+    let is_it = |pattern: &str| match pattern.split_once('*') {
+        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+        None => name == pattern,
+    };
+    variables::is_of_machine(name.as_bytes()) || OF_MACHINE.split(' ').any(is_it)
 }
 
 /// A path as the program would write it.

@@ -37,7 +37,7 @@ pub enum Kind {
     Unseen,
     /// The task has opened a library by its name, and has not got this file.
     Library,
-    /// The task has read a variable that is not set. The path is its name.
+    /// The task has read a variable that is not set. The path is its name, or `*` if the task has read all variables.
     Variable,
     /// Tasks have looked for too many files in this folder to report each. It is judged as a search.
     Probed,

@@ -23,13 +23,17 @@ _LISTERS |= {"importlib", "importlib_metadata", "importlib_resources"}
 _PASSED = {"allhands", "asyncio", "genericpath", "os", "pathlib", "subprocess"}
 _ON_THEIR_OWN = {"resolve", "_select_from", "_iterate_directories"}
 
+#: Likewise those that read all variables for their caller.
+_COPIERS = {"_collections_abc", "collections", "os", "pydantic_settings"}
+
 #: multiprocessing imports these when it first starts a new interpreter.
 _STARTERS = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver"
 
 
 def watch() -> None:
     """Begin, in a process for the tasks of a cluster."""
-    get, execute, stat = os._Environ.__getitem__, _imp.exec_dynamic, os.stat
+    get, names = os._Environ.__getitem__, os._Environ.__iter__
+    execute, stat = _imp.exec_dynamic, os.stat
 
     def get_item(self: Any, name: Any) -> Any:
         try:
@@ -37,6 +41,13 @@ def watch() -> None:
         except KeyError:
             _native.note_variable(os.fsencode(name))
             raise
+
+    def iterate(self: Any) -> Any:
+        package, file = _caller(_COPIERS)
+        # An extension that is being imported has no frame, so the frozen importlib seems to ask.
+        if package != "allhands" and not is_installed(file) and not file.startswith("<frozen"):
+            _native.note_variable(b"*")
+        return names(self)
 
     def exec_dynamic(module: Any) -> int:
         _native.follow_loader()
@@ -54,6 +65,7 @@ def watch() -> None:
 
     if _workspace.is_on_cluster():
         os._Environ.__getitem__ = get_item  # type: ignore[method-assign]
+        os._Environ.__iter__ = iterate  # type: ignore[method-assign]
     if _workspace.folder:
         _imp.exec_dynamic = exec_dynamic
         sys.addaudithook(_audit)
@@ -82,10 +94,12 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         _native.follow_loader()
 
 
-def _caller() -> tuple[str, str]:
+def _caller(passed: set[str] = _PASSED) -> tuple[str, str]:
     """The package and the file of the code that has asked for the running call."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_globals is globals():
+            continue
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in _PASSED or frame.f_code.co_name in _ON_THEIR_OWN:
+        if package not in passed or frame.f_code.co_name in _ON_THEIR_OWN:
             return package, frame.f_code.co_filename
     return "", ""
