@@ -345,7 +345,7 @@ def note_variable(name: bytes) -> None:
     """Note that a task has read a variable which is not set. `*` stands for all of them."""
 
 def note_miss(path: str) -> None:
-    """Note that the program's own code has found that a file does not exist."""
+    """Note that the program's own code depends on whether this file exists."""
 
 def note_pattern(folder: str, pattern: str) -> None:
     """Note that a task searches `folder` for a pattern of `glob`."""

@@ -197,8 +197,10 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
     let path_at =
         |at: usize, note: &dyn Fn(&[u8])| resolve(arguments[at - 1] as c_int, string(at)?, note);
     let open = |path: &[u8], flags: c_int| {
-        // What is appended to a missing file would have gone after its contents, and `O_EXCL` would have spared it.
-        if flags & O_TRUNC == 0 || flags & O_EXCL != 0 {
+        if flags & O_EXCL != 0 {
+            observer(Call::Checks(path));
+        } else if flags & O_TRUNC == 0 {
+            // What is appended to a missing file would have gone after its contents.
             observer(Call::Reads(path));
         }
         if flags & O_ACCMODE != O_RDONLY {
@@ -360,9 +362,11 @@ mod tests {
             File::options().append(true).create(true).open(path("e")).unwrap();
             assert!(Command::new("true").arg(path("f")).status().unwrap().success());
             assert!(std::env::var_os("observed-g").is_none() && std::env::var("PATH").is_ok());
+            File::create_new(path("h")).unwrap();
         };
         std::thread::scope(|scope| _ = scope.spawn(work));
-        let all = "Reads a, Checks b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g";
+        let all = "Reads a, Checks b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g, \
+                   Checks h, Writes h";
         assert_eq!(SEEN.lock().unwrap().join(", "), all);
     }
 }

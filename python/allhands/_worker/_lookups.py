@@ -79,6 +79,9 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event in {"os.listdir", "os.scandir"}:
         if not isinstance(args[0], int) and _caller()[0] in _LISTERS:
             _native.skip_listing()
+    elif event == "open" and args[2] & os.O_EXCL and not isinstance(args[0], int):
+        # This is meant to spare an existing file. C code, such as DuckDB, also replaces files so.
+        _native.note_miss(os.fsdecode(args[0]))
     elif event == "glob.glob/2" and args[3] is None:
         pattern = os.fsdecode(args[0]).replace("**", "**" if args[1] else "*")
         _native.note_pattern(os.fsdecode(args[2] or ""), pattern)

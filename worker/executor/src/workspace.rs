@@ -156,7 +156,7 @@ pub fn note_variable(name: &[u8]) {
     note(Call::Lacks(name));
 }
 
-/// For an interpreter: the program's own code has found that this file does not exist.
+/// For an interpreter: the program's own code depends on whether this file exists.
 pub fn note_miss(path: &Path) {
     let path = path.as_os_str().as_bytes();
     (!path.contains(&0)).then(|| note(Call::Reads(path)));
