@@ -129,7 +129,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
         let coordinators = Coordinators::Remote { endpoint, places };
-        Ok(allhands_worker::run(config, coordinators, shutdown).await?)
+        Ok(Box::pin(allhands_worker::run(config, coordinators, shutdown)).await?)
     })?
 }
 

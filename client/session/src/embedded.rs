@@ -177,7 +177,7 @@ pub(super) fn start(
     let worker = spawn_local(async move {
         let never = std::future::pending();
         let run = allhands_worker::run(worker, Coordinators::Embedded(workers_channel), never);
-        if let Err(error) = run.await {
+        if let Err(error) = Box::pin(run).await {
             _ = workers.set(chain(&error));
         }
     });

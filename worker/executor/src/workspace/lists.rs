@@ -1,7 +1,7 @@
 //! Joins the lookups of many tasks into lists. Those wait for the outcomes, so that the leader gets no message for each task.
 
-use std::hash::{BuildHasher, RandomState};
-use std::time::SystemTime;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::time::Instant;
 
 use allhands_calls::lookups::Lookup;
 use allhands_common::wire::executor::{Begun, FromExecutor};
@@ -14,7 +14,7 @@ const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 #[derive(Debug)]
 pub(crate) struct LookupLists {
-    /// A random name of this executor.
+    /// Tells this executor from all others.
     sender: u64,
     sent: u64,
     /// Each list with the first of its tasks.
@@ -23,8 +23,8 @@ pub(crate) struct LookupLists {
 
 impl LookupLists {
     pub(crate) fn new() -> Self {
-        // Executors that were forked from one template may have equal keys.
-        let sender = RandomState::new().hash_one((std::process::id(), SystemTime::now()));
+        let start = (allhands_os::proc::boot_id(), std::process::id(), Instant::now());
+        let sender = BuildHasherDefault::<DefaultHasher>::new().hash_one(start);
         Self { sender, sent: 0, unsent: Vec::new() }
     }
 
