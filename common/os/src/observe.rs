@@ -203,7 +203,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             // What is appended to a missing file would have gone after its contents.
             observer(Call::Reads(path));
         }
-        if flags & O_ACCMODE != O_RDONLY {
+        // With `O_TMPFILE` the path is a folder, in which nothing stays.
+        if flags & O_ACCMODE != O_RDONLY && flags & libc::O_TMPFILE == 0 {
             observer(Call::Writes(path));
         }
     };
@@ -317,6 +318,7 @@ pub fn name_matches(pattern: &CStr, name: &CStr) -> bool {
 #[cfg(target_env = "gnu")]
 mod tests {
     use std::fs::{self, File};
+    use std::os::unix::fs::OpenOptionsExt;
     use std::process::Command;
 
     use super::*;
@@ -363,10 +365,12 @@ mod tests {
             assert!(Command::new("true").arg(path("f")).status().unwrap().success());
             assert!(std::env::var_os("observed-g").is_none() && std::env::var("PATH").is_ok());
             File::create_new(path("h")).unwrap();
+            let nameless = File::options().write(true).custom_flags(libc::O_TMPFILE).clone();
+            assert!(nameless.open(path("i")).is_err());
         };
         std::thread::scope(|scope| _ = scope.spawn(work));
         let all = "Reads a, Checks b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g, \
-                   Checks h, Writes h";
+                   Checks h, Writes h, Reads i";
         assert_eq!(SEEN.lock().unwrap().join(", "), all);
     }
 }
