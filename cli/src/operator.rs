@@ -91,8 +91,6 @@ enum OneError {
     Down(#[from] Down),
     #[error("the coordinator did not answer in time")]
     Silent,
-    #[error("the coordinator runs an earlier release, which lacks this command")]
-    Earlier,
     #[error("the coordinator is not the leader{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
 }
@@ -127,7 +125,6 @@ impl OneError {
     const fn retry_can_help(&self) -> bool {
         match self {
             Self::Down(error) => error.retry_can_help(),
-            Self::Earlier => false,
             Self::Silent | Self::Follows { .. } => true,
         }
     }
@@ -299,9 +296,6 @@ pub(crate) async fn answering(
 async fn ask_one(endpoint: Endpoint, place: Place, question: Question) -> Result<Answer, OneError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<Question, Answer>, _) = dialler.dial().await?;
-    if link.version() < question.version() {
-        return Err(OneError::Earlier);
-    }
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
         sender.say(question).await?;

@@ -64,10 +64,7 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
         let places: Vec<_> = addresses.filter_map(|address| Place::new(address).ok()).collect();
         let own = operator.own_views(places.into_iter(), SIGN_OF_LIFE).await;
         let mut view = StatusView::new(operator.cluster(), status, &own);
-        // A leader of an earlier release does not know.
-        if view.protocol() >= Question::Paths.version()
-            && let Ok(Answer::Paths(paths)) = operator.ask(&Question::Paths).await
-        {
+        if let Ok(Answer::Paths(paths)) = operator.ask(&Question::Paths).await {
             view.add_paths(paths);
         }
         output::print(&view, query.json)

@@ -44,24 +44,12 @@ pub const MAGIC: [u8; 4] = *b"AHND";
 /// The newest protocol that this build speaks.
 pub const PROTOCOL_VERSION: u16 = 18;
 
-/// The protocol from which on programs are uploaded compressed.
-pub const COMPRESSION_VERSION: u16 = 18;
-
-/// The protocol from which on printed output takes direct links, a job's reader learns of its outputs, and the status says
-/// which workers relocate.
-pub const SURROUNDINGS_VERSION: u16 = 18;
-
-/// The protocol from which on an operator can drain a worker.
-pub const DRAIN_VERSION: u16 = 18;
-
-/// The protocol from which on values may be [resident](crate::resident), and arguments of executions bypass the log.
+/// The first protocol of the log in which values may be [resident](crate::resident). A stored log
+/// may be older until its leader raises it.
 pub const RESIDENT_VERSION: u16 = 18;
 
-/// The first version in which a pool can name its workers' processor.
-pub const ARCH_VERSION: u16 = 18;
-
 /// The oldest supported protocol: that of the last release.
-pub const OLDEST_VERSION: u16 = 17;
+pub const OLDEST_VERSION: u16 = 18;
 
 /// The newest protocol that this process speaks. A test can make it claim a later one, which differs only in its number.
 pub fn newest() -> u16 {

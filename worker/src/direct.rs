@@ -157,8 +157,8 @@ impl DirectLinks {
     ) -> Option<AgentEvent> {
         let is_current = self.current.get(&client).is_some_and(|(its, _)| *its == number);
         let event = match event {
-            Event::Up { out, version, .. } => {
-                outlet.set(&client, Some((out.clone(), version)));
+            Event::Up { out, .. } => {
+                outlet.set(&client, Some(out.clone()));
                 self.current.insert(client.clone(), (number, out));
                 ClientEvent::Up
             }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_agent::JobClient;
-use allhands_common::frame::SURROUNDINGS_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::wire::direct::{Printed, WorkerToClient};
 use allhands_common::wire::worker::FromWorker;
@@ -45,8 +44,7 @@ pub(crate) struct Links {
 /// The link to one program, or the wait for it.
 #[derive(Debug, Default)]
 struct Way {
-    /// Its queue and its protocol.
-    link: Option<(mpsc::UnboundedSender<WorkerToClient>, u16)>,
+    link: Option<mpsc::UnboundedSender<WorkerToClient>>,
     /// Streams that wait for the answer to a piece.
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
     asked: Option<Instant>,
@@ -107,8 +105,7 @@ impl Links {
                 let mut ways = self.ways.borrow_mut();
                 // Its job has ended meanwhile.
                 let way = ways.get_mut(to)?;
-                if let Some((out, version)) = &way.link {
-                    (*version >= SURROUNDINGS_VERSION).then_some(())?;
+                if let Some(out) = &way.link {
                     let (tell, answer) = oneshot::channel();
                     way.waiting.insert(piece.stream, tell);
                     // A closed link is reported by its own event.
@@ -135,11 +132,7 @@ impl Links {
     }
 
     /// Notes the new link of a program, or that it has none any more.
-    pub(crate) fn set(
-        &self,
-        of: &JobClient,
-        link: Option<(mpsc::UnboundedSender<WorkerToClient>, u16)>,
-    ) {
+    pub(crate) fn set(&self, of: &JobClient, link: Option<mpsc::UnboundedSender<WorkerToClient>>) {
         self.ways.borrow_mut().insert(of.clone(), Way { link, ..Way::default() });
         self.changed.notify_waiters();
     }

@@ -107,10 +107,6 @@ impl StatusView {
         }
     }
 
-    pub(crate) const fn protocol(&self) -> u16 {
-        self.protocol
-    }
-
     pub(crate) fn add_paths(&mut self, paths: Vec<(WorkerId, Paths)>) {
         let mut paths: BTreeMap<_, _> =
             paths.into_iter().map(|(id, it)| (id.to_string(), it)).collect();

@@ -29,13 +29,8 @@ pub type ClientChannel = Channel<FromClient, ToClient>;
 /// An event on the links, for the session's loop.
 #[derive(Debug)]
 pub enum LinkEvent {
-    /// A link is up. Messages put into `out` are sent over it, in the protocol `version`.
-    Up {
-        peer: Peer,
-        coordinator: Option<CoordinatorId>,
-        version: u16,
-        out: UnboundedSender<FromClient>,
-    },
+    /// A link is up. Messages put into `out` are sent over it.
+    Up { peer: Peer, coordinator: Option<CoordinatorId>, out: UnboundedSender<FromClient> },
     /// A message has come.
     Received { peer: Peer, message: ToClient },
     /// A link failed to connect, or was lost.
@@ -167,9 +162,7 @@ fn tell(
     event: Event<FromClient, ToClient>,
 ) -> bool {
     let event = match event {
-        Event::Up { coordinator, version, out } => {
-            LinkEvent::Up { peer, coordinator, version, out }
-        }
+        Event::Up { coordinator, out, .. } => LinkEvent::Up { peer, coordinator, out },
         Event::Received(message) => LinkEvent::Received { peer, message },
         Event::Down(down) => {
             let (cause, retry_can_help) = (chain(&down), down.retry_can_help());

@@ -30,9 +30,9 @@ use lineage::{Requester, Rerun};
 use outputs::Writing;
 use report::Reporting;
 use singles::{Singles, shared_spec};
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
-use upload::{Link, Upload};
+use upload::Upload;
 
 use super::deliveries::Deliveries;
 use super::fetching::FetchOrder;
@@ -70,7 +70,7 @@ struct Shell {
     upload: Arc<Upload>,
     data: Data,
     started: tokio::time::Instant,
-    out: BTreeMap<Peer, Link>,
+    out: BTreeMap<Peer, UnboundedSender<FromClient>>,
     direct: Direct,
     reporting: Reporting,
     batches: BTreeMap<BatchId, Opened>,
@@ -328,9 +328,9 @@ impl Shell {
 
     fn link(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::Up { peer, coordinator, version, out } => {
+            LinkEvent::Up { peer, coordinator, out } => {
                 self.reporting.link_up(peer);
-                self.out.insert(peer, Link { out, version });
+                self.out.insert(peer, out);
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
@@ -471,7 +471,7 @@ impl Shell {
     fn send(&self, peer: Peer, message: FromClient) {
         if let Some(link) = self.out.get(&peer) {
             // A closed link is reported by its own event.
-            _ = link.out.send(message);
+            _ = link.send(message);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The variables in which a program describes its surroundings to workers, and those in which a worker answers to an executor.
 //!
-//! The leader reads none of them. A worker of release 0.1.1 passes the former on, and sets none of the latter.
+//! The leader reads none of them.
 
 /// The program's working directory at the time of the call.
 pub const DIRECTORY: &str = "ALLHANDS_DIRECTORY";

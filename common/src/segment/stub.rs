@@ -21,7 +21,7 @@ const CODEC: u8 = u8::MAX;
 pub const DROPPED: u8 = CODEC - 1;
 
 /// Stands for arguments that the client no longer has, because their tasks have ended elsewhere. Executors fail such tasks at
-/// once. It is no stub, so a worker of 0.1.1 goes on waiting for the other arguments of the range.
+/// once.
 pub fn dropped(tasks: u32) -> Bytes {
     SegmentBuilder::repeated(DROPPED, DONE, &[&[]], tasks)
 }

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, Carries};
 use crate::caching::{CacheAnswer, CacheQuestion};
-use crate::frame::{ARCH_VERSION, DRAIN_VERSION, OLDEST_VERSION, SURROUNDINGS_VERSION};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
@@ -104,18 +103,6 @@ pub enum Question {
     Paths,
     /// As [`Self::Demand`], for workers with this processor.
     DemandOn { offer: Resources, arch: String },
-}
-
-impl Question {
-    /// The protocol from which on it may be asked.
-    pub const fn version(&self) -> u16 {
-        match self {
-            Self::Drain { .. } => DRAIN_VERSION,
-            Self::Paths => SURROUNDINGS_VERSION,
-            Self::DemandOn { .. } => ARCH_VERSION,
-            _ => OLDEST_VERSION,
-        }
-    }
 }
 
 /// The first bytes of a batch's id, by which people name it.

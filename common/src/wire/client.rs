@@ -207,7 +207,7 @@ pub enum FromClient {
     /// For this worker, or for all.
     Tree(Option<WorkerId>, FromProgram),
     /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any of the `earlier` builds. The
-    /// most similar one comes first. From [`COMPRESSION_VERSION`](crate::frame::COMPRESSION_VERSION) on.
+    /// most similar one comes first.
     Compresses { program: ProgramId, earlier: Vec<ProgramId> },
     /// This and the following message are only for a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
@@ -462,8 +462,7 @@ pub enum ToClient {
     WantArguments(WorkerId, WantArguments),
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
     Tree(WorkerId, ToProgram),
-    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that job's batches. From
-    /// [`SURROUNDINGS_VERSION`](crate::frame::SURROUNDINGS_VERSION) on.
+    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that job's batches.
     JobOutputs(Vec<String>),
     Reader(ToReader),
 }

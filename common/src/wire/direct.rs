@@ -31,7 +31,7 @@ pub struct WantArguments {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Arguments {
     pub wanted: WantArguments,
-    /// If the client no longer has them: [`dropped`](crate::segment::stub::dropped), or from a client of 0.1.1, empty.
+    /// If the client no longer has them: [`dropped`](crate::segment::stub::dropped).
     pub segment: Bulk,
 }
 
@@ -56,7 +56,7 @@ pub enum WorkerToClient {
     /// The values of these tasks. They count only once the leader has committed their stub. Answered by
     /// [`ClientToWorker::Received`].
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
-    /// Answered by [`ClientToWorker::Printed`]. From [`SURROUNDINGS_VERSION`](crate::frame::SURROUNDINGS_VERSION) on.
+    /// Answered by [`ClientToWorker::Printed`].
     Printed(Printed),
     /// The answer to [`ClientToWorker::Resident`].
     Resident(FromKeeper),

@@ -47,11 +47,8 @@ pub const BROKEN: i32 = 71;
 /// Version of these messages and of the cell.
 pub const VERSION: u16 = 13;
 
-/// The first version whose workers know [`FromExecutor::Reserve`].
-pub const RESERVE_VERSION: u16 = 13;
-
 /// The oldest supported version of a worker: that of the last release.
-pub const OLDEST_WORKER_VERSION: u16 = 12;
+pub const OLDEST_WORKER_VERSION: u16 = 13;
 
 /// The oldest supported version of an executor. Detached jobs store their executables, so this does not follow the releases.
 pub const OLDEST_VERSION: u16 = 10;

@@ -1,4 +1,4 @@
-//! Messages about [resident values](crate::resident), from [`RESIDENT_VERSION`](crate::frame::RESIDENT_VERSION) on.
+//! Messages about [resident values](crate::resident).
 //!
 //! A *reader* is a worker or a program that needs such a value. It asks a keeper over a [direct link](super::direct).
 

@@ -477,7 +477,7 @@ pub enum ToWorker {
     TakeStacks(JobId),
     /// The cluster ends: a worker with an idle timeout leaves at once.
     Dismiss,
-    /// An operator takes the worker out: it drains, as after SIGTERM. From [`DRAIN_VERSION`](crate::frame::DRAIN_VERSION) on.
+    /// An operator takes the worker out: it drains, as after SIGTERM.
     Drain {
         /// Whether it leaves at once, without its running tasks.
         now: bool,

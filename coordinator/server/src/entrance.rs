@@ -61,9 +61,7 @@ impl ServerHandle {
     /// Serves a client until its link ends.
     pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
         let convert = |link, event| match event {
-            Event::Up { version, out, .. } => {
-                LinkEvent::ClientUp { link, owner: owner.clone(), version, out }
-            }
+            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
             Event::Received(message) => LinkEvent::Client { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };
@@ -73,9 +71,7 @@ impl ServerHandle {
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
         let convert = |link, event| match event {
-            Event::Up { version, out, .. } => {
-                LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
-            }
+            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
             Event::Received(message) => LinkEvent::Worker { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };

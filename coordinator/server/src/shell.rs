@@ -10,7 +10,6 @@ mod direct;
 pub(crate) mod history;
 mod link_events;
 pub(crate) mod links;
-mod older;
 pub(crate) mod programs;
 mod proposals;
 mod recall;
@@ -73,11 +72,11 @@ const ACTIONS_KEPT: usize = 1024;
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     /// A client has connected.
-    ClientUp { link: LinkId, owner: String, version: u16, out: mpsc::UnboundedSender<ToClient> },
+    ClientUp { link: LinkId, owner: String, out: mpsc::UnboundedSender<ToClient> },
     /// A message of a client.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
-    WorkerUp { link: LinkId, node: String, version: u16, out: mpsc::UnboundedSender<ToWorker> },
+    WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
     /// A message of a worker.
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.

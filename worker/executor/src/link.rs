@@ -8,12 +8,12 @@ use std::path::Path;
 use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
 use allhands_common::options::Isolation;
-use allhands_common::options::variables::{self, ISOLATION, MANY_THREADS};
+use allhands_common::options::variables::{self, ISOLATION};
 use allhands_common::wire::executor::{
-    FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, RESERVE_VERSION, ToExecutor, VERSION,
-    read_frame, read_header, write_frame,
+    FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, ToExecutor, VERSION, read_frame,
+    read_header, write_frame,
 };
-use allhands_os::cell::{Cell, SLOTS};
+use allhands_os::cell::Cell;
 use allhands_os::passing;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -37,10 +37,6 @@ pub(super) struct Link {
     pub(super) lanes: u32,
     /// Whether no task may start here while another is blocked.
     pub(super) is_exclusive: bool,
-    /// Whether the worker knows [`FromExecutor::Reserve`].
-    pub(super) may_reserve: bool,
-    /// Whether the worker has ignored [`MANY_THREADS`], and that may matter.
-    pub(super) lacks_threads: bool,
 }
 
 /// Connects to `socket` and performs the handshake.
@@ -82,10 +78,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     blob_socket::open(blob_fd);
     let isolation = std::env::var(ISOLATION).ok().and_then(|value| variables::isolation(&value));
     let is_exclusive = isolation == Some(Isolation::Task);
-    let may_reserve = version >= RESERVE_VERSION;
-    let lacks_threads =
-        lanes as usize > SLOTS && cell.slots() == SLOTS && std::env::var_os(MANY_THREADS).is_some();
-    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive, may_reserve, lacks_threads })
+    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
 }
 
 /// Reads frames.

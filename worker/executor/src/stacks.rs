@@ -11,7 +11,7 @@ use rustix::process::Pid;
 
 use crate::panics;
 
-/// Answers the worker that has `socket`. Returns `None` if that is of an earlier release, and never asks.
+/// Answers the worker that has `socket`. Returns `None` if its file for stacks cannot be opened.
 pub(crate) fn answer(socket: &Path, describe: Option<Describe>) -> Option<RawFd> {
     Some(stack::answer(File::options().append(true).open(stack::path(socket)).ok()?, describe))
 }

@@ -178,7 +178,7 @@ pub fn install() {
     if let Some(directory) = directory() {
         let mut path = std::env::var_os(root_variable(FILES_TREE)).unwrap_or_default();
         path.push(directory);
-        // A worker of an earlier release may not have it.
+        // Tasks that use no files can run without it.
         _ = std::env::set_current_dir(path);
     }
     let level = std::env::var(LOG).ok().and_then(|level| level.parse().ok());

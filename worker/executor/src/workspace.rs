@@ -31,7 +31,7 @@ use allhands_common::options::surroundings::{
     RELOCATES, VIEW, WORKSPACE, WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE,
     WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{FILES_TREE, OUTPUTS, copy_variable, root_variable};
+use allhands_common::options::variables::{FILES_TREE, OUTPUTS, copy_variable};
 use allhands_common::wire::executor::Begun;
 use allhands_common::wire::note::{ABOUT, Level, Line};
 use allhands_os::observe::{self, Call, unobserved};
@@ -95,21 +95,13 @@ pub fn enter_view() -> io::Result<()> {
 /// Takes up the workspace of this executor, if it is on a cluster.
 ///
 /// # Errors
-/// It cannot be read, or the worker cannot bring outputs back.
+/// It cannot be read.
 pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let Some(directory) = surroundings::directory().filter(|_| surroundings::is_elsewhere()) else {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());
-    let is_copied = std::env::var_os(root_variable(FILES_TREE)).is_some_and(|it| !it.is_empty());
-    let folder = match std::env::var_os(WORKSPACE) {
-        None if is_copied && !outputs.is_empty() => {
-            return Err(io::Error::other(
-                "the worker runs an earlier release, which cannot bring outputs back: upgrade it",
-            ));
-        }
-        folder => folder.filter(|folder| !folder.is_empty()).map(PathBuf::from),
-    };
+    let folder = std::env::var_os(WORKSPACE).filter(|folder| !folder.is_empty()).map(PathBuf::from);
     let list = |name| folder.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
     let (private, copies) = (list(WORKSPACE_PRIVATE)?, list(WORKSPACE_COPIES)?);
     let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());

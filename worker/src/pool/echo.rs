@@ -1,7 +1,7 @@
 //! Passes what executors print to their program, through the worker's [`Outlet`].
 //!
-//! A few lines a second also go to the leader as notes, for the history. If the program cannot be reached otherwise, or is of an
-//! earlier release, it prints those.
+//! A few lines a second also go to the leader as notes, for the history. If the program cannot be reached otherwise,
+//! it prints those.
 
 use std::cell::{Cell, RefCell};
 use std::io;

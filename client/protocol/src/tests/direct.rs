@@ -101,7 +101,7 @@ fn batch_fails_if_a_result_that_a_worker_sent_directly_to_the_client_never_arriv
     assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");
 }
 
-/// A worker of 0.1.1 would take anything else for the end of all its requests for that range.
+/// A worker replaces a stub only with a segment of as many tasks.
 #[test]
 fn dropped_arguments_are_answered_with_a_segment_of_as_many_tasks() {
     let (mut bench, batch) = opened(Some(0));

@@ -81,12 +81,7 @@ fn successful_connection_clears_an_earlier_connection_error() {
     let patience = Duration::from_millis(200);
     let begun = std::time::Instant::now();
     let (out, _heard) = unbounded_channel();
-    let up = LinkEvent::Up {
-        peer: Peer(0),
-        coordinator: None,
-        version: allhands_common::frame::PROTOCOL_VERSION,
-        out,
-    };
+    let up = LinkEvent::Up { peer: Peer(0), coordinator: None, out };
     let causes = waited(patience, vec![down(0, false), up, down(1, false)]);
     let first = causes.first().and_then(Option::as_ref);
     assert!(begun.elapsed() >= patience && first.is_none(), "{causes:?}");

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use allhands_common::frame::COMPRESSION_VERSION;
 use allhands_common::net::place::builds_directory;
 use allhands_common::program::Piece;
 use allhands_common::wire::client::FromClient;
@@ -16,14 +15,6 @@ use crate::program::Executable;
 
 /// Once so much is sent, the user is told why nothing runs yet.
 const SILENT_BYTES_MAX: u64 = 32 << 20;
-
-/// A link to a coordinator.
-#[derive(Debug, Clone)]
-pub(super) struct Link {
-    pub(super) out: UnboundedSender<FromClient>,
-    /// The link's protocol.
-    pub(super) version: u16,
-}
 
 /// The executable, and how much of it was sent.
 #[derive(Debug)]
@@ -39,16 +30,16 @@ impl Upload {
     }
 
     /// Sends a piece soon. The coordinator asks for few at a time.
-    pub(super) fn send(self: &Arc<Self>, piece: Piece, link: Link) {
+    pub(super) fn send(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
-        spawn_blocking(move || upload.answer(piece, &link));
+        spawn_blocking(move || upload.answer(piece, &out));
     }
 
-    fn answer(&self, piece: Piece, Link { out, version }: &Link) {
+    fn answer(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
         let (program, builds) = (self.executable.program.id, Builds(builds_directory()));
         // A closed link is reported by its own event.
         let send = |message| _ = out.send(message);
-        if piece == Piece::Manifest && *version >= COMPRESSION_VERSION {
+        if piece == Piece::Manifest {
             let earlier = builds.similar_to(self.executable.program.bytes);
             send(FromClient::Compresses { program, earlier });
         }

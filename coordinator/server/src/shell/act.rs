@@ -6,7 +6,6 @@ use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::frame::SURROUNDINGS_VERSION;
 use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
@@ -55,7 +54,7 @@ impl Shell {
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
                 orders.iter_mut().for_each(|order| self.fill(order));
-                self.send_orders(worker, ToWorker::Orders { term, number, orders });
+                self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
             }
             Action::Holders { worker, blob, holders } => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
@@ -71,7 +70,7 @@ impl Shell {
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
                 let given = of.into_iter().map(|of| self.given(of, owner)).collect();
-                self.send_given(session, given);
+                self.links.send_to_session(session, ToClient::Given(given));
             }
             Action::Tell { session, message } => {
                 if let ToClient::JobAttached { job, more: false, .. } = message {
@@ -84,8 +83,7 @@ impl Shell {
             }
             Action::GiveValue { to, id, segment } => self.give_value(to, id, segment),
             Action::MayLeave { worker } => {
-                if self.links.of_worker(worker).is_some_and(|it| self.allows_residents(it.version))
-                {
+                if self.state.allows_residents() {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
                 }
             }
@@ -143,11 +141,10 @@ impl Shell {
 
     /// Tells a client that attaches to `job` where the tasks of that job may write.
     fn tell_outputs(&self, session: SessionId, job: JobId) {
-        let link = self.links.sessions.get(&session).and_then(|link| self.links.clients.get(link));
         let named =
             self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.outputs.as_ref());
         let named: BTreeSet<&String> = named.collect();
-        if !named.is_empty() && link.is_some_and(|link| link.version >= SURROUNDINGS_VERSION) {
+        if !named.is_empty() {
             let outputs = ToClient::JobOutputs(named.into_iter().cloned().collect());
             self.links.send_to_session(session, outputs);
         }

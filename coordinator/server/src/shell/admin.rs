@@ -1,6 +1,5 @@
 //! Answers to the questions of operators, and of the owners of jobs.
 
-use allhands_common::frame::DRAIN_VERSION;
 use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::admin::{Answer, BatchPrefix, Question};
@@ -248,17 +247,11 @@ impl Shell {
     /// Tells a worker to drain, unless it does. Its own report is the proof, so a change of the leader loses nothing.
     fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> Answer {
         let name = self.state.worker_name(worker);
-        let Some(link) = self.links.of_worker(worker) else {
+        if self.links.of_worker(worker).is_none() {
             return match self.state.workers.contains_key(&worker) {
                 true => Answer::Awaits(format!("worker {name} is not connected")),
                 false => Answer::Done("has left the cluster".into()),
             };
-        };
-        if link.version < DRAIN_VERSION {
-            return Answer::Refused(format!(
-                "worker {name} runs an earlier release, which cannot be drained from afar: stop it \
-                 with SIGTERM on its machine"
-            ));
         }
         if !now && self.dispatcher.as_ref().is_some_and(|it| it.is_draining(worker)) {
             return Answer::Done(

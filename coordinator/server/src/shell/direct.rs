@@ -1,7 +1,6 @@
 //! Arranges direct links between clients and workers. The leader passes addresses on, and arguments where no link
 //! comes up. It keeps no record of either.
 
-use allhands_common::frame::SURROUNDINGS_VERSION;
 use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
@@ -13,8 +12,7 @@ use super::Shell;
 use super::links::LinkId;
 
 impl Shell {
-    /// Whether the log accepts stubs: an earlier release would count their bytes differently. Never in an embedded
-    /// cluster, whose protocol is not raised.
+    /// Whether the log's protocol has stubs. That of an embedded cluster is never raised.
     const fn allows_direct(&self) -> bool {
         self.state.protocol >= DIRECT_VERSION
     }
@@ -24,7 +22,7 @@ impl Shell {
         if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
         }
-        if self.links.clients.get(&link).is_some_and(|it| self.allows_residents(it.version)) {
+        if self.state.allows_residents() {
             self.links.send_to_client(link, ToClient::Reader(ToReader::Allow));
         }
     }
@@ -34,7 +32,7 @@ impl Shell {
         if self.allows_direct() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
         }
-        if self.links.of_worker(worker).is_some_and(|it| self.allows_residents(it.version)) {
+        if self.state.allows_residents() {
             self.links.send_to_worker(worker, ToWorker::Reader(ToReader::Allow));
         }
     }
@@ -52,11 +50,11 @@ impl Shell {
 
     /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
     pub(super) fn want_link(&self, worker: WorkerId, job: JobId) {
-        let client = self.state.jobs.get(&job).and_then(|job| {
-            let client = self.links.clients.get(self.links.sessions.get(&job.session)?)?;
-            // An earlier release would take the outcomes of a detached job, which a later reader needs too.
-            (job.detached.is_none() || client.version >= SURROUNDINGS_VERSION).then_some(client)
-        });
+        let client = self
+            .state
+            .jobs
+            .get(&job)
+            .and_then(|job| self.links.clients.get(self.links.sessions.get(&job.session)?));
         match (client, self.dialable(worker)) {
             (Some(client), Some(worker)) => {
                 _ = client.out.send(ToClient::Dial(Some(worker.clone())))

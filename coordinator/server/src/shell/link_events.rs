@@ -9,7 +9,6 @@ use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::Asker as Reader;
 use allhands_scheduler::{Command, Event};
 
-use super::older::HeldBack;
 use super::proposals::Urgency;
 use super::{LinkEvent, Shell};
 use crate::asker::Asker;
@@ -19,7 +18,7 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, owner, version, out } => {
+            LinkEvent::ClientUp { link, owner, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
@@ -29,9 +28,7 @@ impl Shell {
                 let all_hits = Arc::default();
                 let new = ConnectedClient {
                     owner,
-                    version,
                     out,
-                    held_back: HeldBack::new(),
                     attach: None,
                     session: None,
                     term: None,
@@ -39,7 +36,7 @@ impl Shell {
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, node, version, out } => {
+            LinkEvent::WorkerUp { link, node, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
@@ -48,9 +45,7 @@ impl Shell {
                 }
                 let new = ConnectedWorker {
                     node,
-                    version,
                     out,
-                    held_back: HeldBack::new(),
                     holder: None,
                     held: Vec::new(),
                     register: None,

@@ -1,7 +1,5 @@
 //! The links of connected clients and workers, and what the loop knows about each peer.
 
-use super::older::HeldBack;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -21,12 +19,9 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in its certificate.
     pub(crate) owner: String,
-    /// The link's protocol.
-    pub(crate) version: u16,
     /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
     /// requests that the client may have in flight.
     pub(crate) out: UnboundedSender<ToClient>,
-    pub(crate) held_back: HeldBack<ToClient>,
     /// Its last `Attach`: kept for a leader that is not ready yet.
     pub(crate) attach: Option<FromClient>,
     /// The client's session, once it has sent `Attach`.
@@ -42,11 +37,8 @@ pub(crate) struct ConnectedClient {
 pub(crate) struct ConnectedWorker {
     /// The name in its certificate.
     pub(crate) node: String,
-    /// The link's protocol.
-    pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
-    pub(crate) held_back: HeldBack<ToWorker>,
     /// Where other workers can dial it, once it has registered an address.
     pub(crate) holder: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
@@ -127,15 +119,6 @@ impl LinkTable {
     /// The link of a registered worker.
     pub(crate) fn of_worker(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
         self.workers.get(self.registered.get(&worker)?)
-    }
-
-    pub(crate) fn of_worker_mut(&mut self, worker: WorkerId) -> Option<&mut ConnectedWorker> {
-        self.workers.get_mut(self.registered.get(&worker)?)
-    }
-
-    /// The link of an attached client.
-    pub(crate) fn of_session_mut(&mut self, session: SessionId) -> Option<&mut ConnectedClient> {
-        self.clients.get_mut(self.sessions.get(&session)?)
     }
 
     /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.

@@ -1,7 +1,6 @@
 //! Tells workers and programs where the keepers of resident values are, and passes on the values that the log has stored.
 
 use allhands_common::chain::chain;
-use allhands_common::frame::RESIDENT_VERSION;
 use allhands_common::id::{JobId, SegmentId, WorkerId};
 use allhands_common::resident::ValueId;
 use allhands_common::wire::client::ToClient;
@@ -13,11 +12,6 @@ use allhands_scheduler::Asker;
 use super::Shell;
 
 impl Shell {
-    /// Whether a peer of this protocol may use resident values.
-    pub(super) const fn allows_residents(&self, version: u16) -> bool {
-        self.state.allows_residents() && version >= RESIDENT_VERSION
-    }
-
     pub(super) fn tell_address(&self, to: Asker, worker: WorkerId) {
         self.tell_reader(to, ToReader::Address(worker, self.dialable(worker).cloned()));
     }
@@ -29,15 +23,13 @@ impl Shell {
         }
     }
 
-    pub(super) fn give_value(&mut self, to: Asker, id: ValueId, segment: Option<SegmentId>) {
+    pub(super) fn give_value(&self, to: Asker, id: ValueId, segment: Option<SegmentId>) {
         let read = segment.map(|segment| self.segments.read(segment)).transpose();
         let read = read.inspect_err(|error| {
             tracing::error!(error = chain(error), "cannot read a task's outcome")
         });
         let value = Value::new(id, read.ok().flatten());
-        if !self.supply_older(to, &value) {
-            self.tell_reader(to, ToReader::Value(value));
-        }
+        self.tell_reader(to, ToReader::Value(value));
     }
 
     /// The worker that keeps the copies of a job's values for `worker`: the next one by id, on another machine if there is one.
@@ -46,14 +38,15 @@ impl Shell {
     pub(super) fn partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
         // The results of a detached job survive the loss of all workers.
         let job = self.state.jobs.get(&job).filter(|job| job.detached.is_none())?;
-        let client = self.links.clients.get(self.links.sessions.get(&job.session)?)?;
-        let own = self.dialable(worker).filter(|_| self.allows_residents(client.version))?;
+        if !self.state.allows_residents() || !self.links.sessions.contains_key(&job.session) {
+            return None;
+        }
+        let own = self.dialable(worker)?;
         let (registered, dispatcher) = (&self.links.registered, self.dispatcher.as_ref()?);
         let others = registered.range(worker..).skip(1).chain(registered.range(..worker));
         let mut able = others.filter_map(|(id, link)| {
             let link = self.links.workers.get(link)?;
-            let is_able = self.allows_residents(link.version) && dispatcher.stays(*id);
-            Some((*id, link.holder.as_ref().filter(|_| is_able)?))
+            Some((*id, link.holder.as_ref().filter(|_| dispatcher.stays(*id))?))
         });
         let elsewhere = able.clone().find(|(_, other)| !is_same_machine(own, other));
         elsewhere.or_else(|| able.next()).map(|(id, _)| id)

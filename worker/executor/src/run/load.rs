@@ -414,12 +414,6 @@ impl Load {
     /// Does what precedes the first task of the process, as a part of that task. Returns why tasks cannot run, if so.
     #[cold]
     fn prepare(&self, current: &Current, executor: &Arc<Executor>) -> Option<Box<Cause>> {
-        if executor.lacks_threads.swap(false, Ordering::Relaxed) {
-            super::tasks::notice(
-                "a worker of an earlier release runs at most 256 threaded calls at once, or 32 if \
-                 they arrive one by one; if more wait for each other, upgrade the cluster",
-            );
-        }
         let failed =
             self.env().iter().rfind(|(name, _)| name == initializer::INITIALIZER).and_then(
                 |(_, value)| {

@@ -58,8 +58,6 @@ pub(super) struct Executor {
     pub(super) may_reserve: bool,
     /// Whether the program's initializer, if any, has run.
     pub(super) is_prepared: AtomicBool,
-    /// Whether the program must yet be told that the worker gives it fewer threads than it may want.
-    pub(super) lacks_threads: AtomicBool,
     pub(super) notes: Notes,
     pub(super) rate_limit: RateLimit,
     pub(super) subprocesses: Subprocesses,
@@ -110,8 +108,7 @@ pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
 }
 
 fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
-    let Link { reader, writer, cell, worker, lanes, is_exclusive, may_reserve, lacks_threads } =
-        link;
+    let Link { reader, writer, cell, worker, lanes, is_exclusive } = link;
     panics::install();
     let executor = Arc::new(Executor {
         cell,
@@ -121,9 +118,8 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         seats: Seats::default(),
         stalls: Stalls::default(),
         is_native,
-        may_reserve: may_reserve && lanes == 1,
+        may_reserve: lanes == 1,
         is_prepared: AtomicBool::new(false),
-        lacks_threads: AtomicBool::new(lacks_threads),
         notes: Notes::default(),
         rate_limit: RateLimit::default(),
         subprocesses: Subprocesses::new(),

@@ -21,7 +21,6 @@ use crate::durability::Durability;
 use crate::segments::Segments;
 use crate::shell::Log;
 use crate::shell::links::{ConnectedClient, ConnectedWorker};
-use crate::shell::older::HeldBack;
 
 const BYTES: &[u8] = b"#!/bin/sh\n";
 pub(crate) const CLIENT: SessionId = SessionId([1; 16]);
@@ -93,16 +92,7 @@ fn rig_in(dir: TempDir) -> Rig {
         let (out, owner) = (out.clone(), String::new());
         let all_hits = Arc::default();
         let (attach, term) = (None, None);
-        let link = ConnectedClient {
-            held_back: HeldBack::new(),
-            owner,
-            version: 0,
-            out,
-            attach,
-            session: Some(session),
-            term,
-            all_hits,
-        };
+        let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }
@@ -119,9 +109,7 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let (out, heard) = unbounded_channel();
     let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
     let (held, register, term) = (Vec::new(), None, None);
-    let held_back = HeldBack::new();
-    let link =
-        ConnectedWorker { node, held_back, version: 0, out, holder, held, register, worker, term };
+    let link = ConnectedWorker { node, out, holder, held, register, worker, term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered.insert(id, LinkId(100 + id.0));
     heard
