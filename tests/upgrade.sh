@@ -36,6 +36,7 @@ eventually() {
 
 calls_of() { for one; do tail -n 1 "$home/$one.log" | cut -d, -f1; done; }
 has_more() { [[ $(calls_of "${@:2}") == *calls* && $(calls_of "${@:2}") != "$1" ]]; }
+shows_paths() { "$1/allhands" status --json | grep -q '"paths":'; }
 status_has() { "$new/allhands" status --json | grep -q "$1"; }
 
 # Waits until any of these programs has more results. A leader of 92746355 may give all slots to one of two.
@@ -49,6 +50,8 @@ upgrade() {
     wait "${pids[$1]}"
     start "$new" "$1"
     goes_on old new
+    eventually shows_paths "$old"
+    eventually shows_paths "$new"
     echo "$1 is upgraded"
 }
 

@@ -17,7 +17,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
 use allhands_common::net::tunnel::Gateway;
-use allhands_common::wire::admin::{Answer, OwnView, Question};
+use allhands_common::wire::admin::{Answer, InspectRequest, InspectResponse, OwnView, Question};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -175,6 +175,14 @@ impl Operator {
         answer
     }
 
+    /// Returns the selected facts, as far as the leader's release knows them.
+    pub(crate) async fn inspect(
+        &self,
+        selection: InspectRequest,
+    ) -> Result<InspectResponse, AskError> {
+        self.ask(&Question::Inspect(selection)).await?.into_inspection().ok_or(AskError::Unexpected)
+    }
+
     /// Whether any coordinator accepts a connection. Any identity may ask that.
     pub(crate) async fn any_answers(&self) -> bool {
         let numbered = (1..).map(CoordinatorId).zip(self.coordinators.iter().cloned());
@@ -296,6 +304,7 @@ pub(crate) async fn answering(
 async fn ask_one(endpoint: Endpoint, place: Place, question: Question) -> Result<Answer, OneError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<Question, Answer>, _) = dialler.dial().await?;
+    let question = question.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
         sender.say(question).await?;

@@ -7,7 +7,7 @@ use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSel
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::place::Place;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, NotesView, Question};
+use allhands_common::wire::admin::{Answer, InspectRequest, NotesView, Question};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::ask_directory;
 use tokio::runtime::Builder;
@@ -63,10 +63,11 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| Place::new(address).ok()).collect();
         let own = operator.own_views(places.into_iter(), SIGN_OF_LIFE).await;
-        let mut view = StatusView::new(operator.cluster(), status, &own);
-        if let Ok(Answer::Paths(paths)) = operator.ask(&Question::Paths).await {
-            view.add_paths(paths);
-        }
+        let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
+        // The status is worth printing even if the leader has been lost since.
+        let details =
+            operator.inspect(selection).await.ok().and_then(|inspection| inspection.workers);
+        let view = StatusView::new(operator.cluster(), status, &own, details.unwrap_or_default());
         output::print(&view, query.json)
     })
 }

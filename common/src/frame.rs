@@ -30,7 +30,9 @@
 //!    new state written into snapshots, only once the state's `protocol` has reached it. The leader raises `protocol`
 //!    when all coordinators support the new version.
 //!
-//! A worker's [measurements](crate::wire::measured) need no new version: a reader skips those that it does not know.
+//! A worker's [measurements](crate::wire::measured) need no new version, nor do the fields of an
+//! [`InspectResponse`](crate::wire::admin::InspectResponse) and its request: a reader skips those
+//! that it does not know.
 //!
 //! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never change, except for new
 //! link purposes. A peer that does not know a purpose closes the connection. If anything else must change,
@@ -42,7 +44,10 @@ use serde::{Serialize, de::DeserializeOwned};
 pub const MAGIC: [u8; 4] = *b"AHND";
 
 /// The newest protocol that this build speaks.
-pub const PROTOCOL_VERSION: u16 = 18;
+pub const PROTOCOL_VERSION: u16 = 19;
+
+/// The first protocol that has [`InspectRequest`](crate::wire::admin::InspectRequest).
+pub const INSPECT_VERSION: u16 = 19;
 
 /// The first protocol of the log in which values may be [resident](crate::resident). A stored log
 /// may be older until its leader raises it.

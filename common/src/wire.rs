@@ -11,6 +11,7 @@ pub mod executor;
 pub mod history;
 pub mod measured;
 pub mod members;
+mod named_fields;
 pub mod needs;
 pub mod note;
 pub mod record;

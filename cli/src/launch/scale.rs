@@ -14,7 +14,7 @@ use allhands_common::net::random;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::trust::{Change, Token};
-use allhands_common::wire::admin::{Answer, Demand, Question};
+use allhands_common::wire::admin::{Answer, Demand, InspectRequest, Question};
 use allhands_store::scratch::Directory;
 use anyhow::{Context, anyhow};
 use humantime::format_duration;
@@ -157,15 +157,16 @@ impl Pool<'_> {
         self.reap().await?;
         self.size = census.largest.unwrap_or(self.size);
         let offer = self.offer();
-        let question = match self.command.arch.clone() {
-            Some(arch) => Question::DemandOn { offer: offer.clone(), arch },
-            None => Question::Demand(offer.clone()),
+        let selection = InspectRequest {
+            pool_resources: Some(offer.clone()),
+            pool_arch: self.command.arch.clone(),
+            ..InspectRequest::default()
         };
-        let demand = match self.operator.ask(&question).await? {
-            Answer::Demand(Some(demand)) => demand,
-            Answer::Demand(None) => return Ok(ControlFlow::Break(())),
-            _ => return Err(AskError::Unexpected.into()),
-        };
+        let inspection = self.operator.inspect(selection).await?;
+        if inspection.is_dismissed == Some(true) {
+            return Ok(ControlFlow::Break(()));
+        }
+        let demand = inspection.demand.ok_or(AskError::Unexpected)?;
         let before = std::mem::replace(&mut self.demand, demand);
         let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId, WorkerId};
-use allhands_common::wire::admin::{self, OwnView};
+use allhands_common::wire::admin::{self, OwnView, WorkerDetails};
 use allhands_common::wire::measured::Paths;
 use serde::Serialize;
 
@@ -54,7 +54,14 @@ struct WorkerView {
     memory_bytes: u64,
     resources: BTreeMap<String, u32>,
     tasks: u64,
+    /// Why it is passed over: the first of the next three fields that is set.
     refuses: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk_fault: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    program_failure: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exclusion: Option<String>,
     /// Which paths the files of programs have there: `same` or `relocated`.
     #[serde(skip_serializing_if = "Option::is_none")]
     paths: Option<&'static str>,
@@ -75,6 +82,7 @@ impl StatusView {
         cluster: ClusterId,
         status: admin::Status,
         own: &BTreeMap<CoordinatorId, OwnView>,
+        mut details: BTreeMap<WorkerId, WorkerDetails>,
     ) -> Self {
         let state = |id| match own.get(&id) {
             _ if id == status.leader => "leader",
@@ -91,7 +99,11 @@ impl StatusView {
             behind: one.behind,
         });
         let coordinators = coordinators.collect();
-        let mut workers: Vec<_> = status.workers.into_iter().map(WorkerView::new).collect();
+        let workers = status.workers.into_iter().map(|worker| {
+            let details = details.remove(&worker.worker).unwrap_or_default();
+            WorkerView::new(worker, details)
+        });
+        let mut workers: Vec<_> = workers.collect();
         workers.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         Self {
             cluster: cluster.to_string(),
@@ -106,22 +118,15 @@ impl StatusView {
             protocol: status.protocol,
         }
     }
-
-    pub(crate) fn add_paths(&mut self, paths: Vec<(WorkerId, Paths)>) {
-        let mut paths: BTreeMap<_, _> =
-            paths.into_iter().map(|(id, it)| (id.to_string(), it)).collect();
-        for worker in &mut self.workers {
-            (worker.paths, worker.relocates_because) = match paths.remove(&worker.id) {
-                Some(Paths::Same) => (Some("same"), None),
-                Some(Paths::Relocated(why)) => (Some("relocated"), Some(why)),
-                None => continue,
-            };
-        }
-    }
 }
 
 impl WorkerView {
-    fn new(worker: admin::WorkerView) -> Self {
+    fn new(worker: admin::WorkerView, details: WorkerDetails) -> Self {
+        let (paths, relocates_because) = match details.paths {
+            Some(Paths::Same) => (Some("same"), None),
+            Some(Paths::Relocated(why)) => (Some("relocated"), Some(why)),
+            None => (None, None),
+        };
         Self {
             id: worker.worker.to_string(),
             state: worker.state(),
@@ -131,8 +136,11 @@ impl WorkerView {
             resources: worker.resources.custom,
             tasks: worker.tasks,
             refuses: worker.refuses,
-            paths: None,
-            relocates_because: None,
+            disk_fault: details.disk_fault,
+            program_failure: details.program_failure,
+            exclusion: details.exclusion,
+            paths,
+            relocates_because,
             lost_ms: worker.lost.as_ref().map(|lost| lost.ago_ms),
             why: worker.lost.map(|lost| match lost.silent {
                 true => Self::SILENT,

@@ -1,5 +1,8 @@
 //! Command line ↔ coordinator: an operator's queries and commands. Each request gets one reply.
 
+mod inspect;
+mod protocol_18;
+
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -19,6 +22,8 @@ use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
 use crate::wire::report::Report;
 use crate::wire::usage::{RunningTasks, Usage};
+
+pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
 
 /// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -92,17 +97,18 @@ pub enum Question {
         /// Whether workers are to take their stacks, which later answers then have.
         take_stacks: bool,
     },
-    /// How many more workers with these resources the waiting tasks can use. While this is asked, tasks that need such a
-    /// worker wait for it.
+    /// Protocol 18's form of [`InspectRequest::pool_resources`].
     Demand(Resources),
     /// Announces the end of the cluster to pools, and to workers with an idle timeout.
     Dismiss,
     /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until it is done.
     Drain { worker: WorkerId, now: bool },
-    /// Which paths the files of programs have on each worker.
+    /// Protocol 18's form of [`InspectRequest::workers`], which gives only their paths.
     Paths,
     /// As [`Self::Demand`], for workers with this processor.
     DemandOn { offer: Resources, arch: String },
+    /// The facts about the cluster that its fields select. New facts are added here.
+    Inspect(InspectRequest),
 }
 
 /// The first bytes of a batch's id, by which people name it.
@@ -179,6 +185,8 @@ pub enum Answer {
     Demand(Option<Demand>),
     /// To [`Question::Paths`]. A worker that has not said it is left out.
     Paths(Vec<(WorkerId, super::measured::Paths)>),
+    /// To [`Question::Inspect`].
+    Inspect(InspectResponse),
 }
 
 /// What waits for more workers of one kind.
@@ -389,7 +397,7 @@ pub struct WorkerView {
     pub resources: Resources,
     /// Number of tasks assigned to it.
     pub tasks: u64,
-    /// Why it recently could not run a program, such as a full disk, or why a job has excluded it.
+    /// Why it is passed over: see [`WorkerDetails::into_refusal`].
     pub refuses: Option<String>,
     /// Set if it was lost. Its tasks have then gone to other workers.
     pub lost: Option<Loss>,

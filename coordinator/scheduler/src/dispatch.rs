@@ -331,6 +331,7 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::Dismiss
         | Question::Drain { .. }
         | Question::Paths
+        | Question::Inspect(_)
         | Question::Tasks { .. }
         | Question::Status
         | Question::Jobs

@@ -54,7 +54,8 @@ pub(crate) fn no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs() {
                 let status = dev.status()?;
                 let mut workers = status["workers"].as_array()?.iter();
                 let bad = workers.find(|worker| worker["name"] == "worker-1")?;
-                Some(bad["refuses"].as_str()?.to_owned())
+                let why = bad["refuses"].as_str()?;
+                (bad["exclusion"] == why).then(|| why.to_owned())
             });
             assert!(why.contains("a stale file handle"), "{why}");
         }

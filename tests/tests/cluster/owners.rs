@@ -12,7 +12,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::{local, place};
 use allhands_common::trust::Change;
-use allhands_common::wire::admin::{Answer, MemberChange, Question};
+use allhands_common::wire::admin::{Answer, InspectRequest, MemberChange, Question};
 use serde_json::Value;
 
 use crate::batch::{connect_to, wait_for};
@@ -124,6 +124,7 @@ pub(crate) fn user_may_not_query_cluster_state() {
     assert!(code == Some(1) && error.contains("only an admin"), "{error}");
     for question in [
         Question::Status,
+        Question::Inspect(InspectRequest::default()),
         Question::Blobs,
         Question::Tokens,
         Question::Identities,

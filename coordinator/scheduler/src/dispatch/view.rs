@@ -15,8 +15,8 @@ use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
-    BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
-    shown,
+    BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerDetails,
+    WorkerView, shown,
 };
 use allhands_common::wire::measured::Paths;
 
@@ -28,6 +28,19 @@ impl Dispatcher {
     /// Which paths the files of programs have on the workers that have said so.
     pub fn paths(&self) -> Vec<(WorkerId, Paths)> {
         self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.paths.clone()?))).collect()
+    }
+
+    /// A worker's paths, and each reason for which it is passed over.
+    pub fn worker_details(&self, id: WorkerId) -> WorkerDetails {
+        let worker = self.workers.get(&id);
+        let disk_fault = worker.and_then(|worker| worker.disk_fault());
+        let refusal = worker.and_then(|worker| worker.refused.values().next());
+        WorkerDetails {
+            paths: worker.and_then(|worker| worker.paths.clone()),
+            disk_fault: disk_fault.map(|fault| shown(&fault.what)),
+            program_failure: refusal.map(|refusal| shown(&refusal.cause.to_string())),
+            exclusion: self.health.exclusion(id).map(|why| shown(&why)),
+        }
     }
 
     /// The cluster at a glance; the shell adds the coordinators.
@@ -50,13 +63,7 @@ impl Dispatcher {
                 draining: worker_state.is_some_and(|worker| worker.draining),
                 resources: record.resources.clone(),
                 tasks: held(id),
-                refuses: worker_state
-                    .and_then(|worker| {
-                        let refusal = || Some(worker.refused.values().next()?.cause.to_string());
-                        worker.disk_fault().map(|fault| fault.what.clone()).or_else(refusal)
-                    })
-                    .or_else(|| self.health.exclusion(*id))
-                    .map(|why| shown(&why)),
+                refuses: self.worker_details(*id).into_refusal(),
                 lost: None,
             }
         });

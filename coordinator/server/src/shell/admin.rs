@@ -2,7 +2,10 @@
 
 use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
-use allhands_common::wire::admin::{Answer, BatchPrefix, Question};
+use allhands_common::resources::Resources;
+use allhands_common::wire::admin::{
+    Answer, BatchPrefix, Demand, InspectRequest, InspectResponse, Question,
+};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Batch, Ending, Explanation};
 
@@ -67,16 +70,9 @@ impl Shell {
                 }
                 Answer::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
-            asked @ (Question::Demand(offer) | Question::DemandOn { offer, .. }) => {
-                let arch = if let Question::DemandOn { arch, .. } = asked {
-                    Some(arch.as_str())
-                } else {
-                    None
-                };
-                let now = self.now();
-                let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.are_dismissed);
-                Answer::Demand(dispatcher.map(|it| it.demand(now, state, offer, arch)))
-            }
+            Question::Inspect(selection) => Answer::Inspect(self.inspect(selection)),
+            Question::Demand(offer) => Answer::Demand(self.demand(offer, None)),
+            Question::DemandOn { offer, arch } => Answer::Demand(self.demand(offer, Some(arch))),
             Question::Dismiss => {
                 self.links.dismiss();
                 Answer::Done(
@@ -224,6 +220,7 @@ impl Shell {
             | Question::Dismiss
             | Question::Drain { .. }
             | Question::Paths
+            | Question::Inspect(_)
             | Question::Blobs
             | Question::Cache(_)
             | Question::Trust(_)
@@ -242,6 +239,24 @@ impl Shell {
             ));
         }
         self.answer(owner, question)
+    }
+
+    fn inspect(&mut self, selection: &InspectRequest) -> InspectResponse {
+        let InspectRequest { workers, pool_resources, pool_arch } = selection;
+        let workers =
+            self.dispatcher.as_ref().filter(|_| *workers == Some(true)).map(|dispatcher| {
+                self.state.workers.keys().map(|id| (*id, dispatcher.worker_details(*id))).collect()
+            });
+        let demand =
+            pool_resources.as_ref().and_then(|offer| self.demand(offer, pool_arch.as_deref()));
+        InspectResponse { workers, demand, is_dismissed: Some(self.links.are_dismissed) }
+    }
+
+    /// What waits for the workers of a pool, or `None` once the cluster is dismissed.
+    fn demand(&mut self, offer: &Resources, arch: Option<&str>) -> Option<Demand> {
+        let now = self.now();
+        let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.are_dismissed)?;
+        Some(dispatcher.demand(now, &self.state, offer, arch))
     }
 
     /// Tells a worker to drain, unless it does. Its own report is the proof, so a change of the leader loses nothing.

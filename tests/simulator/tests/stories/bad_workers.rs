@@ -56,6 +56,9 @@ fn probes_of_an_excluded_worker_fail_no_call() {
         (on_it(&fleet), fleet.leader.dispatcher.status(fleet.leader.now, &fleet.leader.state));
     let why = status.workers[0].refuses.as_ref().unwrap();
     assert!(why.starts_with("job 0 has excluded it: "), "{why}");
+    let details = fleet.leader.dispatcher.worker_details(status.workers[0].worker);
+    assert_eq!(details.exclusion.as_ref(), Some(why));
+    assert_eq!(details.disk_fault, None);
     let fleet = fleet.run();
     assert_eq!((fleet.failed(), fleet.notices.len()), (failed, 1));
     assert!((1..4).contains(&(on_it(&fleet) - before)));

@@ -21,6 +21,9 @@ fn worker_gets_no_tasks_until_its_disk_works_again() {
     assert_eq!(started_on(&fleet, 1), 1, "only the one that had started");
     let status = fleet.leader.dispatcher.status(fleet.leader.now, &fleet.leader.state);
     assert_eq!(status.workers[0].refuses.as_deref(), Some("a bad disk"));
+    let details = fleet.leader.dispatcher.worker_details(status.workers[0].worker);
+    assert_eq!(details.disk_fault, status.workers[0].refuses);
+    assert_eq!(details.exclusion, None);
     fleet.bad_disks.clear();
     let fleet = fleet.run();
     assert!(started_on(&fleet, 1) > 10 && fleet.failed() == 0);

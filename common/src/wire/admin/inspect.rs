@@ -1,0 +1,111 @@
+//! The administrative request and response that can grow without a new protocol.
+//!
+//! Their fields are optional, and are encoded with their names. So a released field keeps its name
+//! and its type, and each side must expect that the other does not know a field.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+
+use super::Demand;
+use crate::id::WorkerId;
+use crate::resources::Resources;
+use crate::wire::measured::Paths;
+use crate::wire::named_fields::named_fields;
+
+named_fields! {
+    /// Selects what the leader puts into its [`InspectResponse`].
+    pub struct InspectRequest {
+        /// Whether to include the details of each worker.
+        pub workers: Option<bool>,
+        /// Asks for the demand for more workers with these resources. As long as a pool repeats
+        /// this, tasks that need such a worker wait for it.
+        pub pool_resources: Option<Resources>,
+        /// The processor of that pool's workers. Without it, tasks for any processor count.
+        pub pool_arch: Option<String>,
+    }
+}
+
+named_fields! {
+    /// What an [`InspectRequest`] has selected, as far as the leader's release knows it.
+    pub struct InspectResponse {
+        pub workers: Option<BTreeMap<WorkerId, WorkerDetails>>,
+        /// What waits for the pool's workers. It is missing once the cluster is dismissed.
+        pub demand: Option<Demand>,
+        /// Whether the end of the cluster was announced, so that pools must stop.
+        pub is_dismissed: Option<bool>,
+    }
+}
+
+named_fields! {
+    /// What the leader knows about a worker beyond its [`WorkerView`](super::WorkerView).
+    pub struct WorkerDetails {
+        /// Which paths the files of programs have there.
+        pub paths: Option<Paths>,
+        /// Why it cannot write to its disk.
+        pub disk_fault: Option<String>,
+        /// Why it recently could not run a program.
+        pub program_failure: Option<String>,
+        /// Which job has excluded it, and why.
+        pub exclusion: Option<String>,
+    }
+}
+
+impl WorkerDetails {
+    /// The most general of the reasons for which the worker is passed over.
+    pub fn into_refusal(self) -> Option<String> {
+        self.disk_fault.or(self.program_failure).or(self.exclusion)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+    use core::fmt::Debug;
+
+    use serde::Serialize;
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::codec;
+
+    fn assert_encoding<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+        value: T,
+        golden: &[u8],
+    ) {
+        let mut bytes = Vec::new();
+        codec::encode(&value, &mut bytes).unwrap();
+        assert_eq!(bytes, golden);
+        assert_eq!(codec::decode(golden), Ok(value));
+    }
+
+    /// Other releases would silently skip a field that was renamed.
+    #[test]
+    fn fields_match_golden_bytes() {
+        assert_encoding(
+            InspectRequest {
+                workers: Some(true),
+                pool_resources: Some(Resources::cpus(2)),
+                pool_arch: Some("arm".into()),
+            },
+            b"\x03\x09pool_arch\x04\x03arm\x0epool_resources\x03\x02\0\0\x07workers\x01\x01",
+        );
+        assert_encoding(
+            InspectResponse {
+                workers: Some([(WorkerId(7), WorkerDetails::default())].into()),
+                demand: Some(Demand { tasks: 5, workers: 2, unmet: None }),
+                is_dismissed: Some(false),
+            },
+            b"\x03\x06demand\x03\x05\x02\0\x0cis_dismissed\x01\0\x07workers\x03\x01\x07\0",
+        );
+        assert_encoding(
+            WorkerDetails {
+                paths: Some(Paths::Same),
+                disk_fault: Some("x".into()),
+                program_failure: Some("y".into()),
+                exclusion: Some("z".into()),
+            },
+            b"\x04\x0adisk_fault\x02\x01x\x09exclusion\x02\x01z\x05paths\x01\0\
+              \x0fprogram_failure\x02\x01y",
+        );
+    }
+}

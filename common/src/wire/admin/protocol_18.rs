@@ -1,0 +1,88 @@
+//! Lets a command inspect a coordinator of protocol 18, which has a separate request for each part
+//! of an [`InspectRequest`].
+
+use super::{Answer, InspectRequest, InspectResponse, Question, WorkerDetails};
+use crate::frame::INSPECT_VERSION;
+
+impl Question {
+    /// The form in which a link of protocol `version` can carry this. Protocol 18 gives either the
+    /// demand or the workers' paths, and the other fields of the response are then missing.
+    #[must_use]
+    pub fn for_protocol(self, version: u16) -> Self {
+        match self {
+            Self::Inspect(InspectRequest { pool_resources, pool_arch, .. })
+                if version < INSPECT_VERSION =>
+            {
+                match (pool_resources, pool_arch) {
+                    (Some(offer), Some(arch)) => Self::DemandOn { offer, arch },
+                    (Some(offer), None) => Self::Demand(offer),
+                    (None, _) => Self::Paths,
+                }
+            }
+            other => other,
+        }
+    }
+}
+
+impl Answer {
+    /// The reply to [`Question::Inspect`], in whichever protocol it has come.
+    pub fn into_inspection(self) -> Option<InspectResponse> {
+        match self {
+            Self::Inspect(inspection) => Some(inspection),
+            Self::Demand(demand) => Some(InspectResponse {
+                is_dismissed: Some(demand.is_none()),
+                demand,
+                ..InspectResponse::default()
+            }),
+            Self::Paths(paths) => {
+                let workers = paths.into_iter().map(|(id, paths)| {
+                    (id, WorkerDetails { paths: Some(paths), ..WorkerDetails::default() })
+                });
+                Some(InspectResponse {
+                    workers: Some(workers.collect()),
+                    ..InspectResponse::default()
+                })
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::WorkerId;
+    use crate::resources::Resources;
+    use crate::wire::admin::Demand;
+    use crate::wire::measured::Paths;
+
+    #[test]
+    fn only_protocol_18_gets_the_separate_requests() {
+        let offer = Resources::cpus(4);
+        let workers = InspectRequest { workers: Some(true), ..InspectRequest::default() };
+        let pool =
+            InspectRequest { pool_resources: Some(offer.clone()), ..InspectRequest::default() };
+        let arm_pool = InspectRequest { pool_arch: Some("aarch64".into()), ..pool.clone() };
+        for (selection, old) in [
+            (workers, Question::Paths),
+            (pool, Question::Demand(offer.clone())),
+            (arm_pool, Question::DemandOn { offer, arch: "aarch64".into() }),
+        ] {
+            let new = Question::Inspect(selection);
+            assert_eq!(new.clone().for_protocol(18), old);
+            assert_eq!(new.clone().for_protocol(INSPECT_VERSION), new);
+        }
+    }
+
+    #[test]
+    fn replies_of_protocol_18_fill_their_fields() {
+        let paths = Answer::Paths(alloc::vec![(WorkerId(7), Paths::Same)]);
+        let workers = paths.into_inspection().unwrap().workers.unwrap();
+        assert_eq!(workers[&WorkerId(7)].paths, Some(Paths::Same));
+
+        let running = Answer::Demand(Some(Demand::default())).into_inspection().unwrap();
+        assert_eq!(running.demand, Some(Demand::default()));
+        assert_eq!(running.is_dismissed, Some(false));
+        assert_eq!(Answer::Demand(None).into_inspection().unwrap().is_dismissed, Some(true));
+    }
+}
