@@ -9,23 +9,29 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::SystemTime;
 use std::{env, fs};
 
 use serde_json::Value;
 
-/// The libraries of this name beside this test, the latest first: there may be others, of earlier builds.
-fn libraries(name: &str) -> Vec<PathBuf> {
-    let deps = env::current_exe().unwrap().parent().unwrap().to_owned();
-    let is_it = |path: &PathBuf| {
-        let file = path.file_name().unwrap().to_string_lossy();
-        file.starts_with(&format!("lib{name}-")) && file.ends_with(".rlib")
-    };
-    let mut found: Vec<PathBuf> =
-        deps.read_dir().unwrap().map(|entry| entry.unwrap().path()).filter(is_it).collect();
-    let made = |path: &PathBuf| path.metadata().and_then(|data| data.modified());
-    found.sort_by_key(|path| std::cmp::Reverse(made(path).unwrap_or(SystemTime::UNIX_EPOCH)));
-    found
+/// The build of the library `name` that this test was linked with. The target directory may hold
+/// other builds, so this follows the fingerprints that cargo has recorded for the test's dependencies.
+fn library(name: &str) -> PathBuf {
+    let hash_of = |path: &Path| path.to_str().unwrap().rsplit_once('-').unwrap().1.to_owned();
+    let test = env::current_exe().unwrap();
+    let deps = test.parent().unwrap();
+    let fingerprints = deps.with_file_name(".fingerprint");
+
+    let record = format!("allhands-{}/test-integration-test-front.json", hash_of(&test));
+    let record: Value =
+        serde_json::from_slice(&fs::read(fingerprints.join(record)).unwrap()).unwrap();
+    let dependency = record["deps"].as_array().unwrap().iter().find(|entry| entry[1] == name);
+    let wanted = format!("{:016x}", dependency.unwrap()[3].as_u64().unwrap().swap_bytes());
+
+    let mut builds = fingerprints.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let build = builds.find(|build| {
+        fs::read_to_string(build.join(format!("lib-{name}"))).is_ok_and(|found| found == wanted)
+    });
+    deps.join(format!("lib{name}-{}.rlib", hash_of(&build.unwrap())))
 }
 
 /// Builds programs.
@@ -35,23 +41,9 @@ struct Compiler {
 }
 
 impl Compiler {
-    /// With the `serde` and the `anyhow` that `allhands` was built with.
-    fn find() -> Self {
-        let first = |name| libraries(name).into_iter().next().unwrap();
-        let mut said = String::new();
-        for serde in libraries("serde") {
-            for anyhow in libraries("anyhow") {
-                let mut libraries = ["allhands", "tokio"].map(|name| (name, first(name))).to_vec();
-                libraries.extend([("serde", serde.clone()), ("anyhow", anyhow)]);
-                let found = Self { libraries, out: tempfile::tempdir().unwrap() };
-                let output = found.build(Path::new("tests/ui/pass_advice.rs"));
-                if output.status.success() {
-                    return found;
-                }
-                said = diagnostics(&output);
-            }
-        }
-        panic!("tests/ui/pass_advice.rs is not built:\n{said}");
+    fn new() -> Self {
+        let libraries = ["allhands", "anyhow", "serde", "tokio"].map(|name| (name, library(name)));
+        Self { libraries: libraries.to_vec(), out: tempfile::tempdir().unwrap() }
     }
 
     fn build(&self, source: &Path) -> Output {
@@ -113,7 +105,7 @@ fn diagnostics(output: &Output) -> String {
 #[test]
 #[ignore = "slow"]
 fn compiler_errors_suggest_fixes_that_work() {
-    let compiler = Compiler::find();
+    let compiler = Compiler::new();
     let mut sources: Vec<PathBuf> =
         Path::new("tests/ui").read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     sources.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
@@ -144,7 +136,7 @@ fn compiler_errors_suggest_fixes_that_work() {
 #[test]
 fn small_program_generates_little_code() {
     const LINES_MAX: usize = 60_000;
-    let compiler = Compiler::find();
+    let compiler = Compiler::new();
     let mut rustc = compiler.rustc(Path::new("tests/ui/pass_small.rs"));
     let built = rustc
         .args(["--emit=llvm-ir", "-Ccodegen-units=1", "-Cno-prepopulate-passes"])
