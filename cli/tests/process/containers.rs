@@ -12,7 +12,9 @@ use allhands_os::proc::{self, Stat};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::support::{Again, Dev, allhands, eventually, kill_9, output, run, with_stand_in};
+use crate::support::{
+    Again, Dev, allhands, can_unshare, eventually, kill_9, output, run, with_stand_in,
+};
 
 /// Keeps what was last applied or created, and finds no Secret of ours. The namespace `taken` has another cluster.
 const KUBECTL: &str = r#"
@@ -122,12 +124,8 @@ fn coordinator_founds_a_cluster_only_on_its_first_volume() {
 
 #[test]
 fn worker_that_is_process_1_reaps_orphans_and_drains() {
-    let container = || {
-        let mut unshare = Command::new("unshare");
-        unshare.args(["--map-current-user", "--pid", "--kill-child", "--mount-proc"]);
-        unshare
-    };
-    if !container().arg("true").status().is_ok_and(|status| status.success()) {
+    let container = ["--map-current-user", "--pid", "--kill-child", "--mount-proc"];
+    if !can_unshare(&container) {
         return;
     }
     let children = |parent: i32| -> Vec<i32> {
@@ -136,8 +134,8 @@ fn worker_that_is_process_1_reaps_orphans_and_drains() {
     };
     let dev = alone();
     let line = output(&mut dev.ask(["token", "create"]));
-    let mut worker = container();
-    worker.args([
+    let mut worker = Command::new("unshare");
+    worker.args(container).args([
         "sh",
         "-c",
         r#"until [ -e gate ]; do sleep 0.1; done & exec "$0" "$@" --dir w"#,

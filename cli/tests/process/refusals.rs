@@ -7,7 +7,7 @@ use std::process::Command;
 use rustix::thread::{CapabilitySet, capabilities};
 use tempfile::TempDir;
 
-use crate::support::{Dev, allhands, output, run};
+use crate::support::{Dev, MOUNT_NAMESPACE, allhands, can_unshare, output, run, skip};
 
 fn cluster_of_one() -> TempDir {
     let temporary = tempfile::tempdir().unwrap();
@@ -164,27 +164,27 @@ fn query_fails_for_credentials_of_another_cluster_or_for_an_unknown_job() {
 }
 
 /// What a worker with `flag` and no identity says as root of a namespace with one user, after the shell command `first`.
-fn worker_in_a_namespace(first: &str, flag: &str) -> Option<String> {
+fn worker_in_a_namespace(first: &str, flag: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
-    let inside = |script: &str| {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--mount", "sh", "-c", script, crate::COMMAND]);
-        command.env("DIR", dir.path()).env_remove("RUST_LOG").output().ok()
-    };
-    // Some systems let nobody make one.
-    inside(first).filter(|ended| ended.status.success())?;
-    let worker = r#"exec "$0" worker --join 127.0.0.1:1 --dir "$DIR/new""#;
-    Some(String::from_utf8(inside(&format!("{first} && {worker} {flag}"))?.stderr).unwrap())
+    let script =
+        format!(r#"{first} && exec "$0" worker --join 127.0.0.1:1 --dir "$DIR/new" {flag}"#);
+    let mut command = Command::new("unshare");
+    command.args(MOUNT_NAMESPACE).args(["sh", "-c", &script, crate::COMMAND]);
+    let (_, _, error) = run(command.env("DIR", dir.path()).env_remove("RUST_LOG"));
+    error
 }
 
 #[test]
 fn worker_that_could_run_no_task_names_the_flag_at_its_start() {
+    if !can_unshare(MOUNT_NAMESPACE) {
+        return;
+    }
     for (first, flag, says) in [
         ("true", "--user-ids=70000-79999", "cannot use --user-ids: the worker's user namespace"),
         ("true", "--user=0:7", "has only the ids 0-0"),
         (r#"mount -t tmpfs -o noexec none "$DIR""#, "", "mounted noexec; give another --dir"),
     ] {
-        let Some(error) = worker_in_a_namespace(first, flag) else { continue };
+        let error = worker_in_a_namespace(first, flag);
         assert!(error.contains(says), "{error}");
     }
 }
@@ -193,7 +193,7 @@ fn worker_that_could_run_no_task_names_the_flag_at_its_start() {
 fn worker_warns_if_it_may_not_look_at_its_tasks_which_its_unit_allows() {
     let needed = CapabilitySet::SYS_PTRACE | CapabilitySet::SETPCAP;
     if !capabilities(None).unwrap().effective.contains(needed) {
-        return;
+        return skip("needs root, for CAP_SYS_PTRACE and CAP_SETPCAP");
     }
     let unit = include_str!("../../../packaging/units/allhands-worker.service");
     let granted = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet="));

@@ -9,7 +9,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
-pub(crate) use allhands_test_support::{BOUND, eventually};
+pub(crate) use allhands_test_support::{BOUND, can_unshare, eventually, skip};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, getegid, geteuid, kill_process, pidfd_open};
 use serde_json::Value;
@@ -82,10 +82,12 @@ pub(crate) fn processes_of(dir: &Path) -> Vec<String> {
     all.filter(|path| path.join("cmdline").exists()).filter_map(|path| mentions(&path)).collect()
 }
 
-/// Whether the system allows the namespaces that [`hide`] needs.
+/// The flags of `unshare` for the namespaces that [`hide`] needs.
+pub(crate) const MOUNT_NAMESPACE: &[&str] = &["--map-root-user", "--mount"];
+
 fn can_hide() -> bool {
     static CAN: LazyLock<bool> = LazyLock::new(|| {
-        let tried = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).output();
+        let tried = Command::new("unshare").args(MOUNT_NAMESPACE).arg("true").output();
         tried.is_ok_and(|tried| tried.status.success())
     });
     *CAN
@@ -137,10 +139,10 @@ impl Dev {
         dev
     }
 
-    /// As [`start`](Self::start), for a test that needs the folders hidden. `None` if the system cannot hide them.
+    /// As [`start`](Self::start), for a test that needs the folders hidden. If the system cannot hide them, reports a skip and returns `None`.
     #[allow(dead_code, clippy::allow_attributes, reason = "only the cluster's tests need it")]
     pub(crate) fn start_hidden(arguments: &[&str]) -> Option<Self> {
-        can_hide().then(|| Self::start(arguments))
+        can_unshare(MOUNT_NAMESPACE).then(|| Self::start(arguments))
     }
 
     /// A folder for programs, which the workers do not see.

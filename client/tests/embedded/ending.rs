@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use allhands::Failure;
 use allhands::prelude::*;
-use allhands_test_support::within_bound;
+use allhands_test_support::{can_unshare, within_bound};
 
 /// Set in the process that a test starts: what it is to do.
 const ROLE: &str = "ALLHANDS_TEST_ROLE";
@@ -218,9 +218,7 @@ fn tile(n: u8, bytes: usize) -> String {
 #[allhands::test]
 fn streamed_results_may_total_more_than_the_free_disk_space() {
     if role().is_none() {
-        // Some systems keep namespaces for root: nothing can be mounted there.
-        if !Command::new("unshare").args(["--user", "--mount", "true"]).status().unwrap().success()
-        {
+        if !can_unshare(&["--map-root-user", "--mount"]) {
             return;
         }
         let folder = tempfile::tempdir().unwrap();

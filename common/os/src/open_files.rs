@@ -80,10 +80,11 @@ mod tests {
 
     #[test]
     fn child_process_gets_the_original_open_file_limit() {
-        let (before, _) = limits();
-        if before == allow(before + 1) {
-            return; // The system allows no more.
-        }
+        // The limit may be at its maximum already, so lower it first.
+        let (current, limit) = limits();
+        let before = current - 1;
+        setrlimit(Resource::Nofile, Rlimit { current: Some(before), ..limit }).unwrap();
+        assert_eq!(allow(before + 1), before + 1);
         assert_eq!(limits().0, before + 1);
         let mut command = Command::new("sh");
         hand_on(&mut command);

@@ -11,6 +11,7 @@ use allhands::prelude::*;
 use allhands::{Failure, JobId};
 
 use crate::laptop::{Program, Project, with_both_kinds_of_workers};
+use crate::reuse::Reused;
 use crate::support::{Dev, eventually, kill_9, output};
 
 pub(crate) const PROGRAMS: &[Program] = &[
@@ -172,10 +173,7 @@ fn cleaner() {
 }
 
 pub(crate) fn folder_that_the_program_has_removed_is_gone_for_its_next_tasks() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(1, "") else { return };
     Project::new(&dev).run("cleaner", &[]);
 }
 
@@ -191,10 +189,7 @@ fn forwarder() {
 }
 
 pub(crate) fn program_is_told_of_outputs_in_the_middle_of_a_chain_of_executions() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(1, "") else { return };
     let (_, errors) = Project::new(&dev).run("forwarder", &[]);
     assert!(errors.contains("out/deep/1, and has returned an execution"), "{errors}");
 }
@@ -211,7 +206,7 @@ fn tuner() {
 }
 
 pub(crate) fn named_run_is_not_resumed_with_other_variables_of_the_program() {
-    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let dev = Reused::new(1, "");
     let project = Project::new(&dev);
     let [first, other, again] = ["a", "b", "a"].map(|it| project.run("tuner", &[("WANTED", it)]).0);
     assert!(other.starts_with("(\"b\"") && again == first, "{first}{other}{again}");
@@ -253,10 +248,7 @@ fn collector() {
 }
 
 pub(crate) fn named_runs_cached_calls_and_detached_jobs_keep_their_outputs() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(2, "") else { return };
     let project = Project::new(&dev);
     assert_eq!(project.run("keeper", &[]).0, project.run("keeper", &[]).0);
     let outputs = ("ALLHANDS_OUTPUTS", "out");
@@ -271,10 +263,7 @@ fn filler() {
 }
 
 pub(crate) fn full_disk_of_the_program_is_an_error_and_leaves_no_half_file() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(1, "") else { return };
     let project = Project::new(&dev);
     let filler = project.command("filler");
     let mut command = project.enter(Command::new("unshare"));

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::reuse::Reused;
 use crate::support::{Dev, eventually, run};
 use crate::{files, libraries, lookups, printing};
 
@@ -54,9 +55,8 @@ impl<'a> Project<'a> {
 /// Runs `test` with workers that give files the program's paths, and with workers that relocate them. Its second argument says
 /// whether they relocate.
 pub(crate) fn with_both_kinds_of_workers(test: impl Fn(&Dev, bool)) {
-    for (flags, paths) in [(&[][..], "same"), (&["--relocate"], "relocated")] {
-        let size = ["--coordinators", "1", "--workers", "2", "--slots", "1"];
-        let Some(dev) = Dev::start_hidden(&[&size, flags].concat()) else { return };
+    for (flags, paths) in [("", "same"), ("--relocate", "relocated")] {
+        let Some(dev) = Reused::hidden(2, flags) else { return };
         let shown = || dev.status()?["workers"][0].get("paths").cloned();
         assert_eq!(eventually("the paths of a worker", shown), paths);
         test(&dev, !flags.is_empty());

@@ -10,6 +10,7 @@ use std::time::Duration;
 use allhands::prelude::*;
 
 use crate::laptop::{Program, Project, with_both_kinds_of_workers};
+use crate::reuse::Reused;
 use crate::support::{Dev, eventually, kill_9, output, run};
 
 pub(crate) const PROGRAMS: &[Program] = &[
@@ -140,10 +141,7 @@ fn returner() {
 }
 
 pub(crate) fn program_that_collects_a_detached_job_is_told_what_its_tasks_have_missed() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(1, "") else { return };
     let project = Project::new(&dev);
     fs::write(project.folder.join("config"), "mine").unwrap();
     let (job, _) = project.run("leaver", &[]);
@@ -167,10 +165,7 @@ fn prober() {
 }
 
 pub(crate) fn program_is_told_of_a_file_that_tasks_miss_after_thousands_of_others() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(1, "") else { return };
     let (_, errors) = Project::new(&dev).run("prober", &[]);
     assert_eq!(advice(&errors), ["FILES=overrides"], "{errors}");
 }
@@ -225,10 +220,7 @@ fn loader() {
 }
 
 pub(crate) fn program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that() {
-    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
-    else {
-        return;
-    };
+    let Some(dev) = Reused::hidden(1, "") else { return };
     let project = Project::new(&dev);
     let source = "#include <stdio.h>\nint solve() { return fopen(\"solve.ini\", \"r\") ? 2 : 1; }";
     fs::write(project.folder.join("solve.c"), source).unwrap();

@@ -9,7 +9,11 @@
 #[expect(dead_code, reason = "the tests of the command use the rest")]
 mod support;
 
-use libtest_mimic::{Arguments, Trial};
+use std::time::Instant;
+use std::{panic, thread};
+
+use allhands_test_support::skip_reason;
+use libtest_mimic::{Arguments, Completion, Trial};
 
 mod arrays;
 mod bad_workers;
@@ -45,6 +49,7 @@ mod remote_arrays;
 mod renewal;
 mod resident;
 mod results;
+mod reuse;
 mod running;
 mod scale;
 mod slow_disk;
@@ -208,9 +213,16 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
 }
 
 fn trial((name, test): (&'static str, fn())) -> Trial {
-    Trial::test(name, move || {
-        test();
-        Ok(())
+    Trial::ignorable_test(name, move || {
+        let start = Instant::now();
+        // Skips and panics are reported under the name of their thread.
+        let running = thread::Builder::new().name(name.into()).spawn(move || {
+            test();
+            skip_reason()
+        });
+        let skipped = running?.join().unwrap_or_else(|cause| panic::resume_unwind(cause));
+        println!("{name} took {:.1?}", start.elapsed());
+        Ok(skipped.map_or(Completion::Completed, Completion::ignored_with))
     })
     .with_ignored_flag(name != QUICK)
 }
@@ -240,5 +252,7 @@ fn main() {
         _ => {}
     }
     let trials = all().into_iter().map(trial).collect();
-    libtest_mimic::run(&Arguments::from_args(), trials).exit();
+    let conclusion = libtest_mimic::run(&Arguments::from_args(), trials);
+    reuse::stop_all();
+    conclusion.exit();
 }

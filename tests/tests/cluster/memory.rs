@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands::prelude::*;
 
 use crate::batch::connect;
-use crate::support::{Dev, eventually, kill_9, output};
+use crate::support::{Dev, eventually, kill_9, output, skip};
 
 /// First word of this program when it runs heavy calls on an embedded cluster. Their number and sizes follow.
 pub(crate) const AS_HEAVY: &str = "heavy";
@@ -72,7 +72,7 @@ impl Drop for Group {
 
 pub(crate) fn only_the_task_that_exceeds_its_control_group_fails() {
     let Some(group) = Group::limited_to(AS_HEAVY, 400 << 20) else {
-        return println!("skipped: cannot make a control group of version 1");
+        return skip("needs the right to create a control group of version 1");
     };
     let printed = group.run(&[AS_HEAVY, "8", "12", "120", "1000"]);
     let lines: Vec<&str> = printed.lines().collect();
@@ -92,7 +92,7 @@ pub(crate) fn be_heavy(words: &[String]) {
 
 pub(crate) fn task_runs_again_if_the_kernel_kills_its_subprocess() {
     let Some(group) = Group::limited_to(AS_PARENT, 200 << 20) else {
-        return println!("skipped: cannot make a control group of version 1");
+        return skip("needs the right to create a control group of version 1");
     };
     assert_eq!(group.run(&[AS_PARENT]).trim(), "whole\n\nwhole");
 }

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use allhands::prelude::*;
 
 use crate::laptop::{Program, Project};
+use crate::reuse::Reused;
 use crate::support::{Dev, run};
 
 pub(crate) const PROGRAMS: &[Program] = &[("rows", rows), ("few", few)];
@@ -62,7 +63,7 @@ fn few() {
 }
 
 pub(crate) fn program_says_once_that_its_output_takes_no_more() {
-    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let dev = Reused::new(1, "");
     let full = File::create("/dev/full").unwrap();
     let (_, _, errors) = run(Project::new(&dev).command("few").stdout(full));
     assert_eq!(errors.matches("printed are lost: No space left").count(), 1, "{errors}");

@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use allhands::prelude::*;
 
 use crate::batch::connect_to;
+use crate::reuse::Reused;
 use crate::support::{Dev, kill_9, run};
 
 /// First word of this program when it reports what its tasks find.
@@ -106,7 +107,7 @@ pub(crate) fn be_comparer() {
 
 /// Also a command line that is not UTF-8, or too long for a batch.
 pub(crate) fn tasks_have_the_command_line_and_the_initializer() {
-    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    let dev = Reused::new(2, "");
     let cache = tempfile::tempdir().unwrap();
     for (is_embedded, files) in [(true, 10_000), (false, 1), (false, 10_000)] {
         let mut comparer = Command::new(std::env::current_exe().unwrap());

@@ -8,7 +8,7 @@ use std::process::Command;
 use allhands::prelude::*;
 
 use crate::batch::{cluster, connect_to, wait_for};
-use crate::support::{Again, allhands, eventually, kill_9, with_ssh};
+use crate::support::{Again, allhands, can_unshare, eventually, kill_9, with_ssh};
 
 /// First word of this program when it is the one without a network.
 pub(crate) const AS_FAR: &str = "far";
@@ -47,15 +47,17 @@ pub(crate) fn be_far(dir: &str) {
     arrays_travel(&cluster, 1);
 }
 
+const NO_NETWORK: &[&str] = &["--map-current-user", "--net"];
+
 fn without_network(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--map-current-user", "--net"]).arg(program);
+    command.args(NO_NETWORK).arg(program);
     command
 }
 
 pub(crate) fn program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tunnel() {
-    if !without_network("true").status().is_ok_and(|status| status.success()) {
-        return println!("skipped: this system lets nobody make a network namespace");
+    if !can_unshare(NO_NETWORK) {
+        return;
     }
     let dev = cluster();
     let dir = dev.dir();

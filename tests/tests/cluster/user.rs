@@ -11,7 +11,7 @@ use allhands_common::options::variables::{FILES_TREE, copy_variable};
 use allhands_store::tree::within;
 
 use crate::batch::{connect, connect_to};
-use crate::support::{Again, Dev, allhands, eventually, output};
+use crate::support::{Again, Dev, allhands, eventually, output, skip};
 
 /// An unprivileged user.
 const NOBODY: u32 = 65_534;
@@ -30,7 +30,7 @@ fn with_another_user(test: impl FnOnce(&Dev)) {
 
 fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
     if !rustix::process::geteuid().is_root() {
-        return println!("skipped: only root can start tasks as another user");
+        return skip("needs root, to start tasks as another user");
     }
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     output(allhands(["init"]).arg(dev.dir()).args(["--add", "worker:other"]));

@@ -1,7 +1,8 @@
 //! Some of the faults that `--bin chaos` knows, each once, on a cluster of real processes.
 
-use std::io::Write as _;
 use std::process::Command;
+
+use allhands_test_support::skip;
 
 /// A leader that is cut off, or hears without being heard; a bridge; a name with a new address; power that is lost
 /// everywhere; a bad network.
@@ -21,9 +22,7 @@ fn each_result_is_delivered_once_despite_faults() {
     let [stdout, errors] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     if output.status.code() == Some(UNABLE) {
-        // Not `eprintln!`: the test harness would hide it.
-        write!(std::io::stderr(), "chaos was not tried: {errors}").unwrap();
-        return;
+        return skip(&format!("needs root, for network namespaces and disks ({})", errors.trim()));
     }
     assert!(output.status.success(), "{stdout}{errors}");
     assert_eq!(stdout.matches("all is well").count(), FAULTS.split(',').count(), "{stdout}");
